@@ -93,6 +93,11 @@ coverage: $(VENV)/.stamp-dev
 peers:
 	scripts/install-peers.sh
 	scripts/install-from-conda.sh
+	@$(MAKE) --no-print-directory node_modules/.package-lock.json
+
+# Biome and TypeScript, which check the browser code. npm writes this file after it has installed them.
+node_modules/.package-lock.json: package-lock.json
+	npm ci --ignore-scripts --no-audit --no-fund
 
 .PHONY: wine
 wine:
@@ -202,7 +207,7 @@ dist:
 .PHONY: clean
 clean:
 	rm -rf $(VENV) src/quorate/common/compilation/built .import_linter_cache .mypy_cache .ruff_cache .pytest_cache .hypothesis \
-		.coverage htmlcov build dist site
+		.coverage htmlcov build dist site node_modules
 	find src tests bench examples -name __pycache__ -prune -exec rm -rf {} +
 
 # This is an editable install, so only a change of dependencies requires reinstalling.

@@ -19,7 +19,7 @@
 #   haproxy                           finds its backends through the DNS interface
 #   nginx                             the reverse proxy of docs/operations/reverse-proxy.md
 #   systemd                           systemd-analyze validates deploy/quorate.service
-#   npm                               fetches grpc-js, a gRPC client
+#   npm                               fetches grpc-js, a gRPC client, and the programs in package.json
 #   fish, zsh                         shells for which the command line's completion is tested
 #
 # For Kubernetes, Vault, Consul and its consumers, see scripts/install-from-conda.sh.

@@ -836,7 +836,8 @@ def test_observer_follows_a_reshard_and_a_failure(
     # These states are too brief to be observed reliably.
     listing = json.loads(succeed(cluster.command("shard", "list", "--json", *shard_command)))
     listing["shards"][0] |= {"leader": 1, "replicas": [0, 2, 3], "adding": [3], "removing": [1]}
-    listing["shards"][0]["stats"] |= {"move_obstacle": MoveObstacle.DISK_FULL.value, "move_obstacle_shard": shards}
+    listing["shards"][0]["move_obstacle"] = MoveObstacle.DISK_FULL.name.lower()
+    listing["shards"][0]["stats"]["move_obstacle_shard"] = shards
     page.route("**/shards", lambda route: route.fulfill(json=listing))
     for name in ("Incoming replica", "Leader, Outgoing replica"):
         expect(grid.locator("tr[data-key='0']").get_by_role("cell", name=name)).to_be_visible()

@@ -201,7 +201,7 @@ def _obstacles(listing: ShardList) -> list[str]:
         obstacle.describe(shard.shard, shard.stats["move_obstacle_shard"])
         for shard in listing.shards
         for obstacle in MoveObstacle
-        if obstacle and obstacle == shard.stats.get("move_obstacle")
+        if obstacle.name.lower() == shard.move_obstacle
     ]
 
 

@@ -1,29 +1,62 @@
 // The laboratory's entry point: draws the server's view with the player, and handles the keyboard.
 
 import { $, make, update } from "./base.js";
-import { button, openMessageMenu, openNodeMenu, panels, protocolsOf, renderSettings, say, toggleTimers, write } from "./panels.js";
+import {
+  button,
+  openMessageMenu,
+  openNodeMenu,
+  panels,
+  protocolsOf,
+  renderSettings,
+  say,
+  toggleTimers,
+  write,
+} from "./panels.js";
 import { applyPreferences, preferenceControls } from "./preferences.js";
 import { act, back, hasViolation, isBusy, open, pause, seek, start, state, step, togglePlay } from "./session.js";
 import { duration, language, number, t } from "./words.js";
 
 const COPY_NOTICE_MS = 2500;
-const SHORTCUTS = { play: ["Space", "K"], step: ["←", "→"], seek: ["Home", "End"], speed: ["-", "+"], write: ["W"], node: ["1–7"], message: ["M"], heal: ["H"], timers: ["T"], copy: ["C"], help: ["?"] };
+const SHORTCUTS = {
+  play: ["Space", "K"],
+  step: ["←", "→"],
+  seek: ["Home", "End"],
+  speed: ["-", "+"],
+  write: ["W"],
+  node: ["1–7"],
+  message: ["M"],
+  heal: ["H"],
+  timers: ["T"],
+  copy: ["C"],
+  help: ["?"],
+};
 const KEYS = {
   w: () => write(),
   h: () => act("heal"),
   t: toggleTimers,
-  m: () => (pause(), document.querySelector("#messages button")?.focus()),
+  m: () => {
+    pause();
+    const first = /** @type {HTMLElement} */ (document.querySelector("#messages button"));
+    first?.focus();
+  },
   c: copyLink,
   "?": () => $("shortcuts").togglePopover(),
-  ...Object.fromEntries([..."1234567"].map((key) => [key, () => runs[0].stage.element.querySelectorAll(".qp-disc")[key - 1]?.click()])),
+  ...Object.fromEntries(
+    [..."1234567"].map((key) => [
+      key,
+      () => runs[0].stage.element.querySelectorAll(".qp-disc")[Number(key) - 1]?.click(),
+    ]),
+  ),
 };
 
-const controls = new QuoratePlayer.Controls({ play: togglePlay, step: () => step(), back, seek });
+const controls = new globalThis.QuoratePlayer.Controls({ play: togglePlay, step: () => step(), back, seek });
 const lastInputs = new Map();
 let runs = [];
 let copyLabel = "copy";
 
-/** Return whether a part of the page is out of date. Drawing it in every step would disturb open menus and animations. */
+/**
+ * Return whether a part of the page is out of date. Drawing it in every step would disturb open menus and animations.
+ */
 function hasChanged(part, ...inputs) {
   const last = lastInputs.get(part);
   lastInputs.set(part, inputs);
@@ -31,13 +64,16 @@ function hasChanged(part, ...inputs) {
 }
 
 async function copyLink() {
-  const url = new URL(`#${state.view.link}`, location).href;
+  const url = new URL(`#${state.view.link}`, location.href).href;
   try {
     await navigator.clipboard.writeText(url);
   } catch {
     return prompt(t("copy"), url);
   }
-  const setLabel = (key) => ((copyLabel = key), renderHeader());
+  const setLabel = (key) => {
+    copyLabel = key;
+    renderHeader();
+  };
   setLabel("copied");
   setTimeout(setLabel, COPY_NOTICE_MS, "copy");
 }
@@ -46,17 +82,47 @@ function renderHeader() {
   document.title = `${t("laboratory")} · Quorate`;
   update(
     $("top"),
-    make("a", { className: "brand", href: "#" }, make("img", { src: "/-/icon.svg", alt: "" }), make("b", {}, "Quorate"), make("h1", {}, t("laboratory"))),
+    make(
+      "a",
+      { className: "brand", href: "#" },
+      make("img", { src: "/-/icon.svg", alt: "" }),
+      make("b", {}, "Quorate"),
+      make("h1", {}, t("laboratory")),
+    ),
     make("span", { className: "tagline quiet" }, t("tagline")),
     make(
       "div",
       { className: "tools" },
       button(t(copyLabel), copyLink, { id: "copy", disabled: !state.view, "aria-live": "polite" }),
-      make("button", { type: "button", className: "icon help", popovertarget: "shortcuts", title: t("shortcuts"), "aria-label": t("shortcuts") }, "?"),
-      preferenceControls(() => (renderHeader(), render())),
+      make(
+        "button",
+        {
+          type: "button",
+          className: "icon help",
+          popovertarget: "shortcuts",
+          title: t("shortcuts"),
+          "aria-label": t("shortcuts"),
+        },
+        "?",
+      ),
+      preferenceControls(() => {
+        renderHeader();
+        render();
+      }),
     ),
   );
-  const rows = Object.entries(SHORTCUTS).map(([name, keys]) => make("tr", {}, make("td", {}, keys.map((key) => make("kbd", {}, key))), make("td", {}, t(`key.${name}`))));
+  const rows = Object.entries(SHORTCUTS).map(([name, keys]) =>
+    make(
+      "tr",
+      {},
+      make(
+        "td",
+        {},
+        keys.map((key) => make("kbd", {}, key)),
+      ),
+      make("td", {}, t(`key.${name}`)),
+    ),
+  );
   update($("shortcuts"), make("h2", {}, t("shortcuts")), make("table", {}, rows));
 }
 
@@ -65,24 +131,53 @@ function errorNotice({ status, text, retry }) {
   return make(
     "div",
     { className: "card" },
-    make("p", {}, make("b", { className: "bad" }, t(`error.${kind}`, { status })), make("br"), status === 0 ? t("start-server") : text),
+    make(
+      "p",
+      {},
+      make("b", { className: "bad" }, t(`error.${kind}`, { status })),
+      make("br"),
+      status === 0 ? t("start-server") : text,
+    ),
     (kind === "stopped" || kind === "server") && button(t("retry"), retry),
     button(t("start-over"), () => open(""), { className: "main" }),
   );
 }
 
 function statistics({ messages, heartbeats, writes, commits, mean_commit_ms }) {
-  const values = { messages: number(messages - heartbeats), heartbeats: number(heartbeats), commits: `${commits} / ${writes}`, latency: mean_commit_ms === null ? "–" : duration(mean_commit_ms) };
-  return make("dl", {}, Object.entries(values).map(([name, value]) => make("div", { title: t(`statistic.${name}.title`) }, make("dt", {}, t(`statistic.${name}`)), make("dd", {}, value))));
+  const values = {
+    messages: number(messages - heartbeats),
+    heartbeats: number(heartbeats),
+    commits: `${commits} / ${writes}`,
+    latency: mean_commit_ms === null ? "–" : duration(mean_commit_ms),
+  };
+  return make(
+    "dl",
+    {},
+    Object.entries(values).map(([name, value]) =>
+      make(
+        "div",
+        { title: t(`statistic.${name}.title`) },
+        make("dt", {}, t(`statistic.${name}`)),
+        make("dd", {}, value),
+      ),
+    ),
+  );
 }
 
 function createRuns(view) {
   runs = view.frames.map((_, run) => {
     const onMessage = (message, anchor) => openMessageMenu(message, run, anchor);
-    return { heading: make("header"), stage: new QuoratePlayer.Stage(view.settings ? { onNode: openNodeMenu, onMessage } : { hasLogs: false, hasTimers: false }) };
+    return {
+      heading: make("header"),
+      stage: new globalThis.QuoratePlayer.Stage(
+        view.settings ? { onNode: openNodeMenu, onMessage } : { hasLogs: false, hasTimers: false },
+      ),
+    };
   });
   $("runs").classList.toggle("comparison", runs.length > 1);
-  $("runs").replaceChildren(...runs.map(({ heading, stage }) => make("section", { className: "run quorate-player" }, heading, stage.element)));
+  $("runs").replaceChildren(
+    ...runs.map(({ heading, stage }) => make("section", { className: "run quorate-player" }, heading, stage.element)),
+  );
 }
 
 function renderRuns(view, durationMs) {
@@ -91,7 +186,12 @@ function renderRuns(view, durationMs) {
   view.frames.forEach((frame, run) => {
     const protocol = protocolsOf(view)[run];
     const isBroken = view.broken || protocol?.rules.some((rule) => view.settings.off.includes(rule.name));
-    const title = make("h2", {}, say(protocol?.title ?? view.scenario), isBroken && make("span", { className: "bad" }, t("unsafe")));
+    const title = make(
+      "h2",
+      {},
+      say(protocol?.title ?? view.scenario),
+      isBroken && make("span", { className: "bad" }, t("unsafe")),
+    );
     update(runs[run].heading, title, frame.statistics && statistics(frame.statistics));
     runs[run].stage.show(frame, { language, durationMs, conclusion, isPlaying: state.isPlaying });
   });
@@ -115,14 +215,25 @@ function render(durationMs = 0) {
   controls.show({ language, at: view.at, length: view.length, canStep: view.can_step, isPlaying, isSeeking: isBusy() });
   if (!hasChanged("view", view, language)) return;
   update($("panels"), panels(view));
-  update($("footer"), make("span", { className: `hint ${hint(view)}` }, t(`hint.${hint(view)}`)), make("span", { title: t("digest.title") }, t("digest"), " ", make("code", { id: "digest" }, view.digest)));
+  update(
+    $("footer"),
+    make("span", { className: `hint ${hint(view)}` }, t(`hint.${hint(view)}`)),
+    make("span", { title: t("digest.title") }, t("digest"), " ", make("code", { id: "digest" }, view.digest)),
+  );
   renderRuns(view, durationMs);
 }
 
 await applyPreferences();
 $("controls").append(controls.element);
-addEventListener("keydown", (event) => state.view && !$("menu").matches(":popover-open") && controls.onKey(event, KEYS));
+addEventListener(
+  "keydown",
+  (event) => state.view && !$("menu").matches(":popover-open") && controls.onKey(event, KEYS),
+);
 addEventListener("hashchange", () => $("menu").hidePopover());
 // After a click with the mouse, the space bar should play or pause instead of repeating the click.
-$("main").addEventListener("click", (event) => event.detail > 0 && event.target.closest("button")?.blur(), { capture: true });
+$("main").addEventListener(
+  "click",
+  (event) => event.detail > 0 && /** @type {Element} */ (event.target).closest("button")?.blur(),
+  { capture: true },
+);
 start({ render, durationMs: (before, after) => controls.durationMs(before, after) });

@@ -17,18 +17,23 @@ const NODE_ACTIONS = {
   partition: () => true,
 };
 
-export const say = (text) => QuoratePlayer.translate(text, language);
-export const button = (label, onclick, properties = {}) => make("button", { type: "button", onclick, ...properties }, label);
-export const protocolsOf = ({ settings }) => [settings?.protocol, settings?.compare].filter(Boolean).map((name) => state.catalog.protocols.find((each) => each.name === name));
+export const say = (text) => globalThis.QuoratePlayer.translate(text, language);
+export const button = (label, onclick, properties = {}) =>
+  make("button", { type: "button", onclick, ...properties }, label);
+export const protocolsOf = ({ settings }) =>
+  [settings?.protocol, settings?.compare]
+    .filter(Boolean)
+    .map((name) => state.catalog.protocols.find((each) => each.name === name));
 export const toggleTimers = () => act((view) => (view.timers_held ? "release-timers" : "hold-timers"));
 
 const canAct = (view) => Boolean(view.settings) && !hasViolation(view);
-const toggle = (label, isOn, onclick, properties = {}) => button(label, onclick, { role: "switch", "aria-checked": String(isOn), ...properties });
+const toggle = (label, isOn, onclick, properties = {}) =>
+  button(label, onclick, { role: "switch", "aria-checked": String(isOn), ...properties });
 const toggled = (items, item) => (items.includes(item) ? items.filter((each) => each !== item) : [...items, item]);
 
 /** Submit the typed value, and clear its field. The server chooses a missing node or value. */
 export function write(node) {
-  const field = $("value");
+  const field = /** @type {HTMLInputElement} */ ($("value"));
   if (!field?.reportValidity()) return;
   act(["write", node, field.value].filter(Boolean).join(":"));
   field.value = "";
@@ -39,7 +44,10 @@ function actOnNode(name, id) {
   if (name === "write") return write(id);
   if (name !== "partition") return act(`${name}:${id}`);
   act(({ frames: [{ nodes }] }) => {
-    const isolated = toggled(nodes.filter((node) => node.side).map((node) => node.id), id);
+    const isolated = toggled(
+      nodes.filter((node) => node.side).map((node) => node.id),
+      id,
+    );
     return isolated.length % nodes.length === 0 ? "heal" : `partition:${isolated.join(":")}`;
   });
 }
@@ -56,43 +64,74 @@ function startRun(changed = {}) {
 
 export function renderSettings({ settings, scenario }) {
   const protocols = state.catalog.protocols.map((each) => [each.name, say(each.title)]);
-  const scenarios = Object.entries(state.catalog.scenarios).map(([name, summary]) => [name, `${name}: ${say(summary)}`]);
-  const field = (id, control) => make("div", { className: `field ${id}` }, make("label", { htmlFor: id }, t(`setting.${id}`)), control);
+  const scenarios = Object.entries(state.catalog.scenarios).map(([name, summary]) => [
+    name,
+    `${name}: ${say(summary)}`,
+  ]);
+  const field = (id, control) =>
+    make("div", { className: `field ${id}` }, make("label", { htmlFor: id }, t(`setting.${id}`)), control);
   const menu = (id, options, choose = (value) => startRun({ [id]: value })) =>
-    field(id, make("select", { id, onchange: ({ target }) => choose(target.value) }, options.map(([value, label]) => make("option", { value }, label))));
+    field(
+      id,
+      make(
+        "select",
+        { id, onchange: ({ target }) => choose(target.value) },
+        options.map(([value, label]) => make("option", { value }, label)),
+      ),
+    );
   const onSeed = ({ target }) => target.reportValidity() && startRun({ seed: target.valueAsNumber });
   update(
     $("settings"),
     menu("protocol", protocols),
     menu("compare", [["", t("nothing")], ...protocols]),
-    menu("nodes", NODE_COUNTS.map((count) => [count, count])),
-    field("seed", make("input", { id: "seed", type: "number", min: 0, max: MAX_SEED, required: true, onchange: onSeed })),
+    menu(
+      "nodes",
+      NODE_COUNTS.map((count) => [count, count]),
+    ),
+    field(
+      "seed",
+      make("input", { id: "seed", type: "number", min: 0, max: MAX_SEED, required: true, onchange: onSeed }),
+    ),
     button(t("new-run"), () => startRun()),
     menu("scenario", [["", t("free-run")], ...scenarios], (name) => (name ? open(`scenario=${name}`) : startRun())),
   );
-  for (const id of ["protocol", "compare", "nodes", "seed"]) Object.assign($(id), { value: settings?.[id] ?? "", disabled: !settings && id !== "protocol" });
-  $("scenario").value = scenario;
+  for (const id of ["protocol", "compare", "nodes", "seed"])
+    Object.assign($(id), { value: settings?.[id] ?? "", disabled: !settings && id !== "protocol" });
+  /** @type {HTMLSelectElement} */ ($("scenario")).value = scenario;
 }
 
 // --- Panels ---
 
 export function panels(view) {
-  const panel = (id, ...children) => make("section", { id, className: "card" }, make("h2", {}, t(`panel.${id}`)), children);
+  const panel = (id, ...children) =>
+    make("section", { id, className: "card" }, make("h2", {}, t(`panel.${id}`)), children);
   return [
     view.scenario !== "" && panel("about", scenarioPanel(view)),
     view.settings && panel("actions", actionsPanel(view)),
     view.settings && panel("messages", messagesPanel(view)),
-    view.scenario === "" && panel("rules", [...new Set(protocolsOf(view))].map((protocol) => rulesPanel(view, protocol))),
+    view.scenario === "" &&
+      panel(
+        "rules",
+        [...new Set(protocolsOf(view))].map((protocol) => rulesPanel(view, protocol)),
+      ),
   ];
 }
 
 function scenarioPanel(view) {
-  const rules = protocolsOf(view).flatMap((protocol) => protocol.rules.filter((rule) => rule.scenario === view.scenario));
+  const rules = protocolsOf(view).flatMap((protocol) =>
+    protocol.rules.filter((rule) => rule.scenario === view.scenario),
+  );
   const toggleBroken = () => change(({ scenario, broken }) => ({ scenario, broken: broken ? "" : 1 }));
   return [
     make("p", {}, say(state.catalog.scenarios[view.scenario])),
     toggle(t("broken"), view.broken, toggleBroken, { id: "broken" }),
-    rules.map((rule) => make("p", { className: view.broken ? "bad" : "quiet" }, t(view.broken ? "rule.off" : "rule.on", { rule: say(rule.description) }))),
+    rules.map((rule) =>
+      make(
+        "p",
+        { className: view.broken ? "bad" : "quiet" },
+        t(view.broken ? "rule.off" : "rule.on", { rule: say(rule.description) }),
+      ),
+    ),
     make("p", { className: "quiet" }, t(view.settings ? "take-over" : "recording")),
   ];
 }
@@ -102,18 +141,45 @@ function actionsPanel(view) {
   // A button without effect is only dimmed, because an action that is still queued may give it one.
   const nodeButton = (name, node) => {
     const title = t(`node.${name}`, { node: node.id });
-    const properties = { title, "aria-label": title, "aria-pressed": name === "partition" && String(node.side !== 0), className: NODE_ACTIONS[name](node) ? "" : "dimmed" };
+    const properties = {
+      title,
+      "aria-label": title,
+      "aria-pressed": name === "partition" && String(node.side !== 0),
+      className: NODE_ACTIONS[name](node) ? "" : "dimmed",
+    };
     return button(node.id, () => actOnNode(name, node.id), properties);
   };
   const onkeydown = (event) => event.key === "Enter" && !event.isComposing && write();
-  const value = make("input", { id: "value", pattern: VALUE_PATTERN, placeholder: t("value.placeholder"), title: t("value.title"), autocomplete: "off", autocapitalize: "off", onkeydown });
+  const value = make("input", {
+    id: "value",
+    pattern: VALUE_PATTERN,
+    placeholder: t("value.placeholder"),
+    title: t("value.title"),
+    autocomplete: "off",
+    autocapitalize: "off",
+    onkeydown,
+  });
   return make(
     "fieldset",
     { disabled: !canAct(view) },
     make("label", { className: "per-node" }, make("span", {}, t("value")), value),
-    [...new Set(protocolsOf(view))].map(({ write_hint }) => write_hint !== "" && make("p", { className: "quiet" }, say(write_hint))),
-    make("div", { className: "pair" }, button(t("write"), () => write(), { className: "main" }), button(t("heal"), () => act("heal"), { className: nodes.some((node) => node.side) ? "" : "dimmed" })),
-    Object.keys(NODE_ACTIONS).map((name) => make("div", { className: "per-node" }, make("span", {}, t(`action.${name}`)), nodes.map((node) => nodeButton(name, node)))),
+    [...new Set(protocolsOf(view))].map(
+      ({ write_hint }) => write_hint !== "" && make("p", { className: "quiet" }, say(write_hint)),
+    ),
+    make(
+      "div",
+      { className: "pair" },
+      button(t("write"), () => write(), { className: "main" }),
+      button(t("heal"), () => act("heal"), { className: nodes.some((node) => node.side) ? "" : "dimmed" }),
+    ),
+    Object.keys(NODE_ACTIONS).map((name) =>
+      make(
+        "div",
+        { className: "per-node" },
+        make("span", {}, t(`action.${name}`)),
+        nodes.map((node) => nodeButton(name, node)),
+      ),
+    ),
     toggle(t("hold-timers"), view.timers_held, toggleTimers, { title: t("hold-timers.title") }),
   );
 }
@@ -122,19 +188,35 @@ const describeMessage = (message) => `${message.sender} → ${message.receiver} 
 
 function messagesPanel(view) {
   const item = (message, run) => {
-    const label = [describeMessage(message), view.frames.length > 1 && make("span", { className: "quiet" }, ` ${say(protocolsOf(view)[run].title)}`)];
-    return make("li", { "data-key": `${run}:${message.id}` }, button(label, (event) => openMessageMenu(message, run, event.currentTarget), { className: message.kind, disabled: !canAct(view) }));
+    const label = [
+      describeMessage(message),
+      view.frames.length > 1 && make("span", { className: "quiet" }, ` ${say(protocolsOf(view)[run].title)}`),
+    ];
+    return make(
+      "li",
+      { "data-key": `${run}:${message.id}` },
+      button(label, (event) => openMessageMenu(message, run, event.currentTarget), {
+        className: message.kind,
+        disabled: !canAct(view),
+      }),
+    );
   };
   const items = view.frames.flatMap((frame, run) => frame.messages.map((message) => item(message, run)));
   return make("ul", {}, items.length > 0 ? items : make("li", { className: "quiet" }, t("no-messages")));
 }
 
 function rulesPanel(view, protocol) {
-  const toggleRule = (name) => change((latest) => ({ ...linkFields(latest), off: toggled(latest.settings?.off ?? [], name).join(",") }));
+  const toggleRule = (name) =>
+    change((latest) => ({ ...linkFields(latest), off: toggled(latest.settings?.off ?? [], name).join(",") }));
   return [
     view.frames.length > 1 && make("h3", {}, say(protocol.title)),
     protocol.rules.map(({ name, description, scenario }) =>
-      make("div", { className: "rule" }, toggle(say(description), !view.settings.off.includes(name), () => toggleRule(name)), make("a", { href: `#scenario=${scenario}&broken=1` }, t("rule.why"))),
+      make(
+        "div",
+        { className: "rule" },
+        toggle(say(description), !view.settings.off.includes(name), () => toggleRule(name)),
+        make("a", { href: `#scenario=${scenario}&broken=1` }, t("rule.why")),
+      ),
     ),
     make("p", { className: "quiet" }, make("b", {}, t("fault-model")), " ", say(protocol.fault_model)),
   ];
@@ -145,19 +227,36 @@ function rulesPanel(view, protocol) {
 export function openNodeMenu(node, anchor) {
   const names = Object.keys(NODE_ACTIONS).filter((name) => NODE_ACTIONS[name](node));
   const label = (name) => t(`node.${name === "partition" && node.side ? "rejoin" : name}`, { node: node.id });
-  openMenu(anchor, node.name, names.map((name) => [label(name), () => actOnNode(name, node.id)]));
+  openMenu(
+    anchor,
+    node.name,
+    names.map((name) => [label(name), () => actOnNode(name, node.id)]),
+  );
 }
 
 export function openMessageMenu(message, run, anchor) {
   pause();
-  openMenu(anchor, describeMessage(message), MESSAGE_ACTIONS.map((name) => [t(`message.${name}`), () => act(`${name}:${message.id}${run ? ":2" : ""}`)]));
+  openMenu(
+    anchor,
+    describeMessage(message),
+    MESSAGE_ACTIONS.map((name) => [t(`message.${name}`), () => act(`${name}:${message.id}${run ? ":2" : ""}`)]),
+  );
 }
 
 function openMenu(anchor, title, choices) {
   if (!canAct(state.view)) return;
   const menu = $("menu");
   menu.hidePopover();
-  const buttons = choices.map(([label, choose]) => button(label, () => (menu.hidePopover(), choose()), { autofocus: true }));
+  const buttons = choices.map(([label, choose]) =>
+    button(
+      label,
+      () => {
+        menu.hidePopover();
+        choose();
+      },
+      { autofocus: true },
+    ),
+  );
   menu.replaceChildren(make("b", { id: "menu-title" }, title), ...buttons);
   menu.onkeydown = (event) => {
     const by = { ArrowDown: 1, ArrowUp: -1 }[event.key];
@@ -170,5 +269,8 @@ function openMenu(anchor, title, choices) {
   const { clientWidth, clientHeight } = document.documentElement;
   const within = (start, room) => `${Math.max(8, Math.min(start, room - 8))}px`;
   menu.style.left = within(left, clientWidth - menu.offsetWidth);
-  menu.style.top = within(bottom + menu.offsetHeight + 14 < clientHeight ? bottom + 6 : top - menu.offsetHeight - 6, clientHeight - menu.offsetHeight);
+  menu.style.top = within(
+    bottom + menu.offsetHeight + 14 < clientHeight ? bottom + 6 : top - menu.offsetHeight - 6,
+    clientHeight - menu.offsetHeight,
+  );
 }

@@ -8,7 +8,10 @@ const ADDRESS_BURST = 30;
 const ADDRESS_WINDOW_MS = 30_000;
 const ADDRESS_DELAY_MS = 500;
 
-/** `view` is the server's last `View`. `error` has the `status` and `text` of a failed request; status 0 means no response. */
+/**
+ * `view` is the server's last `View`. `error` has the `status` and `text` of a failed request; status 0 means no
+ * response.
+ */
 export const state = { catalog: null, view: null, error: null, isPlaying: false };
 
 const queue = [];
@@ -42,7 +45,12 @@ export function change(fieldsOf) {
 
 /** Apply an action, which is a string or a function of the view. */
 export function act(action) {
-  enqueue({ kind: "act", request: (view) => view.settings && !hasViolation(view) && { link: view.link, action: typeof action === "string" ? action : action(view) } });
+  enqueue({
+    kind: "act",
+    request: (view) =>
+      view.settings &&
+      !hasViolation(view) && { link: view.link, action: typeof action === "string" ? action : action(view) },
+  });
 }
 
 export function step({ keepsPlaying = false } = {}) {
@@ -70,7 +78,10 @@ export function pause() {
 export function togglePlay() {
   if (state.isPlaying) return pause();
   state.isPlaying = true;
-  enqueue({ kind: "play", request: (view) => (hasEnded(view) ? requestAt(view, 0) : view.can_step && { link: view.link, action: "step" }) });
+  enqueue({
+    kind: "play",
+    request: (view) => (hasEnded(view) ? requestAt(view, 0) : view.can_step && { link: view.link, action: "step" }),
+  });
 }
 
 export const linkFields = (view) => Object.fromEntries(new URLSearchParams(view.link));
@@ -79,7 +90,11 @@ const requestAt = (view, at) => ({ link: formatLink({ ...linkFields(view), at })
 const hasEnded = (view) => !view.can_step && (view.scenario !== "" || hasViolation(view));
 
 /** Leave colons and commas unescaped, as the server does, so that a link near the length limit stays below it. */
-const formatLink = (fields) => String(new URLSearchParams(Object.entries(fields).filter(([, value]) => value !== ""))).replace(/%3A|%2C/g, decodeURIComponent);
+const formatLink = (fields) =>
+  String(new URLSearchParams(Object.entries(fields).filter(([, value]) => value !== ""))).replace(
+    /%3A|%2C/g,
+    decodeURIComponent,
+  );
 
 async function enqueue(command) {
   clearTimeout(playTimer);
@@ -102,11 +117,19 @@ async function execute({ kind, isNewEntry, request }) {
   if (isNewEntry && addressTimer) replaceAddress();
   try {
     state.catalog ??= await call("/-/catalog");
-    state.view = await call("/-/view", { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
+    state.view = await call("/-/view", {
+      method: "POST",
+      headers: { "content-type": "application/json" },
+      body: JSON.stringify(body),
+    });
   } catch ({ status = 0, message }) {
     // The waiting commands assumed that this one would succeed, unless they open another run.
     while (queue.length > 1 && queue[1].kind !== "open") queue.splice(1, 1);
-    Object.assign(state, { view: before, isPlaying: false, error: { status, text: message, retry: () => enqueue({ kind, isNewEntry, request }) } });
+    Object.assign(state, {
+      view: before,
+      isPlaying: false,
+      error: { status, text: message, retry: () => enqueue({ kind, isNewEntry, request }) },
+    });
     return 0;
   }
   state.error = null;

@@ -166,6 +166,8 @@ class ShardStatus(msgspec.Struct, frozen=True):
     """The leader's counters, such as `objects`, `size_bytes` and `calls`. Empty if no leader responded."""
     needs_repair: bool = False
     """Whether a replica is about to be added, removed or moved to follow the placement rules."""
+    move_obstacle: str | None = None
+    """Why slots cannot leave the shard yet: the name of a `MoveObstacle` in lower case, such as "disk_full"."""
 
 
 class ShardNodeStatus(msgspec.Struct, frozen=True):

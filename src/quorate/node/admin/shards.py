@@ -32,6 +32,7 @@ from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
 from quorate.node.sharding.description import describe_placement
 from quorate.node.sharding.operations import SHARDED_SERVICE, START_TIMEOUT_S, ShardOperations
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
+from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.membership.placement import ReplicaMove
 
 RECOVERY_RISK: Final = (
@@ -127,7 +128,15 @@ class ShardRoutes:
 
         def complete_shard(shard: ShardStatus) -> ShardStatus:
             leader, stats = leaders.get(shard.group, (None, {}))
-            return replace(shard, leader=leader, stats=stats, needs_repair=shard.shard in to_repair)
+            # A leader with a newer release may report an obstacle that this node does not know.
+            obstacle = next((each for each in MoveObstacle if each == stats.get("move_obstacle")), None)
+            return replace(
+                shard,
+                leader=leader,
+                stats=stats,
+                needs_repair=shard.shard in to_repair,
+                move_obstacle=obstacle.name.lower() if obstacle else None,
+            )
 
         def complete_node(member: ShardNodeStatus) -> ShardNodeStatus:
             report = reports.get(member.node)

@@ -26,6 +26,7 @@ from quorate.node.replication.messages import StatusRequest, StatusResponse
 from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessionSigner, create_login_code
+from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.membership.commands import DropGroup
 from quorate.services.web import CONTENT_SECURITY_POLICY, WEB_DIR, load_page
 from tests.support.node.multi_group_cluster import Cluster
@@ -302,6 +303,12 @@ def test_every_displayed_condition_has_a_translation() -> None:
     codes = {each.code for each in CONDITION_TYPES} - {"no_leader", "no_service", "peer_unreachable"}
     assert {key for key in load_translations("en") if key.startswith("condition.")} == {
         f"condition.{code}" for code in codes
+    }
+
+
+def test_every_move_obstacle_has_a_translation() -> None:
+    assert {key for key in load_translations("en") if key.startswith("obstacle.")} == {
+        f"obstacle.{obstacle.name.lower()}" for obstacle in MoveObstacle if obstacle
     }
 
 

@@ -4,6 +4,7 @@
 // HTML file that is opened from disk. It knows nothing about any protocol.
 
 globalThis.QuoratePlayer = (() => {
+  // biome-ignore lint/suspicious/noRedundantUseStrict: This is not a module.
   "use strict";
 
   const WORDS = {
@@ -39,7 +40,12 @@ globalThis.QuoratePlayer = (() => {
     step: "M11 3h2v10h-2zM3 3v10l8-5z",
   };
   const ARROW = "M1.5 1.5 15 8 1.5 14.5 4.5 8z";
-  const MESSAGE_SHAPES = { request: ARROW, response: ARROW, rejection: "M3 3l10 10M13 3 3 13", heartbeat: "M4 8a4 4 0 1 0 8 0a4 4 0 1 0-8 0" };
+  const MESSAGE_SHAPES = {
+    request: ARROW,
+    response: ARROW,
+    rejection: "M3 3l10 10M13 3 3 13",
+    heartbeat: "M4 8a4 4 0 1 0 8 0a4 4 0 1 0-8 0",
+  };
   const SPEEDS = [0.25, 0.5, 1, 2, 4, 8];
   const STEP_MS = 1200;
   const HEARTBEAT_STEP_MS = 110;
@@ -70,7 +76,12 @@ globalThis.QuoratePlayer = (() => {
   }
 
   const describe = (element, text) => Object.assign(element, { title: text, ariaLabel: text });
-  const icon = (path, className = "") => draw("svg", { class: `qp-icon ${className}`, viewBox: "0 0 16 16", "aria-hidden": true }, draw("path", { d: path }));
+  const icon = (path, className = "") =>
+    draw(
+      "svg",
+      { class: `qp-icon ${className}`, viewBox: "0 0 16 16", "aria-hidden": true },
+      draw("path", { d: path }),
+    );
   const messageIcon = (kind) => icon(MESSAGE_SHAPES[kind], `qp-${kind}`);
   const appearance = (node) => `qp-${node.is_up ? node.state.emphasis : "crashed"}`;
   /** Return a name that says more than the node's number, or "". */
@@ -107,7 +118,10 @@ globalThis.QuoratePlayer = (() => {
     const marginX = hasSideLabels ? Math.max(Math.min(132, width * 0.3), (width - 1.4 * height) / 2) : 50;
     const nameHeight = nodes.some(ownName) ? 15 : 0;
     return points.map((_, index) => {
-      const [x, y] = [scale(xs, index, width, marginX), scale(ys, index, height, nameHeight + (hasSideLabels ? 34 : 76))];
+      const [x, y] = [
+        scale(xs, index, width, marginX),
+        scale(ys, index, height, nameHeight + (hasSideLabels ? 34 : 76)),
+      ];
       if (!hasSideLabels) return { x, y, side: ys[index] < 0.01 ? "above" : "below", room: 100 };
       const side = Math.abs(xs[index]) < 0.01 ? "top" : xs[index] < 0 ? "left" : "right";
       return { x, y, side, room: Math.min(x, width - x, 200) - (isCrowded ? 25 : 32) };
@@ -121,7 +135,11 @@ globalThis.QuoratePlayer = (() => {
     const margin = Math.min(length * 0.42, 30 + length * 0.12);
     const along = length ? margin + progress * (length - 2 * margin) : 0;
     const across = (length ? 6 : 32) + 14 * lane;
-    return { x: from.x + along * Math.cos(angle) - across * Math.sin(angle), y: from.y + along * Math.sin(angle) + across * Math.cos(angle), angle };
+    return {
+      x: from.x + along * Math.cos(angle) - across * Math.sin(angle),
+      y: from.y + along * Math.sin(angle) + across * Math.cos(angle),
+      angle,
+    };
   }
 
   /** Draws the nodes, messages, logs and sentence of a frame, and animates the change from the previous frame. */
@@ -148,9 +166,17 @@ globalThis.QuoratePlayer = (() => {
     constructor(options) {
       this.#options = { hasLogs: true, hasDetails: true, hasTimers: true, ...options };
       const hasTable = this.#options.hasLogs || this.#options.hasDetails;
-      this.element = make("div", `qp-stage ${hasTable ? "qp-with-table" : ""}`, this.#network, this.#story, hasTable && this.#logs, this.#legend);
+      this.element = make(
+        "div",
+        `qp-stage ${hasTable ? "qp-with-table" : ""}`,
+        this.#network,
+        this.#story,
+        hasTable && this.#logs,
+        this.#legend,
+      );
       new ResizeObserver(() => {
-        if (this.#frame && this.#size !== String([this.#network.clientWidth, this.#network.clientHeight])) this.#drawNetwork(0);
+        if (this.#frame && this.#size !== String([this.#network.clientWidth, this.#network.clientHeight]))
+          this.#drawNetwork(0);
       }).observe(this.#network);
     }
 
@@ -170,7 +196,11 @@ globalThis.QuoratePlayer = (() => {
       this.#fill(this.#legend, this.#options.hasLogs, () => this.#drawLegend());
       const logs = this.#logs;
       const followsEnd = logs.scrollLeft + logs.clientWidth >= logs.scrollWidth - 4;
-      this.#fill(logs, frame.nodes.map((node) => [node.name, node.is_up, node.state]), () => this.#drawLogs());
+      this.#fill(
+        logs,
+        frame.nodes.map((node) => [node.name, node.is_up, node.state]),
+        () => this.#drawLogs(),
+      );
       if (followsEnd) logs.scrollLeft = logs.scrollWidth;
       this.#drawNetwork(reducedMotion.matches ? 0 : Math.min(durationMs, MOVE_MS));
     }
@@ -188,7 +218,18 @@ globalThis.QuoratePlayer = (() => {
       const { violation } = this.#frame;
       const report = violation?.report && make("div", "qp-report", `${this.#say(WORDS.report)}: ${violation.report}`);
       return [
-        violation && Object.assign(make("div", "qp-violation", make("b", "", this.#say(WORDS.violation)), " ", this.#say(violation.explanation), report), { role: "alert" }),
+        violation &&
+          Object.assign(
+            make(
+              "div",
+              "qp-violation",
+              make("b", "", this.#say(WORDS.violation)),
+              " ",
+              this.#say(violation.explanation),
+              report,
+            ),
+            { role: "alert" },
+          ),
         conclusion && make("div", "qp-conclusion", this.#say(conclusion)),
       ];
     }
@@ -197,27 +238,64 @@ globalThis.QuoratePlayer = (() => {
       const item = (sample, word) => make("span", "", sample, this.#say(WORDS[word]));
       const { hasLogs, hasTimers } = this.#options;
       return [
-        make("div", "", Object.keys(MESSAGE_SHAPES).map((kind) => item(messageIcon(kind), kind)), hasTimers && item(icon("M8 2a6 6 0 1 1-6 6", "qp-arc"), "timer"), item(null, "lamport")),
-        hasLogs && make("div", "", ["volatile", "durable", "committed"].map((state) => item(make("span", `qp-entry qp-${state}`), state))),
+        make(
+          "div",
+          "",
+          Object.keys(MESSAGE_SHAPES).map((kind) => item(messageIcon(kind), kind)),
+          hasTimers && item(icon("M8 2a6 6 0 1 1-6 6", "qp-arc"), "timer"),
+          item(null, "lamport"),
+        ),
+        hasLogs &&
+          make(
+            "div",
+            "",
+            ["volatile", "durable", "committed"].map((state) => item(make("span", `qp-entry qp-${state}`), state)),
+          ),
       ];
     }
 
     #drawLogs() {
       const { nodes } = this.#frame;
-      const indexes = [...new Set(nodes.flatMap((node) => node.state.log.map((entry) => entry.index)))].sort((a, b) => a - b);
+      const indexes = [...new Set(nodes.flatMap((node) => node.state.log.map((entry) => entry.index)))].sort(
+        (a, b) => a - b,
+      );
       const part = (role, className, ...children) => Object.assign(make("div", className, ...children), { role });
       const drawEntry = ({ label, term, state }) =>
-        describe(part("cell", `qp-entry qp-${state}`, make("b", "", label), term && make("span", "", term)), [label, term, this.#say(WORDS[state])].filter(Boolean).join(", "));
+        describe(
+          part("cell", `qp-entry qp-${state}`, make("b", "", label), term && make("span", "", term)),
+          [label, term, this.#say(WORDS[state])].filter(Boolean).join(", "),
+        );
       const drawRow = (node) => {
         const entries = new Map(node.state.log.map((entry) => [entry.index, drawEntry(entry)]));
         const detail = this.#say(node.state.detail);
-        const heading = part("rowheader", "qp-owner", make("span", `qp-badge ${appearance(node)}`, initials(node)), make("span", "qp-detail", [ownName(node), detail].filter(Boolean).join(": ")));
-        return part("row", "qp-row", describe(heading, `${node.name} ${detail}`), indexes.map((index) => entries.get(index) ?? part("cell", "qp-gap")));
+        const heading = part(
+          "rowheader",
+          "qp-owner",
+          make("span", `qp-badge ${appearance(node)}`, initials(node)),
+          make("span", "qp-detail", [ownName(node), detail].filter(Boolean).join(": ")),
+        );
+        return part(
+          "row",
+          "qp-row",
+          describe(heading, `${node.name} ${detail}`),
+          indexes.map((index) => entries.get(index) ?? part("cell", "qp-gap")),
+        );
       };
       const { hasLogs } = this.#options;
-      const title = (this.#logs.ariaLabel = this.#say(hasLogs ? WORDS.logs : WORDS.state));
-      this.#logs.style.gridTemplateColumns = hasLogs ? `var(--qp-owner) ${"max-content ".repeat(indexes.length)} 1fr` : "minmax(0, 1fr)";
-      return [part("row", "qp-row", part("columnheader", "qp-owner", title), indexes.map((index) => part("columnheader", "qp-index", String(index)))), ...nodes.map(drawRow)];
+      const title = this.#say(hasLogs ? WORDS.logs : WORDS.state);
+      this.#logs.ariaLabel = title;
+      this.#logs.style.gridTemplateColumns = hasLogs
+        ? `var(--qp-owner) ${"max-content ".repeat(indexes.length)} 1fr`
+        : "minmax(0, 1fr)";
+      return [
+        part(
+          "row",
+          "qp-row",
+          part("columnheader", "qp-owner", title),
+          indexes.map((index) => part("columnheader", "qp-index", String(index))),
+        ),
+        ...nodes.map(drawRow),
+      ];
     }
 
     #drawNetwork(moveMs) {
@@ -239,7 +317,11 @@ globalThis.QuoratePlayer = (() => {
 
     #drawLinks(places) {
       const { nodes, messages } = this.#frame;
-      const busy = new Set(messages.filter((each) => each.kind !== "heartbeat").flatMap((each) => [`${each.sender} ${each.receiver}`, `${each.receiver} ${each.sender}`]));
+      const busy = new Set(
+        messages
+          .filter((each) => each.kind !== "heartbeat")
+          .flatMap((each) => [`${each.sender} ${each.receiver}`, `${each.receiver} ${each.sender}`]),
+      );
       const line = (a, b) => {
         const [from, to] = [places.get(a.id), places.get(b.id)];
         const state = a.side !== b.side ? "qp-cut" : busy.has(`${a.id} ${b.id}`) ? "qp-busy" : "qp-idle";
@@ -251,8 +333,15 @@ globalThis.QuoratePlayer = (() => {
     #drawNode(node, place) {
       const { onNode } = this.#options;
       if (!this.#nodes.has(node.id)) {
-        const timer = draw("svg", { class: "qp-timer", viewBox: "0 0 56 56" }, draw("circle", { cx: 28, cy: 28, r: 26, pathLength: 1 }));
-        this.#nodes.set(node.id, this.#network.appendChild(make("div", "", timer, make(onNode ? "button" : "div", ""), make("div", ""))));
+        const timer = draw(
+          "svg",
+          { class: "qp-timer", viewBox: "0 0 56 56" },
+          draw("circle", { cx: 28, cy: 28, r: 26, pathLength: 1 }),
+        );
+        this.#nodes.set(
+          node.id,
+          this.#network.appendChild(make("div", "", timer, make(onNode ? "button" : "div", ""), make("div", ""))),
+        );
       }
       const element = this.#nodes.get(node.id);
       const [timer, disc, label] = element.children;
@@ -268,10 +357,16 @@ globalThis.QuoratePlayer = (() => {
       label.style.maxWidth = `${place.room}px`;
       label.replaceChildren(...lines.map((line) => make("div", "", line)));
 
-      const timeout = typeof node.timeout_ms === "number" && `${this.#say(WORDS.timer)} ${Math.round(node.timeout_ms)} ms`;
+      const timeout =
+        typeof node.timeout_ms === "number" && `${this.#say(WORDS.timer)} ${Math.round(node.timeout_ms)} ms`;
       disc.className = `qp-disc ${appearance(node)}`;
       setText(disc, initials(node));
-      describe(disc, [...new Set([node.name, ...lines, timeout, node.side && this.#say(WORDS.partitioned)])].filter(Boolean).join(", "));
+      describe(
+        disc,
+        [...new Set([node.name, ...lines, timeout, node.side && this.#say(WORDS.partitioned)])]
+          .filter(Boolean)
+          .join(", "),
+      );
       label.title = disc.title;
       if (onNode) disc.onclick = () => onNode(node, disc);
     }
@@ -293,7 +388,9 @@ globalThis.QuoratePlayer = (() => {
         const avoiding = (boxes) => lanes.find((each) => !boxes.some((box) => overlaps(box, boxAround(each, 10))));
         const point = avoiding(taken) ?? avoiding(nodeBoxes) ?? lanes[0];
         taken.push(boxAround(point, 14));
-        const element = previous.get(message.id)?.element ?? make(onMessage ? "button" : "div", "qp-message", messageIcon(message.kind), make("span", "qp-tag"));
+        const element =
+          previous.get(message.id)?.element ??
+          make(onMessage ? "button" : "div", "qp-message", messageIcon(message.kind), make("span", "qp-tag"));
         element.style.translate = translation(point);
         element.firstChild.style.rotate = message.kind === "rejection" ? "" : `${point.angle}rad`;
         setText(element.lastChild, this.#say(message.label));
@@ -301,14 +398,23 @@ globalThis.QuoratePlayer = (() => {
         if (onMessage) Object.assign(element, { tabIndex: -1, onclick: () => onMessage(message, element) });
         if (!previous.delete(message.id)) {
           this.#network.append(element);
-          if (moveMs) element.animate([{ translate: translation(from), opacity: 0, offset: 0 }], { delay, duration: moveMs - delay, fill: "backwards", easing: "ease-out" });
+          if (moveMs)
+            element.animate([{ translate: translation(from), opacity: 0, offset: 0 }], {
+              delay,
+              duration: moveMs - delay,
+              fill: "backwards",
+              easing: "ease-out",
+            });
         }
         this.#messages.set(message.id, { message, element, point, to });
       }
       for (const [id, { element, to }] of previous) {
         element.inert = true;
-        const end = id === this.#frame.delivered ? { translate: translation(to), opacity: 0.3 } : { scale: 1.8, opacity: 0 };
-        if (moveMs) element.animate([end], { duration: moveMs * 0.6, easing: "ease-in", fill: "forwards" }).onfinish = () => element.remove();
+        const end =
+          id === this.#frame.delivered ? { translate: translation(to), opacity: 0.3 } : { scale: 1.8, opacity: 0 };
+        if (moveMs)
+          element.animate([end], { duration: moveMs * 0.6, easing: "ease-in", fill: "forwards" }).onfinish = () =>
+            element.remove();
         else element.remove();
       }
       this.#placeTags(area, taken);
@@ -316,11 +422,25 @@ globalThis.QuoratePlayer = (() => {
 
     /** Put each message's label where it covers nothing. A label without such a place appears on hover. */
     #placeTags(area, taken) {
-      const isFree = (box) => box.x >= 0 && box.y >= 0 && box.x + box.width <= area.width && box.y + box.height <= area.height && !taken.some((each) => overlaps(each, box));
+      const isFree = (box) =>
+        box.x >= 0 &&
+        box.y >= 0 &&
+        box.x + box.width <= area.width &&
+        box.y + box.height <= area.height &&
+        !taken.some((each) => overlaps(each, box));
       const tags = [...this.#messages.values()].map((each) => ({ ...each, width: each.element.lastChild.offsetWidth }));
       for (const { message, element, point, width } of tags) {
         const [beside, shifted] = [width / 2 + 10, width / 2 - 8];
-        const offsets = [[0, 19], [0, -19], [beside, 0], [-beside, 0], [shifted, 19], [-shifted, 19], [shifted, -19], [-shifted, -19]];
+        const offsets = [
+          [0, 19],
+          [0, -19],
+          [beside, 0],
+          [-beside, 0],
+          [shifted, 19],
+          [-shifted, 19],
+          [shifted, -19],
+          [-shifted, -19],
+        ];
         const boxes = offsets.map(([x, y]) => boxAround({ x: point.x + x, y: point.y + y }, width, 18));
         const free = message.kind !== "heartbeat" && boxes.find(isFree);
         const box = free || boxes[point.x < area.width / 2 ? 4 : 5];
@@ -336,19 +456,42 @@ globalThis.QuoratePlayer = (() => {
     #buttons = {};
     #slider = Object.assign(make("input", "qp-slider"), { type: "range", min: 0 });
     #position = make("span", "qp-position");
-    #speed = make("select", "qp-speed", SPEEDS.map((speed) => new Option(`${speed}×`, speed, speed === 1, speed === 1)));
+    #speed = make(
+      "select",
+      "qp-speed",
+      SPEEDS.map((speed) => new Option(`${speed}×`, String(speed), speed === 1, speed === 1)),
+    );
     #keys;
 
     /** `play` also pauses. `seek` receives a position, which is `Infinity` for the end. */
     constructor({ play, step, back, seek }) {
       const rewind = () => seek(0);
       for (const [name, onclick] of Object.entries({ play, rewind, back, step })) {
-        this.#buttons[name] = Object.assign(make("button", `qp-button qp-do-${name}`, icon(ICONS[name]), make("span", "")), { type: "button", onclick });
+        this.#buttons[name] = Object.assign(
+          make("button", `qp-button qp-do-${name}`, icon(ICONS[name]), make("span", "")),
+          { type: "button", onclick },
+        );
       }
-      const changeSpeed = (by) => () => (this.#speed.value = SPEEDS[this.#speed.selectedIndex + by] ?? this.#speed.value);
-      this.#keys = { " ": play, k: play, ArrowRight: step, ArrowLeft: back, Home: rewind, End: () => seek(Infinity), "+": changeSpeed(1), "=": changeSpeed(1), "-": changeSpeed(-1) };
+      const changeSpeed = (by) => () =>
+        (this.#speed.value = SPEEDS[this.#speed.selectedIndex + by] ?? this.#speed.value);
+      this.#keys = {
+        " ": play,
+        k: play,
+        ArrowRight: step,
+        ArrowLeft: back,
+        Home: rewind,
+        End: () => seek(Infinity),
+        "+": changeSpeed(1),
+        "=": changeSpeed(1),
+        "-": changeSpeed(-1),
+      };
       this.#slider.oninput = () => seek(this.#slider.valueAsNumber);
-      this.element = make("div", "qp-controls", Object.values(this.#buttons), make("div", "qp-track", this.#slider, this.#position, this.#speed));
+      this.element = make(
+        "div",
+        "qp-controls",
+        Object.values(this.#buttons),
+        make("div", "qp-track", this.#slider, this.#position, this.#speed),
+      );
     }
 
     /** `isSeeking` leaves the slider where the reader has dragged it. */
@@ -370,19 +513,28 @@ globalThis.QuoratePlayer = (() => {
     /** Handle a key, unless the browser or the focused control needs it. */
     onKey(event, moreKeys = {}) {
       const handler = this.#keys[event.key] ?? moreKeys[event.key];
-      const isTaken = event.target.matches("select, input:not([type=range])") || (event.key === " " && event.target.matches("button, summary"));
-      const scrollsLogs = event.key.startsWith("Arrow") && event.target.matches(".qp-logs") && event.target.scrollWidth > event.target.clientWidth;
+      const isTaken =
+        event.target.matches("select, input:not([type=range])") ||
+        (event.key === " " && event.target.matches("button, summary"));
+      const scrollsLogs =
+        event.key.startsWith("Arrow") &&
+        event.target.matches(".qp-logs") &&
+        event.target.scrollWidth > event.target.clientWidth;
       if (!handler || isTaken || scrollsLogs || event.ctrlKey || event.metaKey || event.altKey) return;
       event.preventDefault();
       handler();
     }
 
-    /** Return how long to show a step, given each run's frames around it. A step that only moves heartbeats is short. */
+    /**
+     * Return how long to show a step, given each run's frames around it. A step that only moves heartbeats is short.
+     */
     durationMs(before, after) {
-      const states = (frames) => JSON.stringify(frames.map((frame) => [frame.caption, frame.nodes.map((node) => node.state)]));
+      const states = (frames) =>
+        JSON.stringify(frames.map((frame) => [frame.caption, frame.nodes.map((node) => node.state)]));
       const onlyIn = (a, b) => a.messages.filter(({ id }) => !b.messages.some((other) => other.id === id));
       const moved = after.flatMap((frame, run) => [...onlyIn(frame, before[run]), ...onlyIn(before[run], frame)]);
-      const isHeartbeat = moved.length > 0 && moved.every((message) => message.kind === "heartbeat") && states(before) === states(after);
+      const isHeartbeat =
+        moved.length > 0 && moved.every((message) => message.kind === "heartbeat") && states(before) === states(after);
       return (isHeartbeat ? HEARTBEAT_STEP_MS : STEP_MS) / this.#speed.value;
     }
   }
@@ -392,14 +544,24 @@ globalThis.QuoratePlayer = (() => {
     const { frames } = recording;
     const length = frames.length - 1;
     const anyNode = (test) => frames.some((frame) => frame.nodes.some(test));
-    const stage = new Stage({ hasLogs: anyNode((node) => node.state.log.length), hasDetails: anyNode((node) => node.state.detail), hasTimers: anyNode((node) => node.timeout_ms) });
+    const stage = new Stage({
+      hasLogs: anyNode((node) => node.state.log.length),
+      hasDetails: anyNode((node) => node.state.detail),
+      hasTimers: anyNode((node) => node.timeout_ms),
+    });
     const controls = new Controls({
       play: () => (timer ? go(at) : go(at < length ? at + 1 : 0, true)),
       step: () => go(at + 1),
       back: () => go(at - 1),
       seek: go,
     });
-    const root = make("div", "quorate-player qp-framed", make("div", "qp-title", translate(recording.title, language)), controls.element, stage.element);
+    const root = make(
+      "div",
+      "quorate-player qp-framed",
+      make("div", "qp-title", translate(recording.title, language)),
+      controls.element,
+      stage.element,
+    );
     let at = 0;
     let timer = null;
 
@@ -411,10 +573,21 @@ globalThis.QuoratePlayer = (() => {
       clearTimeout(timer);
       timer = isPlaying ? setTimeout(go, durationMs, at + 1, true) : null;
       controls.show({ language, at, length, canStep: at < length, isPlaying });
-      stage.show(frames[at], { language, isPlaying, durationMs: at === before + 1 ? durationMs : 0, conclusion: at === length ? recording.conclusion : "" });
+      stage.show(frames[at], {
+        language,
+        isPlaying,
+        durationMs: at === before + 1 ? durationMs : 0,
+        conclusion: at === length ? recording.conclusion : "",
+      });
     }
 
-    Object.assign(root, { tabIndex: 0, role: "group", lang: language, ariaLabel: root.firstChild.textContent, onkeydown: (event) => controls.onKey(event) });
+    Object.assign(root, {
+      tabIndex: 0,
+      role: "group",
+      lang: language,
+      ariaLabel: root.firstChild.textContent,
+      onkeydown: (event) => controls.onKey(event),
+    });
     element.replaceChildren(root);
     go(0);
   }

@@ -1,14 +1,25 @@
-// DOM helpers shared by all pages. Elements are built from data, never from HTML strings, which prevents script injection.
+// DOM helpers shared by all pages. Elements are built from data, never from HTML strings, which prevents script
+// injection.
 
 export const $ = (id) => document.getElementById(id);
 
-const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown", "onpointermove", "onpointerleave", "oncancel"];
+const HANDLERS = [
+  "onclick",
+  "oninput",
+  "onchange",
+  "onsubmit",
+  "onkeydown",
+  "onpointermove",
+  "onpointerleave",
+  "oncancel",
+];
 
 function populate(element, properties, children) {
   for (const [name, value] of Object.entries(properties)) {
     if (name === "style") element.style.cssText = value;
     else if (name in element && element.namespaceURI.endsWith("xhtml")) element[name] = value;
-    else if (value !== null && value !== undefined && value !== false) element.setAttribute(name, value === true ? "" : value);
+    else if (value !== null && value !== undefined && value !== false)
+      element.setAttribute(name, value === true ? "" : value);
   }
   element.append(...children.flat(9).filter((child) => child !== null && child !== undefined && child !== false));
   return element;
@@ -25,7 +36,9 @@ export function draw(tag, attributes = {}, ...children) {
 
 const memos = new WeakMap(); // element -> { version, build }
 
-/** Let `update` create an element's children with `build`, unless the page already shows them for equal JSON `inputs`. */
+/**
+ * Let `update` create an element's children with `build`, unless the page already shows them for equal JSON `inputs`.
+ */
 export function memoize(element, inputs, build) {
   element.dataset.memoized = "";
   memos.set(element, { version: JSON.stringify(inputs), build });
@@ -39,7 +52,9 @@ function buildMemoized(node) {
   }
 }
 
-/** Replace an element's children. Matching nodes are patched in place, which preserves focus, selection and typed input. */
+/**
+ * Replace an element's children. Matching nodes are patched in place, which preserves focus, selection and typed input.
+ */
 export function update(element, ...children) {
   const newChildren = children.flat(9).filter((child) => child !== null && child !== undefined && child !== false);
   let cursor = element.firstChild;

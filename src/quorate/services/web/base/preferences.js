@@ -34,6 +34,19 @@ export function preferenceControls(render) {
       { "aria-label": t("language"), onchange: onLanguage },
       Object.entries(LANGUAGES).map(([key, name]) => make("option", { value: key, selected: key === language }, name)),
     ),
-    make("button", { type: "button", className: "icon", title, "aria-label": title, onclick: () => (setScheme(next), render()) }, { auto: "◐", light: "☀", dark: "☾" }[scheme]),
+    make(
+      "button",
+      {
+        type: "button",
+        className: "icon",
+        title,
+        "aria-label": title,
+        onclick: () => {
+          setScheme(next);
+          render();
+        },
+      },
+      { auto: "◐", light: "☀", dark: "☾" }[scheme],
+    ),
   ];
 }

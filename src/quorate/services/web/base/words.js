@@ -1,4 +1,5 @@
-// Translation and locale-aware formatting. A page has a message catalog for each language: words.en.json, words.zh.json.
+// Translation and locale-aware formatting. A page has a message catalog for each language: words.en.json,
+// words.zh.json.
 
 export const LANGUAGES = { en: "English", zh: "中文" };
 
@@ -14,7 +15,9 @@ export async function loadLanguage(requested) {
 /** Return the translated message for a key, with {placeholders} replaced from `values`. */
 export function t(key, values = {}) {
   const text = messages[values.count === 1 && `${key}.one` in messages ? `${key}.one` : key] ?? key;
-  return text.replace(/\{(\w+)\}/g, (_, name) => (typeof values[name] === "number" ? number(values[name]) : (values[name] ?? "")));
+  return text.replace(/\{(\w+)\}/g, (_, name) =>
+    typeof values[name] === "number" ? number(values[name]) : (values[name] ?? ""),
+  );
 }
 
 const formatters = new Map();
@@ -32,11 +35,18 @@ export const list = (items) => formatter("ListFormat").format(items);
 export function number(value) {
   const digits = value !== 0 && Math.abs(value) < 10 && !Number.isInteger(value) ? 1 : 0;
   const notation = Math.abs(value) >= 100_000 ? "compact" : "standard";
-  return formatter("NumberFormat", { maximumFractionDigits: notation === "compact" ? 1 : digits, notation }).format(value);
+  return formatter("NumberFormat", { maximumFractionDigits: notation === "compact" ? 1 : digits, notation }).format(
+    value,
+  );
 }
 
 const unit = (value, name) =>
-  formatter("NumberFormat", { style: "unit", unit: name, unitDisplay: "short", maximumFractionDigits: value < 10 ? 1 : 0 }).format(value);
+  formatter("NumberFormat", {
+    style: "unit",
+    unit: name,
+    unitDisplay: "short",
+    maximumFractionDigits: value < 10 ? 1 : 0,
+  }).format(value);
 
 export function duration(ms) {
   if (ms < 1000) return unit(ms < 10 ? Math.round(ms * 10) / 10 : Math.round(ms), "millisecond");
@@ -56,5 +66,9 @@ export function bytes(count) {
 export function time(ms) {
   const date = new Date(ms);
   const isToday = date.toDateString() === new Date().toDateString();
-  return formatter("DateTimeFormat", { ...(isToday ? {} : { dateStyle: "medium" }), timeStyle: "medium", hourCycle: "h23" }).format(date);
+  return formatter("DateTimeFormat", {
+    ...(isToday ? {} : { dateStyle: "medium" }),
+    timeStyle: "medium",
+    hourCycle: "h23",
+  }).format(date);
 }

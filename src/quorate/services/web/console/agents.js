@@ -10,7 +10,9 @@ const COLUMNS = ["member", "address", "role", "status", "services", "failing"];
 let search = "";
 
 /** Return the note after a list that is empty, or that has fewer than `count` items. */
-const remainder = (items, count) => (count === 0 || count > items.length) && make("span", { className: "quiet" }, count ? t("others", { count: count - items.length }) : t("nothing"));
+const remainder = (items, count) =>
+  (count === 0 || count > items.length) &&
+  make("span", { className: "quiet" }, count ? t("others", { count: count - items.length }) : t("nothing"));
 
 function agentRow(agent) {
   return make(
@@ -19,9 +21,27 @@ function agentRow(agent) {
     make("th", { scope: "row" }, agent.name),
     make("td", { className: "mono" }, agent.address),
     make("td", {}, t(agent.is_server ? "agent.server" : "agent.client")),
-    make("td", {}, agent.is_alive ? statusChip("passing", t("agent.alive")) : statusChip("critical", t("agent.failed"))),
-    make("td", {}, make("div", { className: "paths" }, agent.services.map((id) => make("span", { className: "chip" }, id)), remainder(agent.services, agent.service_count))),
-    make("td", {}, make("ul", {}, agent.failing_checks.map(checkItem)), remainder(agent.failing_checks, agent.failing_check_count)),
+    make(
+      "td",
+      {},
+      agent.is_alive ? statusChip("passing", t("agent.alive")) : statusChip("critical", t("agent.failed")),
+    ),
+    make(
+      "td",
+      {},
+      make(
+        "div",
+        { className: "paths" },
+        agent.services.map((id) => make("span", { className: "chip" }, id)),
+        remainder(agent.services, agent.service_count),
+      ),
+    ),
+    make(
+      "td",
+      {},
+      make("ul", {}, agent.failing_checks.map(checkItem)),
+      remainder(agent.failing_checks, agent.failing_check_count),
+    ),
   );
 }
 
@@ -29,8 +49,30 @@ function card({ agents, count, failed_count: failed }) {
   return make(
     "section",
     { className: "card" },
-    make("header", {}, make("h2", {}, t("agents.count", { count })), failed > 0 && statusChip("critical", t("agents.failed", { count: failed }))),
-    make("div", { className: "scrolls" }, make("table", {}, make("thead", {}, make("tr", {}, COLUMNS.map((column) => make("th", { scope: "col", className: `column-${column}` }, t(`column.${column}`))))), make("tbody", {}, agents.map(agentRow)))),
+    make(
+      "header",
+      {},
+      make("h2", {}, t("agents.count", { count })),
+      failed > 0 && statusChip("critical", t("agents.failed", { count: failed })),
+    ),
+    make(
+      "div",
+      { className: "scrolls" },
+      make(
+        "table",
+        {},
+        make(
+          "thead",
+          {},
+          make(
+            "tr",
+            {},
+            COLUMNS.map((column) => make("th", { scope: "col", className: `column-${column}` }, t(`column.${column}`))),
+          ),
+        ),
+        make("tbody", {}, agents.map(agentRow)),
+      ),
+    ),
     count > agents.length && make("p", { className: "quiet" }, t("agents.others", { count: count - agents.length })),
   );
 }
@@ -38,11 +80,27 @@ function card({ agents, count, failed_count: failed }) {
 export function showAgents() {
   const title = make("h1", {}, t("view.agents"));
   if (!hasCatalog()) return make("section", { className: "catalog" }, title, disabledHint());
-  const overview = fetchView("agents", [CATALOG_SERVICE], canModify() ? "change" : "look", search.trim())[CATALOG_SERVICE];
+  const overview = fetchView("agents", [CATALOG_SERVICE], canModify() ? "change" : "look", search.trim())[
+    CATALOG_SERVICE
+  ];
   return make(
     "section",
     { className: "catalog agents", "data-key": "agents" },
-    make("header", {}, title, make("input", { type: "search", value: search, placeholder: t("agents.search"), "aria-label": t("agents.search"), oninput: (event) => ((search = event.target.value), scheduleRender()) })),
+    make(
+      "header",
+      {},
+      title,
+      make("input", {
+        type: "search",
+        value: search,
+        placeholder: t("agents.search"),
+        "aria-label": t("agents.search"),
+        oninput: (event) => {
+          search = event.target.value;
+          scheduleRender();
+        },
+      }),
+    ),
     overview?.count ? card(overview) : make("p", { className: "card hint" }, t(overview ? "agents.none" : "waiting")),
   );
 }

@@ -1,12 +1,12 @@
 // The cluster view: current status and load of nodes and groups, and the leadership history.
 
 import { make } from "./base.js";
-import { runAction, choose, confirm } from "./dialogs.js";
+import { choose, confirm, runAction } from "./dialogs.js";
+import { describeEvent, leaderPeriods, mergedEvents } from "./history.js";
 import { addressOf, openConsole, request } from "./node.js";
 import { plot, sparkline } from "./plot.js";
-import { scheduleRender, canModify, localReport, serversOf, services, shardedRouter, state } from "./state.js";
+import { canModify, localReport, scheduleRender, serversOf, services, shardedRouter, state } from "./state.js";
 import { bytes, duration, list, number, t, time } from "./words.js";
-import { mergedEvents, leaderPeriods, describeEvent } from "./history.js";
 
 const PLOT_MS = 5 * 60_000;
 const COLLAPSED_EVENT_COUNT = 14;
@@ -22,30 +22,57 @@ const isLarge = () => localReport().members.length > MAX_LISTED_NODES;
 export const isSummarized = () => isLarge() && !showAllNodes;
 
 /** Return the button that switches a large cluster between the summary and the full list. */
-export const summaryToggle = () => isLarge() && make("button", { type: "button", className: "plain", onclick: () => ((showAllNodes = !showAllNodes), scheduleRender()) }, t(showAllNodes ? "nodes.summarize" : "nodes.all"));
+export const summaryToggle = () =>
+  isLarge() &&
+  make(
+    "button",
+    {
+      type: "button",
+      className: "plain",
+      onclick: () => {
+        showAllNodes = !showAllNodes;
+        scheduleRender();
+      },
+    },
+    t(showAllNodes ? "nodes.summarize" : "nodes.all"),
+  );
 
 /** Return the problems that name the unreachable nodes: one for each, or one for all if the cluster is large. */
-export const unreachableProblems = (kind, nodes) => (isLarge() && nodes.length > 1 ? [[kind, t("trouble.gone-many", { count: nodes.length })]] : nodes.map((node) => [kind, t("trouble.gone", { node })]));
+export const unreachableProblems = (kind, nodes) =>
+  isLarge() && nodes.length > 1
+    ? [[kind, t("trouble.gone-many", { count: nodes.length })]]
+    : nodes.map((node) => [kind, t("trouble.gone", { node })]);
 
 /** Return the start time of the plots: five minutes ago, or later if the cluster is newer. */
 const plotStart = () => Math.max(state.at - PLOT_MS, Math.min(state.points[0]?.at ?? state.at, state.at - 60_000));
 
 export const nodeName = (node) => make("span", { className: `node n${node % 7}` }, make("i", {}), t("node", { node }));
 
+/** @param {Admin.GroupStatus} group */
 const nameOf = (group) => group.name ?? group.service;
+/** @param {Admin.ConsoleStatus} report */
 const groupOf = (report, name) => report.groups.find((group) => nameOf(group) === name);
 const isSharded = (service) => Boolean(shardedRouter(localReport(), service));
 
 /** Return the names of a service's groups: the service's own name, or one such as "objects/3" for each shard. */
-const groupNames = (service) => (isSharded(service) ? Object.keys(shardedRouter(localReport(), service).shards).map((shard) => `${service}/${shard}`) : [service]);
+const groupNames = (service) =>
+  isSharded(service)
+    ? Object.keys(shardedRouter(localReport(), service).shards).map((shard) => `${service}/${shard}`)
+    : [service];
 
+/** @type {{ reports: typeof state.reports, byName: Record<string, Admin.GroupStatus[]> }} */
 let replicaIndex = { reports: null, byName: null };
 
 /** Return the reports of a group's replicas. */
 function replicasOf(name) {
   if (replicaIndex.reports !== state.reports) {
     replicaIndex = { reports: state.reports, byName: {} };
-    for (const report of Object.values(state.reports)) for (const group of report.groups) (replicaIndex.byName[nameOf(group)] ??= []).push(group);
+    for (const report of Object.values(state.reports)) {
+      for (const group of report.groups) {
+        replicaIndex.byName[nameOf(group)] ??= [];
+        replicaIndex.byName[nameOf(group)].push(group);
+      }
+    }
   }
   return replicaIndex.byName[name] ?? [];
 }
@@ -53,16 +80,23 @@ function replicasOf(name) {
 /** Return the report of a group's leader if a quorum follows it, otherwise null. */
 function leaderOf(name) {
   const groups = replicasOf(name);
-  const followersOf = (leader) => groups.filter((group) => group.leader === leader.leader && group.term === leader.term);
+  const followersOf = (leader) =>
+    groups.filter((group) => group.leader === leader.leader && group.term === leader.term);
   return groups.find((group) => group.role === "leader" && followersOf(group).length * 2 > group.voters.length) ?? null;
 }
 
-/** Return the schemas of the object code as a node reports them, or undefined if it serves no objects. */
+/**
+ * Return the schemas of the object code as a node reports them, or undefined if it serves no objects.
+ * @param {Admin.ConsoleStatus} report
+ */
 const schemasOf = (report) => report?.routers?.[0]?.schemas;
 
 /** Return the schemas that members run, oldest first, according to the most recent report. */
 function runningSchemas() {
-  const [newest] = Object.values(state.reports).map(schemasOf).filter(Boolean).sort((a, b) => b.version - a.version);
+  const [newest] = Object.values(state.reports)
+    .map(schemasOf)
+    .filter(Boolean)
+    .sort((a, b) => b.version - a.version);
   return newest?.registered.filter((schema) => schema.nodes.length) ?? [];
 }
 
@@ -71,7 +105,11 @@ function runningSchemas() {
 /** The conditions whose cause one node cannot see. `findProblems` reports them by comparing the nodes. */
 const ONE_SIDED_CODES = ["no_leader", "peer_unreachable"];
 
-/** Return the conditions that a node reports. One without a translation is shown in the node's own words. */
+/**
+ * Return the conditions that a node reports. One without a translation is shown in the node's own words.
+ * @param {number | string} node
+ * @param {Admin.ConsoleStatus} report
+ */
 function problemsOf(node, report) {
   return report.conditions
     .filter(({ code, severity }) => severity !== "info" && !ONE_SIDED_CODES.includes(code))
@@ -83,29 +121,45 @@ function problemsOf(node, report) {
 
 function findProblems() {
   const members = localReport().members;
-  const problems = unreachableProblems("bad", members.map((member) => member.node).filter((node) => !state.reports[node]));
+  const problems = unreachableProblems(
+    "bad",
+    members.map((member) => member.node).filter((node) => !state.reports[node]),
+  );
   const voters = members.filter((member) => member.voter);
   const isCutOff = voters.filter((member) => !state.reports[member.node]).length * 2 > voters.length;
   for (const service of services()) {
-    const leaderless = groupNames(service).filter((name) => !leaderOf(name) && replicasOf(name).every((replica) => replica.reported_leader === null));
+    const leaderless = groupNames(service).filter(
+      (name) => !leaderOf(name) && replicasOf(name).every((replica) => replica.reported_leader === null),
+    );
     if (leaderless.length && isCutOff) problems.push(["bad", t("trouble.cut-off", { service })]);
-    else if (leaderless.length > 1) problems.push(["bad", t("trouble.shards", { service, shards: list(leaderless.map((name) => name.split("/")[1])) })]);
+    else if (leaderless.length > 1)
+      problems.push([
+        "bad",
+        t("trouble.shards", { service, shards: list(leaderless.map((name) => name.split("/")[1])) }),
+      ]);
     else if (leaderless.length) problems.push(["bad", t("trouble.leaderless", { service: leaderless[0] })]);
   }
   for (const [node, report] of Object.entries(state.reports)) problems.push(...problemsOf(node, report));
   if (members.every((member) => state.reports[member.node])) {
-    const nodes = Object.keys(state.reports).filter((node) => state.reports[node].conditions.some(({ code }) => code === "peer_unreachable"));
+    const nodes = Object.keys(state.reports).filter((node) =>
+      state.reports[node].conditions.some(({ code }) => code === "peer_unreachable"),
+    );
     if (nodes.length) problems.push(["warn", t("trouble.links", { nodes: list(nodes) })]);
   }
   const running = runningSchemas();
-  if (running.length > 1) problems.push(["warn", t("trouble.rollout", { schema: running.at(-1).number, done: running.at(-1).nodes.length, all: members.length })]);
+  if (running.length > 1)
+    problems.push([
+      "warn",
+      t("trouble.rollout", { schema: running.at(-1).number, done: running.at(-1).nodes.length, all: members.length }),
+    ]);
   return [...new Map(problems.map((problem) => [problem[1], problem])).values()]; // Several nodes may report the same.
 }
 
 function summary() {
   const problems = findProblems();
   const worst = problems.some(([kind]) => kind === "bad") ? "bad" : problems.length ? "warn" : "good";
-  if (isSummarized() && problems.length > MAX_LISTED_PROBLEMS) problems.push([worst, t("trouble.more", { count: problems.splice(MAX_LISTED_PROBLEMS - 1).length })]);
+  if (isSummarized() && problems.length > MAX_LISTED_PROBLEMS)
+    problems.push([worst, t("trouble.more", { count: problems.splice(MAX_LISTED_PROBLEMS - 1).length })]);
   const reachableCount = Object.keys(state.reports).length;
   return make(
     "section",
@@ -115,98 +169,181 @@ function summary() {
       "div",
       {},
       make("h1", {}, problems.length ? problems[0][1] : t("well")),
-      make("p", { className: "quiet" }, [...problems.slice(1).map(([, text]) => text), t("summary", { here: reachableCount, all: localReport().members.length, services: list(services()) })].join(" · ")),
+      make(
+        "p",
+        { className: "quiet" },
+        [
+          ...problems.slice(1).map(([, text]) => text),
+          t("summary", { here: reachableCount, all: localReport().members.length, services: list(services()) }),
+        ].join(" · "),
+      ),
     ),
   );
 }
 
 // --- nodes -------------------------------------------------------------------------------------------
 
-const transfer = (service, node) => runAction(() => request("/transfer", { body: { service, node, forward: true }, right: "change" }));
+const transfer = (service, node) =>
+  runAction(() => request("/transfer", { body: { service, node, forward: true }, right: "change" }));
 
 async function changeMember(change, node) {
   const dryRun = await request("/members", { body: { change, node, dry_run: true }, right: "change" });
   const text = [t(`${change}.text`, { node }), dryRun.danger, dryRun.problem].filter(Boolean).join(" ");
   if (!dryRun.problem && (await confirm(t(change, { node }), text, t(`${change}.do`)))) {
-    await runAction(() => request("/members", { body: { change, node, force: Boolean(dryRun.danger) }, right: "change" }));
+    await runAction(() =>
+      request("/members", { body: { change, node, force: Boolean(dryRun.danger) }, right: "change" }),
+    );
   } else if (dryRun.problem) await runAction(async () => dryRun);
 }
 
+/** @param {Admin.MemberStatus} member */
 function menu(member) {
   const { node } = member;
   const choices = [];
-  if (addressOf(member) && node !== state.hello.node) choices.push({ label: t("open"), text: addressOf(member), run: () => openConsole(addressOf(member)) });
+  if (addressOf(member) && node !== state.hello.node)
+    choices.push({ label: t("open"), text: addressOf(member), run: () => openConsole(addressOf(member)) });
   if (canModify()) {
     for (const service of services()) {
       const leader = leaderOf(service);
       if (member.voter && state.reports[node] && leader && leader.leader !== node) {
-        choices.push({ label: t("lead", { service }), text: t("lead.text", { node: leader.leader }), run: () => transfer(service, node) });
+        choices.push({
+          label: t("lead", { service }),
+          text: t("lead.text", { node: leader.leader }),
+          run: () => transfer(service, node),
+        });
       }
     }
-    if (!member.voter && !member.data_node) choices.push({ label: t("promote", { node }), text: t("promote.text", { node }), run: () => runAction(() => request("/members", { body: { change: "promote", node }, right: "change" })) });
-    choices.push({ label: t("remove", { node }), text: t("remove.short"), run: () => changeMember("remove", node).catch((error) => runAction(() => Promise.reject(error))) });
+    if (!member.voter && !member.data_node)
+      choices.push({
+        label: t("promote", { node }),
+        text: t("promote.text", { node }),
+        run: () => runAction(() => request("/members", { body: { change: "promote", node }, right: "change" })),
+      });
+    choices.push({
+      label: t("remove", { node }),
+      text: t("remove.short"),
+      run: () => changeMember("remove", node).catch((error) => runAction(() => Promise.reject(error))),
+    });
   }
   if (!choices.length) return null;
-  return make("button", { type: "button", className: "icon", "aria-label": t("menu", { node }), title: t("menu", { node }), onclick: () => choose(t("node", { node }), choices) }, "⋯");
+  return make(
+    "button",
+    {
+      type: "button",
+      className: "icon",
+      "aria-label": t("menu", { node }),
+      title: t("menu", { node }),
+      onclick: () => choose(t("node", { node }), choices),
+    },
+    "⋯",
+  );
 }
 
 const metric = (name, value, className = "") => make("div", {}, make("dt", {}, name), make("dd", { className }, value));
 
+/** @param {Admin.ConsoleStatus} report */
 function lagOf(report) {
-  const behind = report.groups.map((group) => Math.max(...replicasOf(nameOf(group)).map((replica) => replica.applied_index)) - group.applied_index);
+  const behind = report.groups.map(
+    (group) => Math.max(...replicasOf(nameOf(group)).map((replica) => replica.applied_index)) - group.applied_index,
+  );
   return Math.max(0, ...behind);
 }
 
+/** @param {Admin.MemberStatus} member */
 function card(member) {
   const report = state.reports[member.node];
   const ledServices = report ? services().filter((service) => groupOf(report, service)?.role === "leader") : [];
   const ledShards = report?.groups.filter((group) => isSharded(group.service) && group.role === "leader").length;
   if (ledShards) ledServices.push(t("figure.shards", { count: ledShards }));
-  const roleLabel = report ? (ledServices.length ? t("leads", { services: list(ledServices) }) : t(member.data_node ? "nodes.data" : member.voter ? "follows" : "learns")) : t("silent");
-  const points = state.points.filter((point) => point.at >= plotStart()).map((point) => [point.at, point.nodes[member.node] ?? 0]);
+  const roleLabel = report
+    ? ledServices.length
+      ? t("leads", { services: list(ledServices) })
+      : t(member.data_node ? "nodes.data" : member.voter ? "follows" : "learns")
+    : t("silent");
+  const points = state.points
+    .filter((point) => point.at >= plotStart())
+    .map((point) => [point.at, point.nodes[member.node] ?? 0]);
   const lag = report ? lagOf(report) : 0;
   const schemas = schemasOf(report);
   const clients = report && serversOf(report).reduce((sum, server) => sum + (server.frontend.connections ?? 0), 0);
   return make(
     "article",
     { className: `card machine ${report ? "" : "down"}`, "data-key": member.node },
-    make("header", {}, make("h2", {}, nodeName(member.node)), make("span", { className: ledServices.length ? "chip led" : "chip" }, roleLabel), menu(member)),
+    make(
+      "header",
+      {},
+      make("h2", {}, nodeName(member.node)),
+      make("span", { className: ledServices.length ? "chip led" : "chip" }, roleLabel),
+      menu(member),
+    ),
     report && [
-      make("div", { className: `rate n${member.node % 7}` }, make("b", {}, number(Math.round(points.at(-1)?.[1] ?? 0))), make("span", { className: "quiet" }, t("per-second")), sparkline(points, plotStart(), state.at)),
+      make(
+        "div",
+        { className: `rate n${member.node % 7}` },
+        make("b", {}, number(Math.round(points.at(-1)?.[1] ?? 0))),
+        make("span", { className: "quiet" }, t("per-second")),
+        sparkline(points, plotStart(), state.at),
+      ),
       make(
         "dl",
         {},
         metric(t("clients"), number(clients)),
-        metric(t("behind"), lag > MAX_LAG_ENTRIES ? t("entries", { count: lag }) : t("in-step"), lag > MAX_LAG_ENTRIES ? "warn" : ""),
+        metric(
+          t("behind"),
+          lag > MAX_LAG_ENTRIES ? t("entries", { count: lag }) : t("in-step"),
+          lag > MAX_LAG_ENTRIES ? "warn" : "",
+        ),
         metric(t("disk"), duration(report.wal_fsync_ms), report.wal_fsync_ms > 10 ? "warn" : ""),
         metric(t("cpu"), report.cpu === undefined ? "–" : `${number(Math.round(report.cpu * 1000) / 10)} %`),
         metric(t("log"), bytes(report.wal_bytes)),
         metric(t("runs"), duration(report.uptime_s * 1000)),
-        schemas && metric(t("schema"), schemas.refusal ? t("schema.refused") : String(schemas.number ?? "–"), schemas.refusal ? "bad" : ""),
+        schemas &&
+          metric(
+            t("schema"),
+            schemas.refusal ? t("schema.refused") : String(schemas.number ?? "–"),
+            schemas.refusal ? "bad" : "",
+          ),
       ),
     ],
     !report && make("p", { className: "quiet" }, t("silent.text")),
   );
 }
 
+/** @param {Admin.MemberStatus} member */
 function needsAttention(member) {
   const report = state.reports[member.node];
-  return !report || member.resyncing || member.leaving || problemsOf(member.node, report).length > 0 || lagOf(report) > MAX_LAG_ENTRIES;
+  return (
+    !report ||
+    member.resyncing ||
+    member.leaving ||
+    problemsOf(member.node, report).length > 0 ||
+    lagOf(report) > MAX_LAG_ENTRIES
+  );
 }
 
-/** Return the cards of the nodes. A summary has cards only for the core nodes and the first few data nodes in trouble. */
+/**
+ * Return the cards of the nodes. A summary has cards only for the core nodes and the first few data nodes in trouble.
+ */
 function machines() {
   const { members } = localReport();
   const dataNodes = members.filter((member) => member.data_node);
   const unhealthy = dataNodes.filter(needsAttention);
-  const listed = isSummarized() ? [...members.filter((member) => !member.data_node), ...unhealthy.slice(0, MAX_LISTED_NODES)] : members;
-  const tile = (member) => make("li", {}, make(unhealthy.includes(member) ? "strong" : "span", {}, String(member.node)));
+  const listed = isSummarized()
+    ? [...members.filter((member) => !member.data_node), ...unhealthy.slice(0, MAX_LISTED_NODES)]
+    : members;
+  const tile = (member) =>
+    make("li", {}, make(unhealthy.includes(member) ? "strong" : "span", {}, String(member.node)));
   return [
     isLarge() &&
       make(
         "section",
         { className: "card wide data-nodes", "data-key": "data-nodes" },
-        make("header", {}, make("h2", {}, t("nodes.healthy", { healthy: dataNodes.length - unhealthy.length, all: dataNodes.length })), summaryToggle()),
+        make(
+          "header",
+          {},
+          make("h2", {}, t("nodes.healthy", { healthy: dataNodes.length - unhealthy.length, all: dataNodes.length })),
+          summaryToggle(),
+        ),
         make("ul", {}, dataNodes.map(tile)),
       ),
     make("section", { className: "machines", "aria-label": t("nodes") }, listed.map(card)),
@@ -240,24 +377,45 @@ function serviceRows(service) {
 function groupRow(name) {
   const [service, shard] = name.split("/");
   const leader = leaderOf(name);
-  const replicas = Object.entries(state.reports).map(([node, report]) => [node, groupOf(report, name)]).filter(([node, replica]) => replica || !(shard || localReport().members.some((member) => member.data_node && member.node === Number(node))));
+  const replicas = Object.entries(state.reports)
+    .map(([node, report]) => /** @type {const} */ ([node, groupOf(report, name)]))
+    .filter(
+      ([node, replica]) =>
+        replica || !(shard || localReport().members.some((member) => member.data_node && member.node === Number(node))),
+    );
   // No reachable node may hold the shard.
+  /** @type {Partial<Admin.GroupStatus>} */
   const group = leader ?? groupOf(localReport(), name) ?? replicas[0]?.[1] ?? { store: {} };
   const [termName, term] = (group.term_label ?? "").split(" ");
-  const counts = STORE_METRICS.filter((key) => key in group.store).slice(0, 3).map((key) => t(`figure.${key}`, { count: group.store[key] }));
+  const counts = STORE_METRICS.filter((key) => key in group.store)
+    .slice(0, 3)
+    .map((key) => t(`figure.${key}`, { count: group.store[key] }));
   const rate = state.points.at(-1)?.services[service] ?? 0;
-  const appliedIndexes = replicas.map(([node, replica]) => [node, replica?.applied_index ?? 0]);
+  const appliedIndexes = replicas.map(([node, replica]) => [Number(node), replica?.applied_index ?? 0]);
   const maxIndex = Math.max(0, ...appliedIndexes.map(([, index]) => index));
   return make(
     "tr",
     { "data-key": name },
     make("th", { scope: "row" }, shard ? name : make("a", { href: `#/data/${service}` }, service)),
     make("td", {}, leader ? nodeName(leader.leader) : make("b", { className: "bad" }, t("nobody"))),
-    make("td", {}, group.protocol && [`${t(`term.${termName}`)} ${term ?? ""}`, make("span", { className: "quiet" }, ` ${group.protocol}`)]),
     make(
       "td",
       {},
-      appliedIndexes.map(([node, index]) => make("span", { className: `pip n${node % 7}`, title: t("position", { node, behind: maxIndex - index, position: index }) }, make("i", { className: maxIndex - index > MAX_LAG_ENTRIES ? "late" : "" }))),
+      group.protocol && [
+        `${t(`term.${termName}`)} ${term ?? ""}`,
+        make("span", { className: "quiet" }, ` ${group.protocol}`),
+      ],
+    ),
+    make(
+      "td",
+      {},
+      appliedIndexes.map(([node, index]) =>
+        make(
+          "span",
+          { className: `pip n${node % 7}`, title: t("position", { node, behind: maxIndex - index, position: index }) },
+          make("i", { className: maxIndex - index > MAX_LAG_ENTRIES ? "late" : "" }),
+        ),
+      ),
       make("span", { className: "quiet" }, ` ${number(maxIndex)}`),
     ),
     make("td", {}, shard ? "" : number(Math.round(rate))),
@@ -280,35 +438,77 @@ function timeline() {
     make(
       "div",
       { className: "strips" },
-      services().flatMap(groupNames).filter(isListed).map((service) =>
-        make(
-          "div",
-          { className: "strip", "data-key": service },
-          make("span", {}, service),
+      services()
+        .flatMap(groupNames)
+        .filter(isListed)
+        .map((service) =>
           make(
             "div",
-            {},
-            leaderPeriods(service, all)
-              .filter((period) => period.until > from)
-              .map((period) => make("i", { className: period.node < 0 ? "none" : `n${period.node % 7}`, style: `left: ${offset(period.from)}; width: ${width(period.from, period.until)}`, title: period.node < 0 ? t("past.nobody", { time: duration(period.until - period.from) }) : t("past.led", { node: period.node, from: time(period.from) }) }, period.node < 0 ? "" : String(period.node))),
+            { className: "strip", "data-key": service },
+            make("span", {}, service),
+            make(
+              "div",
+              {},
+              leaderPeriods(service, all)
+                .filter((period) => period.until > from)
+                .map((period) =>
+                  make(
+                    "i",
+                    {
+                      className: period.node < 0 ? "none" : `n${period.node % 7}`,
+                      style: `left: ${offset(period.from)}; width: ${width(period.from, period.until)}`,
+                      title:
+                        period.node < 0
+                          ? t("past.nobody", { time: duration(period.until - period.from) })
+                          : t("past.led", { node: period.node, from: time(period.from) }),
+                    },
+                    period.node < 0 ? "" : String(period.node),
+                  ),
+                ),
+            ),
           ),
         ),
-      ),
-      (!isSummarized() || services().flatMap(groupNames).some(isListed)) && make("div", { className: "scale quiet" }, make("time", {}, time(from)), make("time", {}, t("now"))),
+      (!isSummarized() || services().flatMap(groupNames).some(isListed)) &&
+        make("div", { className: "scale quiet" }, make("time", {}, time(from)), make("time", {}, t("now"))),
     ),
     make(
       "ol",
       { className: "events" },
-      newest.slice(0, showAllEvents ? 200 : COLLAPSED_EVENT_COUNT).map((event) => make("li", { "data-key": `${event.at_ms}-${event.kind}` }, make("time", { className: "quiet" }, time(event.at_ms)), make("span", { className: event.severity }, describeEvent(event)))),
+      newest
+        .slice(0, showAllEvents ? 200 : COLLAPSED_EVENT_COUNT)
+        .map((event) =>
+          make(
+            "li",
+            { "data-key": `${event.at_ms}-${event.kind}` },
+            make("time", { className: "quiet" }, time(event.at_ms)),
+            make("span", { className: event.severity }, describeEvent(event)),
+          ),
+        ),
     ),
-    newest.length > COLLAPSED_EVENT_COUNT && make("button", { type: "button", className: "plain", onclick: () => ((showAllEvents = !showAllEvents), scheduleRender()) }, t(showAllEvents ? "less" : "more")),
+    newest.length > COLLAPSED_EVENT_COUNT &&
+      make(
+        "button",
+        {
+          type: "button",
+          className: "plain",
+          onclick: () => {
+            showAllEvents = !showAllEvents;
+            scheduleRender();
+          },
+        },
+        t(showAllEvents ? "less" : "more"),
+      ),
   );
 }
 
 export function showCluster() {
   const timeRange = { from: plotStart(), to: state.at };
   const points = state.points.filter((point) => point.at >= timeRange.from);
-  const line = (name, className, value) => ({ name, className, points: points.filter((point) => value(point) !== null).map((point) => [point.at, value(point)]) });
+  const line = (name, className, value) => ({
+    name,
+    className,
+    points: points.filter((point) => value(point) !== null).map((point) => [point.at, value(point)]),
+  });
   const ms = (value) => duration(value);
   return [
     summary(),
@@ -316,8 +516,22 @@ export function showCluster() {
     make(
       "section",
       { className: "plots" },
-      plot("rate", t("plot.rate"), services().map((service, at) => line(service, `s${at}`, (point) => point.services[service] ?? 0)), { ...timeRange, show: (value) => number(Math.round(value)), least: 10 }),
-      plot("time", t("plot.time"), [line(t("plot.median"), "s0", (point) => point.write), line(t("plot.slow"), "s1", (point) => point.slow), line(t("plot.sync"), "s2", (point) => point.sync)], { ...timeRange, show: ms }),
+      plot(
+        "rate",
+        t("plot.rate"),
+        services().map((service, at) => line(service, `s${at}`, (point) => point.services[service] ?? 0)),
+        { ...timeRange, show: (value) => number(Math.round(value)), least: 10 },
+      ),
+      plot(
+        "time",
+        t("plot.time"),
+        [
+          line(t("plot.median"), "s0", (point) => point.write),
+          line(t("plot.slow"), "s1", (point) => point.slow),
+          line(t("plot.sync"), "s2", (point) => point.sync),
+        ],
+        { ...timeRange, show: ms },
+      ),
     ),
     make(
       "section",
@@ -329,7 +543,17 @@ export function showCluster() {
         make(
           "table",
           {},
-          make("thead", {}, make("tr", {}, ["service", "leader", "term", "replicas", "rate", "contents"].map((name) => make("th", { scope: "col" }, t(`column.${name}`))))),
+          make(
+            "thead",
+            {},
+            make(
+              "tr",
+              {},
+              ["service", "leader", "term", "replicas", "rate", "contents"].map((name) =>
+                make("th", { scope: "col" }, t(`column.${name}`)),
+              ),
+            ),
+          ),
           make("tbody", {}, services().flatMap(serviceRows)),
         ),
       ),

@@ -11,11 +11,21 @@ import { applyPreferences, preferenceControls } from "./preferences.js";
 import { hasCatalog, showServices } from "./services.js";
 import { showSessions } from "./sessions.js";
 import { showShards } from "./shards.js";
-import { scheduleRender, canModify, localReport, setRenderer, state } from "./state.js";
+import { canModify, localReport, scheduleRender, setRenderer, state } from "./state.js";
 import { hasTasks, showTasks } from "./tasks.js";
 import { t } from "./words.js";
 
-const VIEWS = { cluster: showCluster, shards: showShards, eventual: showEventual, services: showServices, agents: showAgents, data: showData, locks: showLocks, tasks: showTasks, sessions: showSessions };
+const VIEWS = {
+  cluster: showCluster,
+  shards: showShards,
+  eventual: showEventual,
+  services: showServices,
+  agents: showAgents,
+  data: showData,
+  locks: showLocks,
+  tasks: showTasks,
+  sessions: showSessions,
+};
 const IS_LISTED = { eventual: hasEventualObjects, services: hasCatalog, agents: hasCatalog, tasks: hasTasks };
 const LOGIN_LINK = /^#[\w-]{40}$/;
 
@@ -24,32 +34,57 @@ let loginError = "";
 function header() {
   const views = Object.keys(VIEWS).filter((view) => IS_LISTED[view]?.() ?? true);
   return [
-    make("a", { className: "brand", href: "#/cluster" }, make("img", { src: "/-/icon.svg", alt: "" }), make("b", {}, "Quorate"), make("span", { className: "quiet" }, state.hello?.cluster ?? "")),
+    make(
+      "a",
+      { className: "brand", href: "#/cluster" },
+      make("img", { src: "/-/icon.svg", alt: "" }),
+      make("b", {}, "Quorate"),
+      make("span", { className: "quiet" }, state.hello?.cluster ?? ""),
+    ),
     make(
       "nav",
       {},
-      views.map((view) => make("a", { href: `#/${view}`, "aria-current": view === state.view ? "page" : null }, t(`view.${view}`))),
+      views.map((view) =>
+        make("a", { href: `#/${view}`, "aria-current": view === state.view ? "page" : null }, t(`view.${view}`)),
+      ),
     ),
     make(
       "div",
       { className: "tools" },
-      state.hello && make("span", { className: "who", title: t(canModify() ? "operator.title" : "observer.title") }, t(canModify() ? "operator" : "observer"), state.hello.user && make("span", {}, ` · ${state.hello.user}`)),
+      state.hello &&
+        make(
+          "span",
+          { className: "who", title: t(canModify() ? "operator.title" : "observer.title") },
+          t(canModify() ? "operator" : "observer"),
+          state.hello.user && make("span", {}, ` · ${state.hello.user}`),
+        ),
       preferenceControls(scheduleRender),
-      localStorage.getItem("quorate-look") && make("button", { type: "button", className: "icon", title: t("log-out"), "aria-label": t("log-out"), onclick: logOut }, "⏏"),
+      localStorage.getItem("quorate-look") &&
+        make(
+          "button",
+          { type: "button", className: "icon", title: t("log-out"), "aria-label": t("log-out"), onclick: logOut },
+          "⏏",
+        ),
     ),
   ];
 }
 
 function connectionAlert() {
   if (!state.isDisconnected || state.needsLogin) return [];
-  const others = (localReport()?.members ?? []).filter((member) => member.node !== state.hello.node && addressOf(member)).slice(0, 9); // enough, even in a large cluster
+  const others = (localReport()?.members ?? [])
+    .filter((member) => member.node !== state.hello.node && addressOf(member))
+    .slice(0, 9); // enough, even in a large cluster
   return make(
     "p",
     {},
     make("b", {}, state.hello ? t("gone", { node: state.hello.node }) : t("gone.nobody")),
     " ",
     t("gone.again"),
-    others.length > 0 && [" ", t("gone.others"), others.map((member) => [" ", make("a", { href: addressOf(member) }, t("node", { node: member.node }))])],
+    others.length > 0 && [
+      " ",
+      t("gone.others"),
+      others.map((member) => [" ", make("a", { href: addressOf(member) }, t("node", { node: member.node }))]),
+    ],
   );
 }
 
@@ -59,7 +94,7 @@ async function onLoginSubmit(event) {
     loginError = "";
     await logIn({ token: new FormData(event.target).get("token") });
     followStream();
-  } catch (error) {
+  } catch {
     loginError = t("login.wrong");
   }
   scheduleRender();
@@ -72,7 +107,12 @@ function loginForm() {
     make("h1", {}, t("login")),
     make("p", {}, t("login.link")),
     make("pre", { className: "command" }, "quorate console"),
-    make("label", {}, t("login.token"), make("input", { name: "token", type: "password", required: true, autocomplete: "off" })),
+    make(
+      "label",
+      {},
+      t("login.token"),
+      make("input", { name: "token", type: "password", required: true, autocomplete: "off" }),
+    ),
     loginError && make("p", { className: "bad", role: "alert" }, loginError),
     make("button", { className: "main" }, t("login.enter")),
   );

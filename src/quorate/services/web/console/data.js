@@ -1,12 +1,12 @@
 // The data browser: a paginated tree of keys, znodes or objects, with their values and history, and an editor.
 
 import { make } from "./base.js";
-import { runAction, confirm, showForm } from "./dialogs.js";
+import { confirm, runAction, showForm } from "./dialogs.js";
 import { hasEventualObjects } from "./eventual.js";
 import { request } from "./node.js";
-import { scheduleRender, canModify, localReport, serversOf, services, shardedRouter, state } from "./state.js";
-import { bytes, number, t, time } from "./words.js";
+import { canModify, localReport, scheduleRender, serversOf, services, shardedRouter, state } from "./state.js";
 import { decode, encode, formatsOf, readable } from "./values.js";
+import { bytes, number, t, time } from "./words.js";
 
 const SEARCH_DEBOUNCE_MS = 250; // delay between the last keystroke and the search
 const EDITABLE_SERVICES = ["etcd", "zookeeper", "consul"];
@@ -46,11 +46,21 @@ async function runSearch(after = "") {
   else {
     const text = search;
     const isQuery = service === "objects" && /^[^/?]+\?.*=/.test(text);
-    const parameters = isQuery ? { view: "query", search, after } : { view: "entries", path: "", search: encode(search), after };
+    const parameters = isQuery
+      ? { view: "query", search, after }
+      : { view: "entries", path: "", search: encode(search), after };
     const right = isQuery && canModify() ? "change" : "look";
-    const page = await request(query(parameters), { right }).catch((error) => ({ entries: [], next: after, problem: error.message }));
+    const page = await request(query(parameters), { right }).catch((error) => ({
+      entries: [],
+      next: after,
+      problem: error.message,
+    }));
     if (text !== search) return;
-    searchResults = { entries: after ? [...searchResults.entries, ...page.entries] : page.entries, next: page.next, problem: page.problem };
+    searchResults = {
+      entries: after ? [...searchResults.entries, ...page.entries] : page.entries,
+      next: page.next,
+      problem: page.problem,
+    };
   }
   scheduleRender();
 }
@@ -64,7 +74,10 @@ function onSearchInput(event) {
 /** Return whether a directory is expanded, and its cached listing is not known to predate the key `path`. */
 function isRevealed(directory, path) {
   const cached = directories.get(keyOf(directory));
-  return cached?.isOpen && (cached.next || cached.entries.some((entry) => entry.path === path || path.startsWith(directoryOf(entry))));
+  return (
+    cached?.isOpen &&
+    (cached.next || cached.entries.some((entry) => entry.path === path || path.startsWith(directoryOf(entry))))
+  );
 }
 
 /** Expand all ancestor directories of a key. */
@@ -98,7 +111,8 @@ async function remove() {
   if (await runAction(() => request("/delete", { body: { service, path }, right: "change" }))) {
     item = null;
     updateUrl(null);
-    for (const directory of directories.values()) directory.entries = directory.entries.filter((entry) => entry.path !== path);
+    for (const directory of directories.values())
+      directory.entries = directory.entries.filter((entry) => entry.path !== path);
     if (searchResults) searchResults.entries = searchResults.entries.filter((entry) => entry.path !== path);
     scheduleRender();
   }
@@ -111,18 +125,36 @@ const valueField = (value) => make("textarea", { className: "mono", rows: 12, sp
 /** Return a function that sends a write to the current service, unless that service has been disabled meanwhile. */
 function writer() {
   const [shownService, shownGroup] = [service, group];
-  return (fields) => (groupOf(shownService) === shownGroup ? request("/put", { body: { service: shownService, ...fields }, right: "change" }) : { problem: t("edit.disabled") });
+  return (fields) =>
+    groupOf(shownService) === shownGroup
+      ? request("/put", { body: { service: shownService, ...fields }, right: "change" })
+      : { problem: t("edit.disabled") };
 }
 
 async function create() {
   const parent = item?.path.slice(0, item.path.lastIndexOf("/") + 1) || (service === "zookeeper" ? "/" : "");
-  const name = make("input", { className: "mono", required: true, spellcheck: false, autocomplete: "off", value: decode(parent) ?? "" });
+  const name = make("input", {
+    className: "mono",
+    required: true,
+    spellcheck: false,
+    autocomplete: "off",
+    value: decode(parent) ?? "",
+  });
   const value = valueField("");
-  const fields = [make("label", {}, t("edit.key"), name), make("label", {}, t("edit.value"), value), service === "zookeeper" && make("p", { className: "quiet" }, t("create.znode"))];
+  const fields = [
+    make("label", {}, t("edit.key"), name),
+    make("label", {}, t("edit.value"), value),
+    service === "zookeeper" && make("p", { className: "quiet" }, t("create.znode")),
+  ];
   const write = writer();
   let path;
-  if (!(await showForm(t("create.title", { service }), fields, () => write({ path: (path = encode(name.value)), value: value.value })))) return;
-  for (const key of [...directories.keys()]) if (keyOf(path).startsWith(key) && key !== keyOf("")) directories.delete(key);
+  const submit = () => {
+    path = encode(name.value);
+    return write({ path, value: value.value });
+  };
+  if (!(await showForm(t("create.title", { service }), fields, submit))) return;
+  for (const key of [...directories.keys()])
+    if (keyOf(path).startsWith(key) && key !== keyOf("")) directories.delete(key);
   await Promise.all([open(path), load(""), runSearch()]);
   await reveal(path);
 }
@@ -134,7 +166,9 @@ async function edit() {
   const lineEnding = original.includes("\r\n") ? "\r\n" : "\n"; // a text field turns CRLF into LF
   const fields = [make("label", {}, t("edit.value"), value), make("p", { className: "quiet" }, t("edit.text"))];
   const write = writer();
-  await showForm(t("edit.title", { name: readable(path) }), fields, () => write({ path, revision, value: value.value.replaceAll("\n", lineEnding) }));
+  await showForm(t("edit.title", { name: readable(path) }), fields, () =>
+    write({ path, revision, value: value.value.replaceAll("\n", lineEnding) }),
+  );
   // After a conflict, this shows the other client's value.
   if (item?.path === path) await open(path);
 }
@@ -179,7 +213,22 @@ function branch({ entries, next: more }, path, level, next = () => load(path, mo
     "ul",
     { role: level === 1 ? "tree" : "group", "aria-label": level === 1 ? service : null },
     entries.map((entry) => row(entry, level)),
-    more && make("li", { role: "none", "data-key": "\nmore" }, make("button", { type: "button", role: "treeitem", className: "row more", style: `padding-left: ${level * 1.1 + 0.6}rem`, onclick: next }, t("more"))),
+    more &&
+      make(
+        "li",
+        { role: "none", "data-key": "\nmore" },
+        make(
+          "button",
+          {
+            type: "button",
+            role: "treeitem",
+            className: "row more",
+            style: `padding-left: ${level * 1.1 + 0.6}rem`,
+            onclick: next,
+          },
+          t("more"),
+        ),
+      ),
   );
 }
 
@@ -190,15 +239,21 @@ function onTreeKeyDown(event) {
   const expanded = current?.getAttribute("aria-expanded");
   const steps = { ArrowDown: index + 1, ArrowUp: index - 1, Home: 0, End: rows.length - 1 };
   if (event.key in steps) rows[steps[event.key]]?.focus();
-  else if ((event.key === "ArrowRight" && expanded === "false") || (event.key === "ArrowLeft" && expanded === "true")) current.click();
-  else if (event.key === "ArrowLeft") rows.slice(0, index).findLast((entry) => entry.ariaLevel < current.ariaLevel)?.focus();
+  else if ((event.key === "ArrowRight" && expanded === "false") || (event.key === "ArrowLeft" && expanded === "true"))
+    current.click();
+  else if (event.key === "ArrowLeft")
+    rows
+      .slice(0, index)
+      .findLast((entry) => entry.ariaLevel < current.ariaLevel)
+      ?.focus();
   else return;
   event.preventDefault();
 }
 
 // --- value details ----------------------------------------------------------------------------------
 
-const formatMetadata = (name, value) => (name.endsWith("_ms") ? (value ? time(value) : t("unknown-time")) : typeof value === "number" ? number(value) : value);
+const formatMetadata = (name, value) =>
+  name.endsWith("_ms") ? (value ? time(value) : t("unknown-time")) : typeof value === "number" ? number(value) : value;
 
 function detail() {
   if (!item) return make("p", { className: "quiet hint" }, t("data.choose"));
@@ -212,7 +267,12 @@ function detail() {
       "header",
       {},
       make("h2", { className: "mono" }, readable(item.path)),
-      mayEdit && make("button", { type: "button", disabled: Boolean(item.edit_obstacle) || historyIndex > 0, onclick: edit }, t("edit")),
+      mayEdit &&
+        make(
+          "button",
+          { type: "button", disabled: Boolean(item.edit_obstacle) || historyIndex > 0, onclick: edit },
+          t("edit"),
+        ),
       canModify() && make("button", { type: "button", onclick: remove }, t("delete")),
     ),
     version.value === null
@@ -221,21 +281,62 @@ function detail() {
           make(
             "div",
             { className: "tabs", role: "group", "aria-label": t("data.form") },
-            Object.keys(formats).map((name) => make("button", { type: "button", "aria-pressed": String(name === chosen), onclick: () => ((selectedFormat = name), scheduleRender()) }, t(`form.${name}`))),
+            Object.keys(formats).map((name) =>
+              make(
+                "button",
+                {
+                  type: "button",
+                  "aria-pressed": String(name === chosen),
+                  onclick: () => {
+                    selectedFormat = name;
+                    scheduleRender();
+                  },
+                },
+                t(`form.${name}`),
+              ),
+            ),
             make("span", { className: "quiet" }, bytes(version.size_bytes)),
           ),
           make("pre", { className: `value ${chosen}`, tabIndex: 0 }, formats[chosen]()),
-          version.size_bytes > version.value.length && make("p", { className: "quiet" }, t("data.cut", { size: bytes(version.value.length) })),
+          version.size_bytes > version.value.length &&
+            make("p", { className: "quiet" }, t("data.cut", { size: bytes(version.value.length) })),
         ],
     mayEdit && item.edit_obstacle && make("p", { className: "quiet" }, t(`edit.obstacle.${item.edit_obstacle}`)),
-    make("dl", { className: "facts" }, Object.entries(item.metadata).map(([name, value]) => make("div", {}, make("dt", {}, t(`fact.${name}`)), make("dd", {}, formatMetadata(name, value))))),
+    make(
+      "dl",
+      { className: "facts" },
+      Object.entries(item.metadata).map(([name, value]) =>
+        make("div", {}, make("dt", {}, t(`fact.${name}`)), make("dd", {}, formatMetadata(name, value))),
+      ),
+    ),
     item.history.length > 1 && [
       make("h3", {}, t("data.history")),
       make(
         "ol",
         { className: "history" },
         item.history.map((entry, index) =>
-          make("li", {}, make("button", { type: "button", "aria-pressed": String(index === historyIndex), onclick: () => ((historyIndex = index), scheduleRender()) }, make("b", {}, t("revision", { revision: entry.revision })), make("span", { className: "quiet" }, entry.at_ms ? `${time(entry.at_ms)} · ` : "", bytes(entry.size_bytes)))),
+          make(
+            "li",
+            {},
+            make(
+              "button",
+              {
+                type: "button",
+                "aria-pressed": String(index === historyIndex),
+                onclick: () => {
+                  historyIndex = index;
+                  scheduleRender();
+                },
+              },
+              make("b", {}, t("revision", { revision: entry.revision })),
+              make(
+                "span",
+                { className: "quiet" },
+                entry.at_ms ? `${time(entry.at_ms)} · ` : "",
+                bytes(entry.size_bytes),
+              ),
+            ),
+          ),
         ),
       ),
     ],
@@ -261,7 +362,8 @@ function hasData(name) {
 
 export function showData() {
   const [, requestedService, path] = /^(\w*)\/?(.*)$/.exec(state.subpath);
-  const chosen = [requestedService, service].find((name) => services().includes(name)) ?? services().find(hasData) ?? services()[0];
+  const chosen =
+    [requestedService, service].find((name) => services().includes(name)) ?? services().find(hasData) ?? services()[0];
   // A path from a disabled service must not select the item with the same path in another service.
   if (chosen !== service || groupOf(chosen) !== group) selectService(chosen, chosen === requestedService ? path : "");
   else if (path && requestedService === service && decodeURIComponent(path) !== item?.path && !item?.isMissing) {
@@ -276,14 +378,31 @@ export function showData() {
     make(
       "div",
       { className: "card tree" },
-      make("div", { className: "tabs" }, services().map((name) => make("a", { href: `#/data/${name}`, "aria-current": name === service ? "true" : null }, name)), canModify() && EDITABLE_SERVICES.includes(service) && make("button", { type: "button", className: "create", onclick: create }, t("create"))),
-      make("input", { type: "search", placeholder: t(service === "objects" ? "data.query" : "data.search"), "aria-label": t("data.search"), oninput: onSearchInput }),
+      make(
+        "div",
+        { className: "tabs" },
+        services().map((name) =>
+          make("a", { href: `#/data/${name}`, "aria-current": name === service ? "true" : null }, name),
+        ),
+        canModify() &&
+          EDITABLE_SERVICES.includes(service) &&
+          make("button", { type: "button", className: "create", onclick: create }, t("create")),
+      ),
+      make("input", {
+        type: "search",
+        placeholder: t(service === "objects" ? "data.query" : "data.search"),
+        "aria-label": t("data.search"),
+        oninput: onSearchInput,
+      }),
       make(
         "div",
         { className: "rows", onkeydown: onTreeKeyDown },
         searchResults ? branch(searchResults, "", 1, () => runSearch(searchResults.next)) : root && branch(root, "", 1),
         searchResults?.problem && make("p", { className: "bad hint", role: "alert" }, searchResults.problem),
-        !searchResults?.problem && !searchResults?.next && (searchResults ?? root)?.entries.length === 0 && make("p", { className: "quiet hint" }, t(searchResults ? "data.none" : "data.empty")),
+        !searchResults?.problem &&
+          !searchResults?.next &&
+          (searchResults ?? root)?.entries.length === 0 &&
+          make("p", { className: "quiet hint" }, t(searchResults ? "data.none" : "data.empty")),
       ),
     ),
     make("div", { className: "card detail", "aria-live": "polite" }, detail()),

@@ -4,7 +4,7 @@ import { $, make } from "./base.js";
 import { t } from "./words.js";
 
 function openDialog(...content) {
-  const dialog = $("dialog");
+  const dialog = /** @type {HTMLDialogElement} */ ($("dialog"));
   dialog.replaceChildren(...content.flat());
   dialog.showModal();
   return dialog;
@@ -33,9 +33,25 @@ export function choose(title, choices) {
   const dialog = openDialog(
     make("h2", {}, title),
     choices.map(({ label, text, run }) =>
-      make("button", { type: "button", className: "choice", onclick: () => (dialog.close(), run()) }, make("b", {}, label), make("span", { className: "quiet" }, text)),
+      make(
+        "button",
+        {
+          type: "button",
+          className: "choice",
+          onclick: () => {
+            dialog.close();
+            run();
+          },
+        },
+        make("b", {}, label),
+        make("span", { className: "quiet" }, text),
+      ),
     ),
-    make("div", { className: "buttons" }, make("button", { type: "button", onclick: () => dialog.close() }, t("cancel"))),
+    make(
+      "div",
+      { className: "buttons" },
+      make("button", { type: "button", onclick: () => dialog.close() }, t("cancel")),
+    ),
   );
   dialog.onclose = null;
 }
@@ -44,7 +60,11 @@ export function showMessage(title, text) {
   const dialog = openDialog(
     make("h2", {}, title),
     make("p", {}, text),
-    make("div", { className: "buttons" }, make("button", { type: "button", className: "main", onclick: () => dialog.close() }, t("close"))),
+    make(
+      "div",
+      { className: "buttons" },
+      make("button", { type: "button", className: "main", onclick: () => dialog.close() }, t("close")),
+    ),
   );
   dialog.onclose = null;
 }
@@ -55,7 +75,9 @@ async function failureOf(change) {
     const { problem, danger, done } = await change();
     return done ? null : [t("not-done"), problem ?? danger ?? t("not-done.why")];
   } catch (error) {
-    return error.isRejection ? [t("not-done"), error.message] : [t("in-doubt"), t("in-doubt.text", { problem: error.message })];
+    return error.isRejection
+      ? [t("not-done"), error.message]
+      : [t("in-doubt"), t("in-doubt.text", { problem: error.message })];
   }
 }
 
@@ -66,7 +88,10 @@ export async function runAction(change) {
   return !failure;
 }
 
-/** Show a form that runs `change` when it is submitted, and keeps its input if that fails. Resolves to whether it succeeded. */
+/**
+ * Show a form that runs `change` when it is submitted, and keeps its input if that fails. Resolves to whether it
+ * succeeded.
+ */
 export function showForm(title, fields, change) {
   return new Promise((resolve) => {
     const message = make("div", { role: "alert" });
@@ -83,7 +108,14 @@ export function showForm(title, fields, change) {
       else if (failure) message.append(make("b", { className: "bad" }, failure[0]), make("p", {}, failure[1]));
       else dialog.close("yes");
     };
-    const form = make("form", { className: "editor", onsubmit }, make("h2", {}, title), fields, message, make("div", { className: "buttons" }, cancel, save));
+    const form = make(
+      "form",
+      { className: "editor", onsubmit },
+      make("h2", {}, title),
+      fields,
+      message,
+      make("div", { className: "buttons" }, cancel, save),
+    );
     const dialog = openDialog(form);
     dialog.returnValue = "";
     dialog.onclose = () => resolve(dialog.returnValue === "yes");

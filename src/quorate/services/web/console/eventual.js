@@ -9,8 +9,12 @@ import { bytes, duration, list, number, t } from "./words.js";
 
 const MAX_LAG_MS = 1_000; // a shorter lag is ordinary replication delay
 
-/** Return a report's statistics of eventually consistent objects, or undefined if the node has no such classes or data. */
-const statsOf = (report) => report?.routers?.map((router) => router.frontend).find((stats) => "eventual_objects" in stats);
+/**
+ * Return a report's statistics of eventually consistent objects, or undefined if the node has no such classes or data.
+ * @param {Admin.ConsoleStatus} report
+ */
+const statsOf = (report) =>
+  report?.routers?.map((router) => router.frontend).find((stats) => "eventual_objects" in stats);
 
 export const hasEventualObjects = () => Object.values(state.reports).some(statsOf);
 
@@ -41,7 +45,12 @@ function summary(nodes) {
     "section",
     { className: `summary ${problems.length ? "warn" : "good"}`, "data-key": "summary", "aria-live": "polite" },
     make("i", { className: "light", "aria-hidden": "true" }),
-    make("div", {}, make("h1", {}, problems[0] ?? t("eventual.well")), make("p", { className: "quiet" }, [...problems.slice(1), t("eventual.purpose")].join(" · "))),
+    make(
+      "div",
+      {},
+      make("h1", {}, problems[0] ?? t("eventual.well")),
+      make("p", { className: "quiet" }, [...problems.slice(1), t("eventual.purpose")].join(" · ")),
+    ),
   );
 }
 
@@ -54,21 +63,46 @@ function isListed(node) {
 
 function nodeRow(node) {
   const stats = statsOf(state.reports[node]);
-  const cell = ([, format, isHighlighted]) => make("td", { className: stats && isHighlighted?.(stats) ? "figure warn" : "figure" }, stats ? format(stats) : "–");
-  return make("tr", { "data-key": node }, make("th", { scope: "row" }, nodeName(node), !state.reports[node] && [" ", make("span", { className: "bad" }, t("silent"))]), COLUMNS.map(cell));
+  const cell = ([, format, isHighlighted]) =>
+    make("td", { className: stats && isHighlighted?.(stats) ? "figure warn" : "figure" }, stats ? format(stats) : "–");
+  return make(
+    "tr",
+    { "data-key": node },
+    make(
+      "th",
+      { scope: "row" },
+      nodeName(node),
+      !state.reports[node] && [" ", make("span", { className: "bad" }, t("silent"))],
+    ),
+    COLUMNS.map(cell),
+  );
 }
 
 export function showEventual() {
   if (!hasEventualObjects()) return make("p", { className: "quiet waiting" }, t("eventual.none"));
-  const nodes = [...new Set([...localReport().members.map((member) => member.node), ...Object.keys(state.reports).map(Number)])].sort((a, b) => a - b);
-  const headers = [make("th", { scope: "col" }, t("column.member")), COLUMNS.map(([name]) => make("th", { scope: "col", className: "figure" }, t(`column.${name}`)))];
+  const nodes = [
+    ...new Set([...localReport().members.map((member) => member.node), ...Object.keys(state.reports).map(Number)]),
+  ].sort((a, b) => a - b);
+  const headers = [
+    make("th", { scope: "col" }, t("column.member")),
+    COLUMNS.map(([name]) => make("th", { scope: "col", className: "figure" }, t(`column.${name}`))),
+  ];
   return [
     summary(nodes),
     make(
       "section",
       { className: "card wide placement", "data-key": "eventual" },
       make("h2", { id: "eventual-title" }, t("eventual.title")),
-      make("div", { className: "scrolls", role: "region", tabIndex: 0, "aria-labelledby": "eventual-title" }, make("table", {}, make("thead", {}, make("tr", {}, headers)), make("tbody", {}, nodes.filter(isListed).map(nodeRow)))),
+      make(
+        "div",
+        { className: "scrolls", role: "region", tabIndex: 0, "aria-labelledby": "eventual-title" },
+        make(
+          "table",
+          {},
+          make("thead", {}, make("tr", {}, headers)),
+          make("tbody", {}, nodes.filter(isListed).map(nodeRow)),
+        ),
+      ),
       summaryToggle(),
       make("p", { className: "quiet" }, t("eventual.notes")),
     ),

@@ -4,36 +4,61 @@ import { services, state } from "./state.js";
 import { duration, t } from "./words.js";
 
 const DUPLICATE_WINDOW_MS = 5_000;
-const REASON_PRIORITY = ["transferred", "leader_stopped", "leader_disconnected", "stepped_down", "leader_timed_out", "reelected", "first_leader"]; // most specific first
+const REASON_PRIORITY = [
+  "transferred",
+  "leader_stopped",
+  "leader_disconnected",
+  "stepped_down",
+  "leader_timed_out",
+  "reelected",
+  "first_leader",
+]; // most specific first
 const SEVERITIES = { peer_disconnected: "bad", stall: "warn", member_removed: "warn" };
 
 /** Return the deduplicated events of all nodes, oldest first. */
 export function mergedEvents() {
-  const all = Object.entries(state.events).flatMap(([by, events]) => events.map((event) => ({ ...event, by: Number(by) })));
+  const all = Object.entries(state.events).flatMap(([by, events]) =>
+    events.map((event) => ({ ...event, by: Number(by) })),
+  );
   all.sort((a, other) => a.at_ms - other.at_ms);
   const merged = [];
   const electionsByTerm = new Map();
   const transferReasons = new Map();
-  for (const event of all) if (event.kind === "leadership_transferred") transferReasons.set(`${event.service} ${event.term}`, event.reason);
-  const firstElectionMs = all.find((event) => event.kind === "leader_elected")?.at_ms ?? 0; // ignore connection events during cluster startup
+  for (const event of all)
+    if (event.kind === "leadership_transferred") transferReasons.set(`${event.service} ${event.term}`, event.reason);
+  // Ignore connection events during cluster startup.
+  const firstElectionMs = all.find((event) => event.kind === "leader_elected")?.at_ms ?? 0;
   const disconnected = new Set();
   for (const event of all) {
     if (event.at_ms < firstElectionMs) continue;
-    if (event.kind === "leadership_transferred" || (event.service && !services().includes(event.service.split("/")[0]))) continue;
+    if (event.kind === "leadership_transferred" || (event.service && !services().includes(event.service.split("/")[0])))
+      continue;
     if (event.kind === "leader_elected") {
       const key = `${event.service} ${event.term ?? 0}`;
       const existing = electionsByTerm.get(key);
-      if (transferReasons.has(key)) Object.assign(event, { reason: "transferred", transferReason: transferReasons.get(key) });
+      if (transferReasons.has(key))
+        Object.assign(event, { reason: "transferred", transferReason: transferReasons.get(key) });
       if (!existing) {
         electionsByTerm.set(key, event);
         merged.push(event);
       } else if (REASON_PRIORITY.indexOf(event.reason) < REASON_PRIORITY.indexOf(existing.reason)) {
-        Object.assign(existing, { reason: event.reason, previous_leader: event.previous_leader, duration_ms: Math.max(existing.duration_ms ?? 0, event.duration_ms ?? 0) });
+        Object.assign(existing, {
+          reason: event.reason,
+          previous_leader: event.previous_leader,
+          duration_ms: Math.max(existing.duration_ms ?? 0, event.duration_ms ?? 0),
+        });
       }
       continue;
     }
     const isAboutPeer = event.kind !== "stall";
-    if (isAboutPeer && merged.some((other) => other.kind === event.kind && other.node === event.node && event.at_ms - other.at_ms < DUPLICATE_WINDOW_MS)) continue;
+    if (
+      isAboutPeer &&
+      merged.some(
+        (other) =>
+          other.kind === event.kind && other.node === event.node && event.at_ms - other.at_ms < DUPLICATE_WINDOW_MS,
+      )
+    )
+      continue;
     if (event.kind === "peer_connected" && !disconnected.delete(event.node)) continue;
     if (event.kind === "peer_disconnected" || event.kind === "peer_stopping") disconnected.add(event.node);
     merged.push(event);
@@ -45,7 +70,9 @@ export function mergedEvents() {
 /** Return a service's leadership periods as [{ node, from, until }]. `node` is -1 for a period without a leader. */
 export function leaderPeriods(service, all) {
   // Until the first reshard, shard 0 has the name of its service.
-  const elections = all.filter((event) => event.kind === "leader_elected" && [event.service, `${event.service}/0`].includes(service));
+  const elections = all.filter(
+    (event) => event.kind === "leader_elected" && [event.service, `${event.service}/0`].includes(service),
+  );
   const periods = [];
   for (const [index, event] of elections.entries()) {
     const previous = periods.at(-1);
@@ -53,12 +80,25 @@ export function leaderPeriods(service, all) {
       previous.until = event.at_ms - (event.duration_ms ?? 0);
       if (event.duration_ms) periods.push({ node: -1, from: previous.until, until: event.at_ms });
     }
-    periods.push({ node: event.node ?? -1, from: event.at_ms, until: index === elections.length - 1 ? state.at : event.at_ms });
+    periods.push({
+      node: event.node ?? -1,
+      from: event.at_ms,
+      until: index === elections.length - 1 ? state.at : event.at_ms,
+    });
   }
   return periods;
 }
 
-export function describeEvent({ kind, service, node = -1, previous_leader = -1, reason, transferReason, duration_ms, by }) {
+export function describeEvent({
+  kind,
+  service,
+  node = -1,
+  previous_leader = -1,
+  reason,
+  transferReason,
+  duration_ms,
+  by,
+}) {
   if (kind === "stall") return t(`event.stall.${reason}`, { by, time: duration(duration_ms) });
   if (kind !== "leader_elected") return t(`event.${kind}`, { node });
   const cause = t(`election.${reason}`, { previous_leader, reason: transferReason && t(`reason.${transferReason}`) });

@@ -3,19 +3,23 @@
 // The cookie alone grants no access: each request also carries a key that only this page knows. The event stream uses
 // the read-only key, because it is retried continuously while the node is down.
 
-import { onStreamEvent, state, scheduleRender } from "./state.js";
+import { onStreamEvent, scheduleRender, state } from "./state.js";
 
 const STREAM_TIMEOUT_MS = 4_000; // the node is considered unreachable after this long without data
 const RECONNECT_DELAY_MS = 400;
 
-const authHeaders = (permission) => (localStorage.getItem(`quorate-${permission}`) ? { "quorate-key": localStorage.getItem(`quorate-${permission}`) } : {});
+const authHeaders = (permission) =>
+  localStorage.getItem(`quorate-${permission}`) ? { "quorate-key": localStorage.getItem(`quorate-${permission}`) } : {};
 
 /**
  * Send a GET, or a POST if `body` is given, and return the JSON response. Throws the node's error message on failure.
  * The error has `isRejection` if the node certainly did not execute the request.
+ * @param {string} path
+ * @param {{ body?: object, right?: string }} [options]
  */
 export async function request(path, { body, right: permission = "look" } = {}) {
   const headers = authHeaders(permission);
+  /** @type {RequestInit} */
   const options = { headers, cache: "no-store" };
   if (body !== undefined) {
     headers["content-type"] = "application/json";
@@ -47,7 +51,11 @@ export async function followStream() {
     const abort = new AbortController();
     let idleTimer = setTimeout(() => abort.abort(), STREAM_TIMEOUT_MS);
     try {
-      const response = await fetch("/-/stream", { headers: authHeaders("look"), cache: "no-store", signal: abort.signal });
+      const response = await fetch("/-/stream", {
+        headers: authHeaders("look"),
+        cache: "no-store",
+        signal: abort.signal,
+      });
       if (response.status === 401) {
         state.needsLogin = true;
         state.isDisconnected = false;
@@ -80,7 +88,10 @@ export async function followStream() {
   }
 }
 
-/** Return the URL of a member's console, or null if it has no admin address. */
+/**
+ * Return the URL of a member's console, or null if it has no admin address.
+ * @param {Admin.MemberStatus} member
+ */
 export function addressOf(member) {
   const [, host, port] = /^(.*):(\d+)$/.exec(member.admin || "") ?? [];
   if (!port) return null;

@@ -30,11 +30,17 @@ export function plot(id, title, lines, { from, to, show, least = 1 }) {
   const y = (value) => HEIGHT - (value / yMax) * (HEIGHT - 4) - 1;
   const isHovered = hovered.plot === id;
   const at = isHovered ? from + hovered.fraction * (to - from) : to;
-  const nearest = (points) => points.reduce((best, point) => (Math.abs(point[0] - at) < Math.abs((best?.[0] ?? Infinity) - at) ? point : best), null);
+  const nearest = (points) =>
+    points.reduce(
+      (best, point) => (Math.abs(point[0] - at) < Math.abs((best?.[0] ?? Infinity) - at) ? point : best),
+      null,
+    );
   const svg = draw(
     "svg",
     { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
-    [0.5, 1].map((fraction) => draw("line", { class: "grid", x1: 0, x2: WIDTH, y1: y(yMax * fraction), y2: y(yMax * fraction) })),
+    [0.5, 1].map((fraction) =>
+      draw("line", { class: "grid", x1: 0, x2: WIDTH, y1: y(yMax * fraction), y2: y(yMax * fraction) }),
+    ),
     draw("line", { class: "axis", x1: 0, x2: WIDTH, y1: HEIGHT - 0.5, y2: HEIGHT - 0.5 }),
     lines.map((line) => draw("path", { class: line.className, d: pathOf(line.points, x, y, 16_000) })),
     isHovered && draw("line", { class: "cursor", x1: x(at), x2: x(at), y1: 0, y2: HEIGHT }),
@@ -53,13 +59,27 @@ export function plot(id, title, lines, { from, to, show, least = 1 }) {
       make("h2", {}, title),
       lines.map((line) => {
         const value = nearest(line.points);
-        return make("span", { className: `legend ${line.className}` }, make("i", {}), line.name, " ", make("b", {}, value ? show(value[1]) : "–"));
+        return make(
+          "span",
+          { className: `legend ${line.className}` },
+          make("i", {}),
+          line.name,
+          " ",
+          make("b", {}, value ? show(value[1]) : "–"),
+        );
       }),
       isHovered && make("time", { className: "quiet" }, time(at)),
     ),
     make(
       "div",
-      { className: "area", onpointermove: onPointerMove, onpointerleave: () => ((hovered.plot = ""), scheduleRender()) },
+      {
+        className: "area",
+        onpointermove: onPointerMove,
+        onpointerleave: () => {
+          hovered.plot = "";
+          scheduleRender();
+        },
+      },
       svg,
       make("span", { className: "most quiet" }, show(yMax)),
     ),
@@ -69,6 +89,15 @@ export function plot(id, title, lines, { from, to, show, least = 1 }) {
 /** Render a small chart without axes or labels. */
 export function sparkline(points, from, to) {
   const yMax = Math.max(1, ...points.map(([, value]) => value));
-  const path = pathOf(points, (at) => ((at - from) / (to - from)) * 100, (value) => 23 - (value / yMax) * 21, 16_000);
-  return draw("svg", { class: "spark", viewBox: "0 0 100 24", preserveAspectRatio: "none", "aria-hidden": "true" }, draw("path", { d: path }));
+  const path = pathOf(
+    points,
+    (at) => ((at - from) / (to - from)) * 100,
+    (value) => 23 - (value / yMax) * 21,
+    16_000,
+  );
+  return draw(
+    "svg",
+    { class: "spark", viewBox: "0 0 100 24", preserveAspectRatio: "none", "aria-hidden": "true" },
+    draw("path", { d: path }),
+  );
 }

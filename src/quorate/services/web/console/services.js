@@ -12,24 +12,61 @@ let onlyUnhealthy = false;
 
 export const hasCatalog = () => services().includes(CATALOG_SERVICE);
 
-export const disabledHint = () => make("div", { className: "card hint" }, make("p", {}, t("services.disabled")), make("pre", { className: "command" }, "quorate service enable consul"));
+export const disabledHint = () =>
+  make(
+    "div",
+    { className: "card hint" },
+    make("p", {}, t("services.disabled")),
+    make("pre", { className: "command" }, "quorate service enable consul"),
+  );
 
 export const statusChip = (status, text) => make("span", { className: `chip health ${COLORS[status]}` }, text);
 
 export function checkItem(check) {
   const showsOutput = check.status !== "passing" && check.output;
-  return make("li", {}, statusChip(check.status, t(`health.${check.status}`)), " ", check.name, showsOutput && make("small", { className: "quiet mono" }, check.output));
+  return make(
+    "li",
+    {},
+    statusChip(check.status, t(`health.${check.status}`)),
+    " ",
+    check.name,
+    showsOutput && make("small", { className: "quiet mono" }, check.output),
+  );
 }
 
 function instanceRow(instance) {
   return make(
     "tr",
     { "data-key": `${instance.node}\n${instance.id}` },
-    make("th", { scope: "row" }, make("span", { className: `node ${COLORS[instance.status]}` }, make("i", { role: "img", "aria-label": t(`health.${instance.status}`) })), " ", instance.id),
+    make(
+      "th",
+      { scope: "row" },
+      make(
+        "span",
+        { className: `node ${COLORS[instance.status]}` },
+        make("i", { role: "img", "aria-label": t(`health.${instance.status}`) }),
+      ),
+      " ",
+      instance.id,
+    ),
     make("td", {}, instance.node),
     make("td", { className: "mono" }, instance.address),
-    make("td", {}, make("div", { className: "paths" }, instance.tags.map((tag) => make("span", { className: "chip" }, tag)))),
-    make("td", {}, instance.checks.length ? make("ul", {}, instance.checks.map(checkItem)) : make("span", { className: "quiet" }, t("nothing"))),
+    make(
+      "td",
+      {},
+      make(
+        "div",
+        { className: "paths" },
+        instance.tags.map((tag) => make("span", { className: "chip" }, tag)),
+      ),
+    ),
+    make(
+      "td",
+      {},
+      instance.checks.length
+        ? make("ul", {}, instance.checks.map(checkItem))
+        : make("span", { className: "quiet" }, t("nothing")),
+    ),
   );
 }
 
@@ -38,8 +75,32 @@ function card({ name, counts, instances }) {
   return make(
     "section",
     { className: "card", "data-key": name, "aria-label": name },
-    make("header", {}, make("h2", {}, name), Object.keys(COLORS).map((status) => counts[status] > 0 && statusChip(status, `${number(counts[status])} ${t(`health.${status}`)}`))),
-    make("div", { className: "scrolls" }, make("table", {}, make("thead", {}, make("tr", {}, COLUMNS.map((column) => make("th", { scope: "col" }, t(`column.${column}`))))), make("tbody", {}, instances.map(instanceRow)))),
+    make(
+      "header",
+      {},
+      make("h2", {}, name),
+      Object.keys(COLORS).map(
+        (status) => counts[status] > 0 && statusChip(status, `${number(counts[status])} ${t(`health.${status}`)}`),
+      ),
+    ),
+    make(
+      "div",
+      { className: "scrolls" },
+      make(
+        "table",
+        {},
+        make(
+          "thead",
+          {},
+          make(
+            "tr",
+            {},
+            COLUMNS.map((column) => make("th", { scope: "col" }, t(`column.${column}`))),
+          ),
+        ),
+        make("tbody", {}, instances.map(instanceRow)),
+      ),
+    ),
     hidden > 0 && make("p", { className: "quiet" }, t("others", { count: hidden })),
   );
 }
@@ -49,13 +110,31 @@ export function showServices() {
   if (!hasCatalog()) return make("section", { className: "catalog" }, title, disabledHint());
   const catalog = fetchView("services", [CATALOG_SERVICE], canModify() ? "change" : "look")[CATALOG_SERVICE];
   const shown = (catalog?.services ?? []).filter(({ counts }) => !onlyUnhealthy || counts.warning || counts.critical);
-  const tab = (value, label) => make("button", { type: "button", "aria-pressed": String(value === onlyUnhealthy), onclick: () => ((onlyUnhealthy = value), scheduleRender()) }, label);
+  const tab = (value, label) =>
+    make(
+      "button",
+      {
+        type: "button",
+        "aria-pressed": String(value === onlyUnhealthy),
+        onclick: () => {
+          onlyUnhealthy = value;
+          scheduleRender();
+        },
+      },
+      label,
+    );
   return make(
     "section",
     { className: "catalog" },
-    make("header", {}, title, make("div", { className: "tabs" }, tab(false, t("all")), tab(true, t("services.unhealthy")))),
+    make(
+      "header",
+      {},
+      title,
+      make("div", { className: "tabs" }, tab(false, t("all")), tab(true, t("services.unhealthy"))),
+    ),
     shown.map(card),
     shown.length === 0 && make("p", { className: "card hint" }, t(catalog ? "services.none" : "waiting")),
-    catalog?.count > catalog?.services.length && make("p", { className: "quiet" }, t("others", { count: catalog.count - catalog.services.length })),
+    catalog?.count > catalog?.services.length &&
+      make("p", { className: "quiet" }, t("others", { count: catalog.count - catalog.services.length })),
   );
 }

@@ -3,17 +3,37 @@
 import { make } from "./base.js";
 import { nodeName } from "./cluster.js";
 import { fetchView } from "./fresh.js";
-import { duration, number, t } from "./words.js";
 import { readable } from "./values.js";
+import { duration, number, t } from "./words.js";
 
-const link = (service, path) => make("a", { className: "mono", href: `#/data/${service}/${encodeURIComponent(path)}` }, readable(path));
+const link = (service, path) =>
+  make("a", { className: "mono", href: `#/data/${service}/${encodeURIComponent(path)}` }, readable(path));
 
 function table(columns, rows) {
-  return make("div", { className: "scrolls" }, make("table", {}, make("thead", {}, make("tr", {}, columns.map((name) => make("th", { scope: "col" }, t(`column.${name}`))))), make("tbody", {}, rows)));
+  return make(
+    "div",
+    { className: "scrolls" },
+    make(
+      "table",
+      {},
+      make(
+        "thead",
+        {},
+        make(
+          "tr",
+          {},
+          columns.map((name) => make("th", { scope: "col" }, t(`column.${name}`))),
+        ),
+      ),
+      make("tbody", {}, rows),
+    ),
+  );
 }
 
 export function showSessions() {
-  const activeServices = Object.entries(fetchView("sessions")).filter(([, { count, watches }]) => count || watches.length);
+  const activeServices = Object.entries(fetchView("sessions")).filter(
+    ([, { count, watches }]) => count || watches.length,
+  );
   return make(
     "section",
     { className: "sessions" },
@@ -34,7 +54,18 @@ export function showSessions() {
                 make("td", { className: "mono" }, session.session),
                 make("td", {}, session.timeout_ms ? duration(session.timeout_ms) : t("nothing")),
                 session.node !== null && make("td", {}, nodeName(session.node)),
-                make("td", {}, make("div", { className: "paths" }, session.keys.map((path) => link(service, path)), session.count > session.keys.length && make("span", { className: "quiet" }, t("others", { count: session.count - session.keys.length })), !session.count && make("span", { className: "quiet" }, t("nothing")))),
+                make(
+                  "td",
+                  {},
+                  make(
+                    "div",
+                    { className: "paths" },
+                    session.keys.map((path) => link(service, path)),
+                    session.count > session.keys.length &&
+                      make("span", { className: "quiet" }, t("others", { count: session.count - session.keys.length })),
+                    !session.count && make("span", { className: "quiet" }, t("nothing")),
+                  ),
+                ),
               ),
             ),
           ),
@@ -42,7 +73,19 @@ export function showSessions() {
           make("h2", {}, t("watches")),
           table(
             ["watched", "watchers"],
-            watches.map((watch) => make("tr", { "data-key": `${watch.is_range} ${watch.path}` }, make("td", { className: "mono" }, readable(watch.path), watch.is_range && make("span", { className: "quiet" }, " …")), make("td", {}, number(watch.clients)))),
+            watches.map((watch) =>
+              make(
+                "tr",
+                { "data-key": `${watch.is_range} ${watch.path}` },
+                make(
+                  "td",
+                  { className: "mono" },
+                  readable(watch.path),
+                  watch.is_range && make("span", { className: "quiet" }, " …"),
+                ),
+                make("td", {}, number(watch.clients)),
+              ),
+            ),
           ),
         ],
       ),

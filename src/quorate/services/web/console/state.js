@@ -4,8 +4,11 @@ const WINDOW_MS = 10 * 60_000; // how long plot points are retained
 const SAMPLES_MS = 5_000;
 const REFRESH_PAUSE_FACTOR = 4; // a refresh waits this many times as long as the last render took
 
+/** @typedef {Admin.ConsoleStatus & { cpu?: number }} Report A status, with the CPU usage since the previous one. */
+
 export const state = {
   hello: null, // the logged-in user and the node that serves this page
+  /** @type {Record<string, Report>} */
   reports: {}, // node -> its status report; see GET /status
   events: {}, // node -> the events it observed
   points: [], // plot points: { at, services: {name: requests/s}, nodes: {node: requests/s}, sync, write }
@@ -46,13 +49,25 @@ function scheduleRefresh() {
 }
 
 const perSecond = (now, before, ms) => (ms > 0 ? Math.max(now - before, 0) / (ms / 1000) : 0);
-const requestsOf = (report) => Object.fromEntries(serversOf(report).map((server) => [server.service, server.frontend.requests ?? 0]));
+/** @param {Admin.ConsoleStatus} report */
+const requestsOf = (report) =>
+  Object.fromEntries(serversOf(report).map((server) => [server.service, server.frontend.requests ?? 0]));
 
-/** Return a report's router of a service if that service is sharded, otherwise undefined. */
-export const shardedRouter = (report, service) => report?.routers?.find((router) => router.service === service && router.map_version);
+/**
+ * Return a report's router of a service if that service is sharded, otherwise undefined.
+ * @param {Admin.ConsoleStatus} report
+ */
+export const shardedRouter = (report, service) =>
+  report?.routers?.find((router) => router.service === service && router.map_version);
 
-/** Return the part of a report that serves each service's clients: its group, or its router if it is sharded. */
-export const serversOf = (report) => [...report.groups.filter((group) => !shardedRouter(report, group.service)), ...(report.routers ?? []).filter((router) => router.map_version)];
+/**
+ * Return the part of a report that serves each service's clients: its group, or its router if it is sharded.
+ * @param {Admin.ConsoleStatus} report
+ */
+export const serversOf = (report) => [
+  ...report.groups.filter((group) => !shardedRouter(report, group.service)),
+  ...(report.routers ?? []).filter((router) => router.map_version),
+];
 
 export function onStreamEvent(event, data) {
   if (event === "hello") state.hello = data;
@@ -62,6 +77,7 @@ export function onStreamEvent(event, data) {
   scheduleRefresh();
 }
 
+/** @param {Record<string, Report>} reports */
 function applyReports(reports) {
   const point = { at: 0, services: {}, nodes: {}, sync: null, write: null, slow: null };
   let syncs = 0;
@@ -97,14 +113,16 @@ function pointsOf(samples) {
     for (let at = 1; at < nodeSamples.length; at += 1) {
       const [before, now] = [nodeSamples[at - 1], nodeSamples[at]];
       const slot = Math.round(now.at_ms / SAMPLES_MS);
-      if (!points.has(slot)) points.set(slot, { at: slot * SAMPLES_MS, services: {}, nodes: {}, sync: null, write: null, slow: null });
+      if (!points.has(slot))
+        points.set(slot, { at: slot * SAMPLES_MS, services: {}, nodes: {}, sync: null, write: null, slow: null });
       const point = points.get(slot);
       for (const [service, count] of Object.entries(now.requests)) {
         const rate = perSecond(count, before.requests[service] ?? count, now.at_ms - before.at_ms);
         point.services[service] = (point.services[service] ?? 0) + rate;
         point.nodes[node] = (point.nodes[node] ?? 0) + rate;
       }
-      if (now.syncs > before.syncs) point.sync = Math.max(point.sync ?? 0, ((now.sync_s - before.sync_s) / (now.syncs - before.syncs)) * 1000);
+      if (now.syncs > before.syncs)
+        point.sync = Math.max(point.sync ?? 0, ((now.sync_s - before.sync_s) / (now.syncs - before.syncs)) * 1000);
     }
   }
   // Nodes take their samples at different moments, so the newest point may still lack the requests of some nodes.
@@ -117,4 +135,7 @@ export const localReport = () => state.reports[state.hello?.node];
 export const canModify = () => Boolean(state.hello?.may_change);
 
 /** Return the names of the client-facing services, in configuration order. */
-export const services = () => (localReport() ? serversOf(localReport()) : []).map((server) => server.service).filter((service) => service !== "cluster");
+export const services = () =>
+  (localReport() ? serversOf(localReport()) : [])
+    .map((server) => server.service)
+    .filter((service) => service !== "cluster");

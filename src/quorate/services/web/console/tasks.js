@@ -3,15 +3,18 @@
 // The lists are not polled, because each request for them is recorded in the audit log.
 
 import { make, memoize } from "./base.js";
-import { runAction, confirm } from "./dialogs.js";
+import { confirm, runAction } from "./dialogs.js";
 import { request } from "./node.js";
-import { scheduleRender, canModify, services } from "./state.js";
+import { canModify, scheduleRender, services } from "./state.js";
 import { language, number, t, time } from "./words.js";
 
 const PAGE_SIZE = 100;
 const MAX_PAGE_SIZE = 1000; // the most that a node returns
 const STATES = ["failed", "pending"];
-const COLUMNS = { failed: ["task", "failed", "attempts", "error", "actions"], pending: ["task", "due", "attempts", "error", "actions"] };
+const COLUMNS = {
+  failed: ["task", "failed", "attempts", "error", "actions"],
+  pending: ["task", "due", "attempts", "error", "actions"],
+};
 
 let lists = null; // state -> { tasks, next, problem, isLoading }, or null if they must be fetched
 addEventListener("hashchange", () => (lists = null));
@@ -24,7 +27,9 @@ async function load(taskState, list, after = "") {
   list.isLoading = true;
   scheduleRender();
   try {
-    const page = await request(`/tasks?${new URLSearchParams({ state: taskState, after, limit })}`, { right: "change" });
+    const page = await request(`/tasks?${new URLSearchParams({ state: taskState, after, limit: String(limit) })}`, {
+      right: "change",
+    });
     Object.assign(list, { tasks: after ? [...list.tasks, ...page.tasks] : page.tasks, next: page.next, problem: "" });
   } catch (error) {
     list.problem = error.message;
@@ -39,18 +44,38 @@ function refresh() {
 }
 
 async function change(action, task) {
-  if (!(await confirm(t(`task.${action}.do`), t(`task.${action}.text`, { target: task.target }), t(`task.${action}.do`), t("close")))) return;
+  if (
+    !(await confirm(
+      t(`task.${action}.do`),
+      t(`task.${action}.text`, { target: task.target }),
+      t(`task.${action}.do`),
+      t("close"),
+    ))
+  )
+    return;
   await runAction(() => request(`/tasks/${action}`, { body: { id: task.id }, right: "change" }));
   refresh();
 }
 
 function details(task) {
-  const facts = { id: task.id, origin: task.origin, name: task.name, body: task.body === null ? null : JSON.stringify(task.body, null, 2) };
+  const facts = {
+    id: task.id,
+    origin: task.origin,
+    name: task.name,
+    body: task.body === null ? null : JSON.stringify(task.body, null, 2),
+  };
   return make(
     "details",
     {},
     make("summary", { className: "mono" }, task.target),
-    make("dl", {}, Object.entries(facts).map(([name, value]) => value !== null && [make("dt", {}, t(`task.${name}`)), make("dd", {}, make("pre", {}, value))])),
+    make(
+      "dl",
+      {},
+      Object.entries(facts).map(
+        ([name, value]) =>
+          value !== null && [make("dt", {}, t(`task.${name}`)), make("dd", {}, make("pre", {}, value))],
+      ),
+    ),
   );
 }
 
@@ -64,7 +89,8 @@ function cells(task) {
     make(
       "td",
       { className: "actions" },
-      (task.state === "failed" || task.attempts > 0) && make("button", { type: "button", onclick: () => change("retry", task) }, t("task.retry")),
+      (task.state === "failed" || task.attempts > 0) &&
+        make("button", { type: "button", onclick: () => change("retry", task) }, t("task.retry")),
       make("button", { type: "button", onclick: () => change("cancel", task) }, t("cancel")),
     ),
   ];
@@ -79,15 +105,33 @@ function tableBody(tasks) {
 
 function card(taskState) {
   const list = lists[taskState];
-  const head = make("tr", {}, COLUMNS[taskState].map((name) => make("th", { scope: "col", className: name }, t(`column.${name}`))));
+  const head = make(
+    "tr",
+    {},
+    COLUMNS[taskState].map((name) => make("th", { scope: "col", className: name }, t(`column.${name}`))),
+  );
   return make(
     "section",
-    { className: "card", "data-key": taskState, "aria-label": t(`tasks.${taskState}`), "aria-busy": String(list.isLoading) },
+    {
+      className: "card",
+      "data-key": taskState,
+      "aria-label": t(`tasks.${taskState}`),
+      "aria-busy": String(list.isLoading),
+    },
     make("h2", {}, t(`tasks.${taskState}`)),
     list.problem && make("p", { className: "bad", role: "alert" }, t("shards.failed", { problem: list.problem })),
-    list.tasks.length > 0 && make("div", { className: "scrolls" }, make("table", {}, make("thead", {}, head), tableBody(list.tasks))),
-    list.tasks.length === 0 && !list.next && !list.problem && make("p", { className: "quiet" }, t(list.isLoading ? "waiting" : `tasks.${taskState}.none`)),
-    list.next && make("button", { type: "button", disabled: list.isLoading, onclick: () => load(taskState, list, list.next) }, t("more")),
+    list.tasks.length > 0 &&
+      make("div", { className: "scrolls" }, make("table", {}, make("thead", {}, head), tableBody(list.tasks))),
+    list.tasks.length === 0 &&
+      !list.next &&
+      !list.problem &&
+      make("p", { className: "quiet" }, t(list.isLoading ? "waiting" : `tasks.${taskState}.none`)),
+    list.next &&
+      make(
+        "button",
+        { type: "button", disabled: list.isLoading, onclick: () => load(taskState, list, list.next) },
+        t("more"),
+      ),
   );
 }
 
@@ -97,7 +141,12 @@ export function showTasks() {
   return make(
     "section",
     { className: "tasks", "data-key": "tasks" },
-    make("header", {}, make("h1", {}, t("view.tasks")), !obstacle && make("button", { type: "button", onclick: refresh }, t("refresh"))),
+    make(
+      "header",
+      {},
+      make("h1", {}, t("view.tasks")),
+      !obstacle && make("button", { type: "button", onclick: refresh }, t("refresh")),
+    ),
     obstacle ? make("p", { className: "card hint" }, obstacle) : STATES.map(card),
   );
 }

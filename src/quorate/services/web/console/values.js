@@ -16,6 +16,7 @@ export function decode(text) {
 /** Format a name or short value as text, or as hexadecimal if it is not printable UTF-8. */
 export function readable(text) {
   const decoded = decode(text);
+  // biome-ignore lint/suspicious/noControlCharactersInRegex: They mark a value as binary.
   if (decoded !== null && !/[\u0000-\u0008\u000e-\u001f]/.test(decoded)) return decoded;
   return `0x${[...toBytes(text)].map((byte) => byte.toString(16).padStart(2, "0")).join("")}`;
 }
@@ -46,7 +47,10 @@ function json(text) {
   const parts = [];
   let last = 0;
   for (const match of parsed.matchAll(TOKENS)) {
-    parts.push(parsed.slice(last, match.index), make("span", { className: match[1] ? "key" : match[2] ? "string" : "literal" }, match[0]));
+    parts.push(
+      parsed.slice(last, match.index),
+      make("span", { className: match[1] ? "key" : match[2] ? "string" : "literal" }, match[0]),
+    );
     last = match.index + match[0].length;
   }
   return [...parts, parsed.slice(last)];

@@ -31,9 +31,11 @@ function typeOf(schema) {
 
 async function request(method, path, body) {
   const isEventual = eventualClasses.has(decodeURIComponent(path.split(/[/?]/)[1]));
-  const level = $(isEventual ? "replicas" : "consistency").value;
+  const level = /** @type {HTMLSelectElement} */ ($(isEventual ? "replicas" : "consistency")).value;
   const headers = { "quorate-consistency": level, "quorate-token": sessionToken, ...authHeaders() };
-  let curlCommand = path.includes("?") ? `curl 'localhost:${location.port}${path}'` : `curl localhost:${location.port}${path}`;
+  let curlCommand = path.includes("?")
+    ? `curl 'localhost:${location.port}${path}'`
+    : `curl localhost:${location.port}${path}`;
   if (method === "DELETE") curlCommand += " -X DELETE";
   if (isEventual && ["quorum", "all"].includes(level)) curlCommand += ` -H 'quorate-consistency: ${level}'`;
   if (body !== undefined) {
@@ -43,13 +45,18 @@ async function request(method, path, body) {
   try {
     const response = await fetch(path, { method, headers, body });
     sessionToken = response.headers.get("quorate-token") ?? sessionToken;
-    return { curlCommand, ok: response.ok, level: response.headers.get("quorate-consistency"), text: (await response.text()).trim() };
+    return {
+      curlCommand,
+      ok: response.ok,
+      level: response.headers.get("quorate-consistency"),
+      text: (await response.text()).trim(),
+    };
   } catch (error) {
     return { curlCommand, ok: false, text: `Request failed: ${error.message}. Is the node running?` };
   }
 }
 
-function showResponse({ curlCommand, ok, level, text }) {
+function showResponse({ curlCommand, ok, level = "", text }) {
   $("last").hidden = false;
   $("request").textContent = curlCommand;
   $("answer").textContent = ok ? `${text}   (${level})` : text;
@@ -68,7 +75,8 @@ function isJson(text) {
 function field(name, schema, isRequired) {
   const resolved = resolve(schema);
   const input = make("input", { name, required: isRequired, placeholder: typeOf(schema) });
-  if (resolved.default !== undefined) input.value = typeof resolved.default === "string" ? resolved.default : JSON.stringify(resolved.default);
+  if (resolved.default !== undefined)
+    input.value = typeof resolved.default === "string" ? resolved.default : JSON.stringify(resolved.default);
   input.dataset.text = resolved.type === "string" ? "yes" : "";
   return make("label", {}, name, input);
 }
@@ -78,7 +86,8 @@ function callForm(title, operation, path, onDone) {
   const form = make("form");
   if (operation.description) form.append(make("p", { textContent: operation.description }));
   if (path.includes("{key}")) form.append(make("label", {}, "key", make("input", { name: "{key}", required: true })));
-  for (const [name, propertySchema] of Object.entries(schema.properties ?? {})) form.append(field(name, propertySchema, schema.required?.includes(name)));
+  for (const [name, propertySchema] of Object.entries(schema.properties ?? {}))
+    form.append(field(name, propertySchema, schema.required?.includes(name)));
   form.append(make("button", { textContent: title }));
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
@@ -99,19 +108,54 @@ function callForm(title, operation, path, onDone) {
 
 // Returns the controls that query a class by its indexed fields. `onQuery` receives the query string.
 function queryForm(orders, onQuery) {
-  const select = (name, options) => make("select", { name, ariaLabel: name }, ...options.map(([value, textContent]) => make("option", { value, textContent })));
-  const operators = Object.entries({ eq: "=", gt: ">", gte: "≥", lt: "<", lte: "≤", prefix: "starts with", null: "is null" });
+  const select = (name, options) =>
+    make(
+      "select",
+      { name, ariaLabel: name },
+      ...options.map(([value, textContent]) => make("option", { value, textContent })),
+    );
+  const operators = Object.entries({
+    eq: "=",
+    gt: ">",
+    gte: "≥",
+    lt: "<",
+    lte: "≤",
+    prefix: "starts with",
+    null: "is null",
+  });
   const conditions = orders
     .filter((name) => name !== "key" && !name.startsWith("-"))
-    .map((name) => ({ name, operator: select(`${name} operator`, operators), input: make("input", { name: `where ${name}`, ariaLabel: `where ${name}` }) }));
+    .map((name) => ({
+      name,
+      operator: select(`${name} operator`, operators),
+      input: make("input", { name: `where ${name}`, ariaLabel: `where ${name}` }),
+    }));
   const prefix = make("input", { name: "key prefix" });
-  const order = select("order by", [["", "default"], ...orders.map((name) => [name, name.replace(/^-(.*)/, "$1, descending")])]);
-  const form = make("form", { className: "query" }, ...conditions.map(({ name, operator, input }) => make("label", {}, name, make("span", {}, operator, " ", input))));
-  form.append(make("label", {}, "key prefix", prefix), make("label", {}, "order by", order), make("button", { textContent: "query" }));
+  const order = select("order by", [
+    ["", "default"],
+    ...orders.map((name) => [name, name.replace(/^-(.*)/, "$1, descending")]),
+  ]);
+  const form = make(
+    "form",
+    { className: "query" },
+    ...conditions.map(({ name, operator, input }) => make("label", {}, name, make("span", {}, operator, " ", input))),
+  );
+  form.append(
+    make("label", {}, "key prefix", prefix),
+    make("label", {}, "order by", order),
+    make("button", { textContent: "query" }),
+  );
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    const parameters = conditions.map(({ name, operator, input }) => [`${name}.${operator.value}`, input.value || (operator.value === "null" ? "true" : "")]);
-    onQuery(new URLSearchParams([...parameters, ["prefix", prefix.value], ["order_by", order.value]].filter(([, value]) => value)).toString());
+    const parameters = conditions.map(({ name, operator, input }) => [
+      `${name}.${operator.value}`,
+      input.value || (operator.value === "null" ? "true" : ""),
+    ]);
+    onQuery(
+      new URLSearchParams(
+        [...parameters, ["prefix", prefix.value], ["order_by", order.value]].filter(([, value]) => value),
+      ).toString(),
+    );
   });
   return form;
 }
@@ -129,14 +173,24 @@ function objectTable(section, typeName) {
       return showResponse(response);
     }
     const page = JSON.parse(response.text);
-    const fields = Object.keys(resolve({ $ref: api.paths[`/${typeName}/{key}`].get.responses["200"].content["application/json"].schema.$ref }).properties ?? {});
+    const fields = Object.keys(
+      resolve({ $ref: api.paths[`/${typeName}/{key}`].get.responses["200"].content["application/json"].schema.$ref })
+        .properties ?? {},
+    );
     const rows = page.objects.map(({ key, state }) => {
       const name = make("button", { textContent: key, title: "Use this key in the forms below" });
-      name.addEventListener("click", () => section.querySelectorAll('input[name="{key}"]').forEach((input) => (input.value = key)));
-      const values = fields.map((field) => make("td", { textContent: typeof state[field] === "string" ? state[field] : JSON.stringify(state[field]) }));
+      name.addEventListener("click", () => {
+        for (const input of section.querySelectorAll('input[name="{key}"]')) input.value = key;
+      });
+      const values = fields.map((field) =>
+        make("td", { textContent: typeof state[field] === "string" ? state[field] : JSON.stringify(state[field]) }),
+      );
       return make("tr", {}, make("td", {}, name), ...values);
     });
-    table.replaceChildren(make("tr", {}, ...["key", ...fields].map((textContent) => make("th", { textContent }))), ...rows);
+    table.replaceChildren(
+      make("tr", {}, ...["key", ...fields].map((textContent) => make("th", { textContent }))),
+      ...rows,
+    );
     more.hidden = !page.next && path === firstPath;
     more.textContent = page.next ? "next page" : "first page";
     more.onclick = () => {

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Coroutine
 from functools import partial
 
 import msgspec
 import pytest
 
+from quorate.net.http1.messages import Request
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
@@ -156,6 +158,9 @@ def test_slots_stay_available_while_they_would_exceed_the_quota_of_the_target() 
     cluster.wait_until(
         lambda: any(r.stats()["move_obstacle"] == MoveObstacle.QUOTA for r in cluster.replicas(1).values())
     )
+    pending = cluster.nodes.nodes[0].admin_router.handle(Request("GET", "/shards", headers={"host": "127.0.0.1"}))
+    assert isinstance(pending, Coroutine)
+    assert [shard["move_obstacle"] for shard in json.loads(cluster.run(0, pending).body)["shards"]] == [None, "quota"]
     assert cluster.run(0, cluster.frontend(0).call(MOVING[0], "grow", b'{"bytes": 1}')).problem is None
     cluster.wait_until(lambda: cluster.is_resharded(1))
 
