@@ -90,6 +90,13 @@ groups:
           summary: "Disk hung on {{ $labels.instance }}"
           description: "An fsync does not return. The node serves no writes and does not count toward a quorum."
           runbook: docs/operations/troubleshoot.md#a-disk-hangs
+      - alert: QuorateDiskLow
+        expr: quorate_disk_low == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Disk nearly full on {{ $labels.instance }}"
+          description: "The node will soon reject writes. Delete data or grow the volume."
+          runbook: docs/operations/troubleshoot.md#the-disk-is-full
       - alert: QuorateDiskFull
         expr: quorate_disk_full == 1
         labels: {severity: critical}

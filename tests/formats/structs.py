@@ -254,7 +254,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     replication_messages.ForwardRejected(boot_id=1, sequence=2, disk_full=True),
     replication_messages.ServiceMessage(content=b"b1"),
-    replication_messages.DiskStatus(full=True),
+    replication_messages.DiskStatus(write_bytes=1, cleanup_bytes=2),
     replication_messages.SnapshotRequest(commit_index=7, max_bytes=4096),
     replication_messages.PauseForwarding(term=1),
     replication_messages.ForwardingPaused(term=1),
@@ -740,7 +740,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         deleted=(b"b18",),
     ),
     objects_commands.Postpone(task_id="s1", due_ms=2),
-    objects_commands.StartAttempt(task_id="s1", revision=2, attempt_id=3, slot=5),
+    objects_commands.StartAttempt(task_id="s1", revision=2, attempt_id=3, slot=5, is_renewal=True),
     objects_commands.AttemptFailure(error="s1", time_ms=2, is_permanent=True),
     objects_commands.StoredTask(
         objects_messages.TaskSpec(due_ms=1, url="s2", body=b"b3"), failure=objects_commands.AttemptFailure("s4", 5)

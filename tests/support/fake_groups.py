@@ -66,6 +66,9 @@ class FakeGroupBase:
     def format(self) -> int:
         return NEWEST
 
+    def has_space_for(self, size_bytes: int) -> bool:
+        return True
+
     def expedite_commit_notifications(self) -> None:
         pass
 

@@ -20,7 +20,7 @@ from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.connectivity import Connectivity
-from quorate.node.replication.disk_full import DiskFullTracker
+from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import (
@@ -46,7 +46,7 @@ from quorate.node.replication.messages import (
     WakeUp,
 )
 from quorate.node.replication.quiescence import Quiescence
-from quorate.node.replication.snapshotter import Snapshotter
+from quorate.node.replication.snapshot_transfers import SnapshotTransfers
 from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.services.membership.directory import replica_identity
@@ -63,7 +63,7 @@ class ReceivingNode(Protocol):
     status_stream: StatusStream
     backup_coordinator: BackupCoordinator
     leader_transfer: LeaderTransfer
-    snapshotter: Snapshotter
+    snapshot_transfers: SnapshotTransfers
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
 
@@ -77,7 +77,7 @@ class MessageDispatcher:
         groups: dict[int, ReplicatedGroup],
         routers: dict[int, HostedRouter],
         driver: Driver,
-        disk_tracker: DiskFullTracker,
+        disk_space: DiskSpace,
         quiescence: Quiescence,
         admission: PeerAdmission,
         service_operations: ServiceOperations,
@@ -89,7 +89,7 @@ class MessageDispatcher:
         self._groups = groups
         self._routers = routers
         self._driver = driver
-        self._disk_tracker = disk_tracker
+        self._disk_space = disk_space
         self._quiescence = quiescence
         self._admission = admission
         self._service_operations = service_operations
@@ -115,7 +115,7 @@ class MessageDispatcher:
             return  # Nodes create and drop a group at different times, and the protocols retry.
         elif peer in self._one_way_peers:
             return  # The replica must neither follow nor elect a node that cannot hear it.
-        elif not self._disk_tracker.admit(group, message):
+        elif not self._disk_space.admit(group, message):
             # Drop the message, as the network might. Small messages are still processed, so that votes and heartbeats
             # survive a full disk.
             group.on_disk_full()
@@ -131,7 +131,7 @@ class MessageDispatcher:
         if isinstance(message, NodeHeartbeat):
             self._quiescence.on_heartbeat(peer, message)
         elif isinstance(message, DiskStatus):
-            self._disk_tracker.on_disk_status(peer, message.full)
+            self._disk_space.on_disk_status(peer, message)
         elif isinstance(message, BootstrapPeers):
             self._admission.on_bootstrap_peers(peer, incarnation, message.incarnations)
         elif isinstance(message, Stopping):
@@ -159,7 +159,7 @@ class MessageDispatcher:
             self._quiescence.keep_awake(group.group_id)
         elif isinstance(message, SnapshotRequest):
             if group.replica.configuration().has_member(peer, incarnation):
-                self._node.spawn(self._node.snapshotter.on_request(group, peer, message), f"snapshot-to-{peer}")
+                self._node.spawn(self._node.snapshot_transfers.on_request(group, peer, message), f"snapshot-to-{peer}")
         elif isinstance(message, TransferRequest):
             self._node.spawn(self._handle_transfer_request(group, message.target), "leader-transfer")
         else:

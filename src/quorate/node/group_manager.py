@@ -50,6 +50,7 @@ from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import PeerFrameDecoder, ReplicaReport
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshot_header import SnapshotHeader
+from quorate.node.replication.snapshot_transfers import SnapshotTransfers
 from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.epoch import describe_replica, replay_log, write_first_snapshot
 from quorate.node.sharding.hosted_router import HostedRouter, RouterEnvironment
@@ -118,6 +119,7 @@ class ManagedNode(Protocol):
     memory: MemoryBudget
     quotas: QuotaTracker
     snapshotter: Snapshotter
+    snapshot_transfers: SnapshotTransfers
 
     def frontend_config(self, hosted: HostedService) -> FrontendConfig: ...
 
@@ -527,7 +529,7 @@ class GroupManager:
         hosted = await self._find(record.service)
         assert hosted is not None and isinstance(hosted.service, ShardedService), "this node has reported its replicas"
         store = hosted.service.create_store(shard)
-        time_ms = await replay_log(store, group_id, log, protocol, self._node.snapshotter, self._scheduler)
+        time_ms = await replay_log(store, group_id, log, protocol, self._node.snapshot_transfers, self._scheduler)
         store.start_epoch(epoch.first_index, epoch.map_version, has_data=bool(log.compacted.index or log.entries))
         while self._is_following:
             try:
@@ -586,7 +588,7 @@ class GroupManager:
             group.stop()
             self._driver.remove_group(group_id)
             self.frame_decoder.remove_group(group_id)
-            tasks = self._node.snapshotter.remove_group(group_id)
+            tasks = self._node.snapshot_transfers.remove_group(group_id)
             if (open_task := self._open_tasks.pop(group_id, None)) is not None:
                 open_task.cancel()
                 tasks.append(open_task)
@@ -717,7 +719,7 @@ class GroupManager:
         recovered = self._data_dir.recovered.get(record.group, RecoveredState())
         check_log(record.service, recovered, resolve_protocol(record.protocol, self._protocols), store)
         index = recovered.compacted.index
-        snapshot = await self._node.snapshotter.restore(record.group, store, index) if index else None
+        snapshot = await self._node.snapshot_transfers.restore(record.group, store, index) if index else None
         return _LoadedReplica(record, hosted, recovered, store, snapshot)
 
     def _run(self, replica: _LoadedReplica) -> ReplicatedGroup:

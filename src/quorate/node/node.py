@@ -68,7 +68,7 @@ from quorate.node.monitoring.diagnostics import DiagnosticsReporter
 from quorate.node.monitoring.metrics import PrometheusExporter
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.connectivity import Connectivity
-from quorate.node.replication.disk_full import DiskFullTracker
+from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import (
@@ -81,6 +81,7 @@ from quorate.node.replication.messages import (
 )
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.quiescence import Quiescence
+from quorate.node.replication.snapshot_transfers import SnapshotTransfers
 from quorate.node.replication.snapshotter import CorruptDataError, Snapshotter
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.cluster_listeners import ClusterListeners
@@ -177,9 +178,9 @@ class Node:
         driver = self._driver = self._build_driver(outbox)
         self._groups: dict[int, ReplicatedGroup] = {}
         self.quotas = QuotaTracker(config, environment.memory_limit_bytes, self._groups)
-        self._disk_tracker = DiskFullTracker(self._wal, self._links, self._groups, driver.schedule)
+        self.disk_space = self._build_disk_space()
         self.format_recorder = FormatRecorder(data_dir, self._now_ms, self.spawn, driver.schedule)
-        self._host = _NodeGroupHost(self, data_dir, driver, outbox, self._disk_tracker, self._monitor, environment)
+        self._host = _NodeGroupHost(self, data_dir, driver, outbox, self.disk_space, self._monitor, environment)
         self.cluster_frontend: ClusterFrontend | None = None
         """Accepts membership changes. None until this node belongs to a cluster."""
         self._reconciler: MembershipReconciler | None = None
@@ -188,12 +189,13 @@ class Node:
             self._host, self._links, self._on_leadership_transferred, max_election_timeout_ms
         )
         self.snapshotter = self._build_snapshotter()
+        self.snapshot_transfers = self._build_snapshot_transfers(outbox)
         self.backup_coordinator = self._build_backup_coordinator(outbox)
         self._backup_schedule = self._build_backup_schedule()
         self._backup_task: asyncio.Task[None] | None = None
         manager = self._group_manager = self._build_group_manager(seeds, find_service, protocols, outbox)
         transfers = SnapshotTransferHandler(
-            self._snapshots, self._service_of, self.snapshotter.on_snapshot_received, self._admission.is_member
+            self._snapshots, self._service_of, self.snapshot_transfers.on_snapshot_received, self._admission.is_member
         )
         peer_input = InputScheduler(self._scheduler, self.memory.child("peer"))
         self._listener = PeerListener(
@@ -207,7 +209,7 @@ class Node:
             environment.connections.reserved = lambda: extra_peer_fds(len(self._links.links) + 1)
         self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
         self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager, environment.random)
-        self.leader_placement = LeaderPlacement(self, self._groups, self._host, self._disk_tracker, manager.problems)
+        self.leader_placement = LeaderPlacement(self, self._groups, self._host, self.disk_space, manager.problems)
         self._placement = self._build_placement_controller()
         self._recovery = RecoveryCoordinator(
             self, self._placement.health, self._service_operations.collect_replica_reports
@@ -328,21 +330,43 @@ class Node:
             self.event_log.on_peer_stopping,
         )
 
+    def _build_disk_space(self) -> DiskSpace:
+        return DiskSpace(
+            disk=self._environment.disk,
+            wal=self._wal,
+            snapshots=self._snapshots,
+            links=self._links,
+            groups=self._groups,
+            estimate_local_snapshots=lambda: [log.estimate_snapshot() for log in self.local_logs()],
+            schedule=self._driver.schedule,
+        )
+
     def _build_snapshotter(self) -> Snapshotter:
         return Snapshotter(
-            self._groups,
-            self._snapshots,
-            self._wal,
-            self._host,
-            self._links,
-            self.handshake,
-            self._monitor.metrics,
-            self._scheduler,
-            self.config.storage.snapshot_threshold_bytes,
-            self._fail,
-            lambda: self._driver.persist(CLUSTER_GROUP, []),
-            lambda: [log.estimate_snapshot_bytes() for log in self._group_manager.local_logs.values()],
-            self._on_snapshot_blocked,
+            groups=self._groups,
+            snapshots=self._snapshots,
+            wal=self._wal,
+            space=self.disk_space,
+            driver=self._driver,
+            scheduler=self._scheduler,
+            clock=self._environment.clock,
+            threshold_bytes=self.config.storage.snapshot_threshold_bytes,
+        )
+
+    def _build_snapshot_transfers(self, outbox: Outbox) -> SnapshotTransfers:
+        return SnapshotTransfers(
+            groups=self._groups,
+            snapshotter=self.snapshotter,
+            snapshots=self._snapshots,
+            wal=self._wal,
+            space=self.disk_space,
+            driver=self._driver,
+            outbox=outbox,
+            links=self._links,
+            handshake=self.handshake,
+            metrics=self._monitor.metrics,
+            scheduler=self._scheduler,
+            on_failure=self._fail,
         )
 
     def _build_backup_coordinator(self, outbox: Outbox) -> BackupCoordinator:
@@ -388,7 +412,7 @@ class Node:
 
     def _build_placement_controller(self) -> PlacementController:
         live_peers = self._quiescence.live_peers
-        return PlacementController(self, self._groups, self._host, self._disk_tracker, self._snapshots, live_peers)
+        return PlacementController(self, self._groups, self._host, self.disk_space, live_peers)
 
     def _build_status_reporter(self) -> StatusReporter:
         return StatusReporter(
@@ -410,7 +434,7 @@ class Node:
             self._groups,
             self._group_manager.routers,
             self._driver,
-            self._disk_tracker,
+            self.disk_space,
             self._quiescence,
             self._admission,
             self._service_operations,
@@ -568,6 +592,7 @@ class Node:
             self._tick_handle.cancel()
         self.loop_lag.stop()
         await self.snapshotter.stop()
+        await self.snapshot_transfers.stop()
         await self._group_manager.stop()
         await self._driver.stop()
         for save_task in (self._save_members_task, self.format_recorder.task):
@@ -627,20 +652,15 @@ class Node:
                 self.peer_status.tick(now_ms)
                 self._check_stalls(now_ms, groups)
                 self._monitor.record_sample(now_ms, groups, self.routers())
+            self.disk_space.tick(now_ms)
             self.snapshotter.tick(now_ms, groups)
+            self.snapshot_transfers.tick(now_ms)
             for local_log in self._group_manager.local_logs.values():
                 local_log.tick(now_ms)
-            if self._disk_tracker.tick(now_ms):
-                for group in self._groups.values():
-                    group.on_disk_full()
-            for group, successor in self._disk_tracker.due_transfers(now_ms):
+            for group, successor in self.disk_space.due_transfers(now_ms):
                 self.spawn(self._transfer_for_full_disk(group, successor), "leader-transfer")
         except Exception as error:
             self._fail(error)
-
-    def _on_snapshot_blocked(self, group: ReplicatedGroup) -> None:
-        if (successor := self._disk_tracker.next_successor(group)) is not None:
-            self.spawn(self._transfer_for_full_disk(group, successor), "leader-transfer")
 
     async def _transfer_for_full_disk(self, group: ReplicatedGroup, successor: int) -> None:
         await self.leader_transfer.transfer(group, "full", "the disk is full", successor)
@@ -693,7 +713,7 @@ class Node:
             {node: member.voter for node, member in self.members.members.items()}
         )
         protocol_names = sorted({group.protocol.name for group in self._groups.values()})
-        self._disk_tracker.set_voters(voters, commit_quorums(protocol_names, voters))
+        self.disk_space.set_voters(voters, commit_quorums(protocol_names, voters))
         self._group_manager.on_directory_changed()
         self.peer_status.update_links()
 
@@ -761,7 +781,7 @@ class Node:
 
     def _on_connection_closed(self, peer: int, direction: Direction, *, is_renewal: bool) -> None:
         try:
-            self._disk_tracker.on_disk_status(peer, False)
+            self.disk_space.on_peer_lost(peer)
             self._quiescence.on_peer_lost(peer)
             self.peer_status.on_peer_lost(peer)
             if not is_renewal and direction is Direction.OUTGOING:
@@ -800,7 +820,7 @@ class Node:
     # --- tasks -------------------------------------------------------------------------------
 
     def _send_snapshot(self, group_id: int, effect: SendSnapshot) -> None:
-        self.spawn(self.snapshotter.send(group_id, effect), f"snapshot-to-{effect.to}")
+        self.spawn(self.snapshot_transfers.send(group_id, effect), f"snapshot-to-{effect.to}")
 
     def _send_for_backup(self, node: int, message: BackupRequest | BackupResponse) -> bool:
         """Send a message to a member, which may be this node. Return False if it is not connected."""
@@ -893,7 +913,7 @@ class _NodeGroupHost:
         data_dir: DataDirectory,
         driver: Driver,
         outbox: Outbox,
-        disk_tracker: DiskFullTracker,
+        disk_space: DiskSpace,
         monitor: NodeMonitor,
         environment: NodeEnvironment,
     ) -> None:
@@ -910,16 +930,14 @@ class _NodeGroupHost:
         self.send = outbox.send
         self.send_applied_indexes = lambda to: node.peer_status.send_applied_indexes(to)
         self.have_applied = lambda group_id, index, nodes: node.peer_status.have_applied(
-            group_id, index, {*nodes} - disk_tracker.full_peers()
+            group_id, index, {*nodes} - disk_space.full_peers()
         )
         self.reported_index = lambda group_id, peer: node.peer_status.reported_index(group_id, peer)
-        self.install_snapshot = lambda group_id, index: node.snapshotter.install(group_id, index)
+        self.install_snapshot = lambda group_id, index: node.snapshot_transfers.install(group_id, index)
         self.on_leadership_change = monitor.on_leadership_change
         self.transfer_leadership = node.start_leader_transfer
         self.on_diverged = node.quarantine_data
         self.format = data_dir.format
         self.request_format = node.format_recorder.request
         self.record_format = data_dir.upgrade_format
-        self.is_disk_full = disk_tracker.is_local_full
-        self.has_space_for = disk_tracker.has_space_for
-        self.rejects_writes = disk_tracker.rejects_writes
+        self.space_limits = disk_space.limits

@@ -36,7 +36,9 @@ from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.conditions import find_conditions
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.connectivity import Connectivity
+from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.space_policy import SpaceState
 from quorate.node.security.context import SecurityContext
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
@@ -63,6 +65,7 @@ class ReportedNode(Protocol):
     connectivity: Connectivity
     memory: MemoryBudget
     quotas: QuotaTracker
+    disk_space: DiskSpace
     failed: asyncio.Future[BaseException]
     is_stopping: bool
 
@@ -209,7 +212,10 @@ class StatusReporter:
             client_memory_bytes=node.memory.limit_bytes,
             wal_bytes=wal.size_bytes(),
             wal_segments=len(wal.segments()),
-            disk_full=wal.is_full,
+            disk_available_bytes=node.disk_space.available_bytes(),
+            disk_needed_bytes=node.disk_space.needed_bytes(),
+            disk_low=node.disk_space.state() is not SpaceState.NORMAL,
+            disk_full=node.disk_space.is_full(),
             disk_hung=self._monitor.stall_detector.is_disk_hung(),
             wal_fsync_ms=round(self._sync_policy.estimate_ms, 3),
             wal_fsync_in_thread=self._sync_policy.use_thread,

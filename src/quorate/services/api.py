@@ -168,8 +168,9 @@ class ShrinkableStore(Protocol):
     """A store whose clients can recover from a full disk by deleting data."""
 
     def is_cleanup(self, command: bytes) -> bool:
-        """Return whether a command only deletes data, or is needed for that. A full disk still accepts such commands.
+        """Return whether a command deletes data, is needed for that, or completes work that was already admitted.
 
+        A full disk still accepts such commands, so they must add no data beyond that of the admitted work.
         The result must depend only on the command, which may be malformed.
         """
         ...
@@ -231,7 +232,7 @@ class RejectReason(enum.Enum):
     """The reason why a group rejected a command. A rejected command was not applied and never will be."""
 
     NO_LEADER = "no leader is known"
-    DISK_FULL = "the disk is full"
+    DISK_FULL = "the disk is full; delete data, or grow the volume"
     STOPPING = "the node is stopping"
     OVERLOADED = "too many commands are queued"
 
@@ -420,6 +421,10 @@ class Group(Protocol):
         Args:
             reason: An explanation for the log.
         """
+        ...
+
+    def has_space_for(self, size_bytes: int) -> bool:
+        """Return whether the disks would accept writes of this size now. Ask before work that needs later steps."""
         ...
 
     def expedite_commit_notifications(self) -> None:

@@ -84,25 +84,42 @@ class SnapshotStore:
 
     def __init__(self, disk: Disk, directory: str = "snapshots") -> None:
         self._disk = disk
-        self._rejected_bytes: dict[int, int] = {}
-        """The size of the last snapshot that was offered for each group, if it did not fit."""
+        self._rejected: dict[int, SnapshotInfo] = {}
+        """The last snapshot that was offered for each group, if it did not fit."""
         self.directory = directory
         self._partial_count = 0
         self._reserve_path = f"{directory}/{_RESERVE_NAME}"
 
-    def available_bytes(self) -> int:
-        """Return the size of the largest snapshot that could be written now. Raises `OSError`."""
-        return self._disk.free_bytes() + self.reserve_bytes()
+    def transient_bytes(self) -> int:
+        """Return the size of the partial files, and of the snapshots that newer ones replace. Raises `OSError`."""
+        transient: list[str] = []
+        newest: dict[str, str] = {}
+        for name in self._disk.list(self.directory):  # The names of a group's snapshots sort by index.
+            if name.endswith(_PARTIAL_SUFFIX):
+                transient.append(name)
+            elif (match := _FILE_NAME_PATTERN.fullmatch(name)) is not None:
+                if match[1] in newest:
+                    transient.append(newest[match[1]])
+                newest[match[1]] = name
+        return sum([self._size_of(f"{self.directory}/{name}") for name in transient])
+
+    def _size_of(self, path: str) -> int:
+        with closing(self._disk.open(path)) as file:
+            return file.size()
 
     def reserve_bytes(self) -> int:
         """Return the size of the reserve, or 0 if there is none. Raises `OSError`."""
-        if not self._disk.exists(self._reserve_path):
-            return 0
-        with closing(self._disk.open(self._reserve_path)) as file:
-            return file.size()
+        return self._size_of(self._reserve_path) if self._disk.exists(self._reserve_path) else 0
 
     def resize_reserve(self, size_bytes: int) -> None:
-        """Create, resize or remove the reserve. Raises `DiskFullError` or `OSError`."""
+        """Create, resize or remove the reserve. Raises `DiskFullError` or `OSError`.
+
+        It does not grow while a snapshot is being written or received, because that may need the space.
+        """
+        if size_bytes > self.reserve_bytes() and any(
+            name.endswith(_PARTIAL_SUFFIX) for name in self._disk.list(self.directory)
+        ):
+            return
         if not size_bytes:
             if self._disk.exists(self._reserve_path):
                 self._disk.remove(self._reserve_path)
@@ -147,23 +164,18 @@ class SnapshotStore:
         """Start receiving a snapshot file from a peer. Raises `DiskFullError` if it does not fit, or `OSError`."""
         path = snapshot_path(self.directory, group, index, term, service)
         info = SnapshotInfo(group, index, term, service, size_bytes, path)
-        self._rejected_bytes.pop(group, None)
+        self._rejected.pop(group, None)
         try:
-            if self._disk.free_bytes() < size_bytes <= self.available_bytes():
+            if 0 < size_bytes - self._disk.free_bytes() <= self.reserve_bytes():
                 self.resize_reserve(0)
             return SnapshotReceiver(self._disk, self.directory, info, self._new_partial_path(info))
         except DiskFullError:
-            self._rejected_bytes[group] = size_bytes
+            self._rejected[group] = info
             raise
 
-    def groups_without_space(self) -> set[int]:
-        """Return the groups whose last offered snapshot did not fit, and still would not. Raises `OSError`."""
-        if self._rejected_bytes:
-            available_bytes = self.available_bytes()
-            self._rejected_bytes = {
-                group: size_bytes for group, size_bytes in self._rejected_bytes.items() if size_bytes > available_bytes
-            }
-        return set(self._rejected_bytes)
+    def rejected_indexes(self, min_bytes: int) -> dict[int, int]:
+        """Return the index of each group's last offered snapshot, if it did not fit and is larger than `min_bytes`."""
+        return {group: info.index for group, info in self._rejected.items() if info.size_bytes > min_bytes}
 
     def open(self, info: SnapshotInfo) -> Generator[bytes]:
         """Yield the snapshot's slices as they were written.

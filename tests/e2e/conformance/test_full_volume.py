@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -48,15 +47,15 @@ def test_full_volume_allows_a_backup_and_recovers_after_deletions(
         disk.fill()
 
     def is_full_for_good() -> bool:
-        log_start = len(driver.node.log_text())
         while can_write(client, key := f"key-{len(keys)}"):
             keys.append(key)
-        # A volume can also be full only until a snapshot has truncated the WAL, or a failed one has been deleted.
-        is_full, log = driver.node.require_status().disk_full, driver.node.log_text()
-        attempts = re.findall(r"snapshotter: .*(could not be taken|took a snapshot)", log)
-        return is_full and attempts[-1:] == ["could not be taken"] and len(log) == log_start
+        # A volume can also be full only until a snapshot has truncated the WAL, which the status then shows.
+        status = driver.node.get_json("/status")
+        is_full = status["disk_available_bytes"] <= status["disk_needed_bytes"]
+        has_snapshots = all(group["snapshot_index"] == group["applied_index"] for group in status["groups"])
+        return is_full and has_snapshots
 
-    eventually(is_full_for_good, "writes are rejected and no snapshot fits")
+    eventually(is_full_for_good, "writes are rejected, and no snapshot would change that")
 
     saved = driver.cluster.command("snapshot", "save", str(tmp_path / "backup.quorate"))
     assert saved.returncode == 0, saved.stderr

@@ -121,9 +121,9 @@ MUTANTS: Final = (
         "Each entry is applied once: a snapshot's index is one too low, so its last entry is applied again",
         (
             Change(
-                _SNAPSHOTTER,
-                "self.index = group.applied_index",
-                "self.index = group.applied_index - 1",
+                "quorate.node.replication.pinned_snapshot",
+                "self.index = index",
+                "self.index = index - 1",
             ),
         ),
         check="state machine agreement",

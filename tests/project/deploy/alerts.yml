@@ -129,6 +129,7 @@ tests:
       - {series: 'up{job="quorate", cluster="shop", instance="db0"}', values: "1x30"}
       - {series: 'quorate_members{cluster="shop", instance="db0", role="voter"}', values: "3x30"}
       - {series: 'quorate_members_connected{cluster="shop", instance="db0"}', values: "2x30"}
+      - {series: 'quorate_disk_low{cluster="shop", instance="db1"}', values: "1x30"}
       - {series: 'quorate_disk_full{cluster="shop", instance="db0"}', values: "1x30"}
       - {series: 'quorate_ready{cluster="shop", instance="db0"}', values: "0x30"}
       - series: quorate_condition{cluster="shop", code="alarm_raised", severity="critical", subject="etcd"}
@@ -151,6 +152,7 @@ tests:
           - {labels: '{alertname="QuorateCertificateExpiring"}', value: 1}
           - {labels: '{alertname="QuorateDataDiverged"}', value: 1}
           - {labels: '{alertname="QuorateDiskFull"}', value: 1}
+          - {labels: '{alertname="QuorateDiskLow"}', value: 1}
           - {labels: '{alertname="QuorateFrequentLeaderChanges"}', value: 1}
           - {labels: '{alertname="QuorateEtcdAlarmRaised"}', value: 1}
           - {labels: '{alertname="QuorateMembershipChangeStuck"}', value: 1}

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import ZooKeeperError
 from quorate.consensus.registry import PROTOCOLS
 from quorate.lab.simulation.harness.cluster import client_host
 from quorate.node.replication.admission import LARGE_COMMAND_BYTES, MAX_APPLY_WAIT_MS
@@ -81,13 +82,15 @@ def test_backlog_larger_than_the_free_space_does_not_block_the_wal(
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_nearly_full_followers_accept_a_large_entry_that_fits_their_spare(protocol: str) -> None:
+def test_write_that_does_not_fit_is_refused_and_blocks_nothing(protocol: str) -> None:
     harness = FaultHarness(protocol=protocol)
-    harness.wait_for_leader()
-    harness.advance(1)
-    for node in harness.cluster.initial_members:
+    leader = harness.wait_for_leader()
+    for node in set(harness.cluster.initial_members) - {leader}:
         harness.inject("full-disk", str(node), 12_000)
-    change_data(harness, delete=False, paths=PATHS[:1], size_bytes=10_000)
+    harness.advance(1)
+    with pytest.raises(ZooKeeperError, match="SYSTEM_ERROR"):
+        change_data(harness, delete=False, paths=PATHS[:1], size_bytes=40_000)
+    change_data(harness, delete=False, paths=PATHS[:1])
     change_data(harness, delete=True, paths=PATHS[:1])
     assert not harness.violations
 

@@ -32,10 +32,9 @@ from quorate.cli.common.tables import format_bytes
 from quorate.cli.doctor.survey import Survey
 from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
 from quorate.net.wire.admin import Condition, Diagnostics, HealthCheck, NodeStatus, Severity
-from quorate.node.config.config import StorageConfig
 from quorate.node.config.shared_settings import is_listed, shared_settings, unknown_settings
 from quorate.node.host.memory_limit import needed_memory_bytes
-from quorate.node.monitoring.conditions import BACKUP_FAILING, DISK_FULL, DISK_HUNG, NOT_MEMBER
+from quorate.node.monitoring.conditions import BACKUP_FAILING, DISK_FULL, DISK_HUNG, DISK_LOW, NOT_MEMBER
 from quorate.node.monitoring.loop_lag import RECENT_WINDOW_S
 from quorate.services.registry import SERVICES
 
@@ -341,16 +340,6 @@ def _check_disk_latency(survey: Survey) -> Iterator[Finding]:
         yield Finding(Result.OK, f"an fsync takes {max(latencies_ms.values()):.1f} ms on the slowest node")
 
 
-def _next_snapshot_bytes(status: NodeStatus) -> int:
-    """Estimate the space that a node needs until it has written its next snapshots and can delete the old files."""
-    storage, defaults = (status.settings or {}).get("storage", {}), StorageConfig()
-    threshold_bytes: int = storage.get("snapshot_threshold_bytes", defaults.snapshot_threshold_bytes)
-    segment_bytes: int = storage.get("segment_bytes", defaults.segment_bytes)
-    snapshot_bytes = sum(group.snapshot_bytes for group in status.groups)
-    # The WAL grows by about the size of the snapshots until then. In a small store, that can also double them.
-    return snapshot_bytes + max(2 * threshold_bytes, snapshot_bytes) + segment_bytes
-
-
 def _check_free_space(survey: Survey) -> Iterator[Finding]:
     yield from _missing_diagnostics(survey)
     diagnostics, all_free_bytes = _diagnostics(survey), []
@@ -362,12 +351,11 @@ def _check_free_space(survey: Survey) -> Iterator[Finding]:
             yield Finding(Result.UNKNOWN, f"node {node} was not checked: {found.disk_error}", "check its disk")
         elif found is not None and found.free_bytes is not None:
             all_free_bytes.append(found.free_bytes)
-            needed_bytes = _next_snapshot_bytes(status)
-            if found.free_bytes < max(2 * needed_bytes, FREE_SPACE_WARNING_BYTES):
+            if status.has_condition(DISK_LOW.code) or found.free_bytes < FREE_SPACE_WARNING_BYTES:
                 yield Finding(
-                    Result.FAIL if found.free_bytes < needed_bytes else Result.WARN,
+                    Result.WARN,
                     f"node {node} has {format_bytes(found.free_bytes)} free, and may need "
-                    f"{format_bytes(needed_bytes)} for its next snapshot",
+                    f"{format_bytes(status.disk_needed_bytes)} for its next snapshot",
                     DISK_FULL.advice,
                 )
     if all_free_bytes:

@@ -39,11 +39,18 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return ()
 
     def payload_bytes(self) -> int:
-        """Return the number of payload bytes that the receiver would have to store.
+        """Return the number of payload bytes that the receiver would have to store at once.
 
-        A node with a full disk must drop the message if this is not 0.
+        A node must drop the message if its disk cannot hold them.
         """
         return sum(map(len, self.payloads()))
+
+    def inherited_entries(self) -> Sequence[Entry]:
+        """Return the entries in this message that the receiver stores only if it wins its election.
+
+        A node must drop the message if its disk cannot hold them.
+        """
+        return ()
 
     def is_acknowledgement(self) -> bool:
         """Return whether the receiver counts this message toward a quorum, as it does a vote or an acknowledgement.

@@ -86,6 +86,9 @@ class Promise(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.P
     def payload_bytes(self) -> int:
         return 0  # A candidate only reads these values. It stores them later, if it wins.
 
+    def inherited_entries(self) -> Sequence[Entry]:
+        return [value.entry for value in self.accepted]
+
 
 class Rejected(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Rejected"):
     """An acceptor's rejection of `rejected_ballot`. The `ballot` field holds the ballot that it has promised.

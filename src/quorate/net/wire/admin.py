@@ -449,6 +449,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The value of `limits.memory_bytes`, or the default that the node has derived."""
     wal_bytes: int = 0
     wal_segments: int = 0
+    disk_available_bytes: int = 0
+    """The free space, including the node's reserve for its next snapshot."""
+    disk_needed_bytes: int = 0
+    """The space that the next snapshots may need. Writes stop when no more than this is available."""
+    disk_low: bool = False
     disk_full: bool = False
     disk_hung: bool = False
     """An fsync has not returned for several seconds, so the node has disconnected from its peers."""

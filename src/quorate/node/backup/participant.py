@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -160,7 +159,7 @@ class BackupParticipant:
             assert reservation.expiry is not None
             reservation.expiry.reschedule(asyncio.get_running_loop().time() + DOWNLOAD_TIMEOUT_S)
             _check_leadership(reservation)
-            with closing(await snapshotter.pin_end_of_log(group)) as pinned:
+            async with group.pin(group.replica.status().last_index) as pinned:
                 await _confirm_leadership(reservation)
                 members = b""
                 if group.group_id == CLUSTER_GROUP:
@@ -168,7 +167,7 @@ class BackupParticipant:
                 self._send(reservation.coordinator, BackupResponse(reservation.request, data=members))
                 if snapshotter.lacks_space([group]):
                     snapshot = BackupGroup(group.group_id, group.service_name, pinned.index, pinned.term, UNKNOWN_SIZE)
-                    reservation.written = snapshot, pinned.stream(group)
+                    reservation.written = snapshot, pinned.stream(group.group_id, group.service_name)
                     try:
                         await asyncio.get_running_loop().create_future()
                     finally:

@@ -29,7 +29,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.leaders.core import best_core, find_cores
 from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.replication.connectivity import Connectivity
-from quorate.node.replication.disk_full import DiskFullTracker
+from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, BalanceLeader, ShardReport
@@ -112,7 +112,7 @@ class LeaderPlacement:
         node: PlacedNode,
         groups: Mapping[int, ReplicatedGroup],
         host: GroupHost,
-        disks: DiskFullTracker,
+        disks: DiskSpace,
         service_problems: Callable[[], Mapping[str, str]],
     ) -> None:
         self._node = node
@@ -224,7 +224,7 @@ class LeaderPlacement:
         return (
             now_ms >= max(self._abdicated_until_ms, self._fault_hold.until_ms, self._link_hold.until_ms)
             and not self._connectivity.missing_links()
-            and not self._disks.is_local_full()
+            and not self._disks.is_full()
             and all(hosted.router.can_lead() for hosted in self._node.routers())
             and not any(group.service_name in problems for group in filter(self._is_balanced, self._groups.values()))
         )

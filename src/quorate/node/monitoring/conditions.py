@@ -67,12 +67,16 @@ DISK_HUNG: Final = ConditionType(
     "An fsync does not return, so the node has disconnected from its peers.",
     "repair or reattach the disk (see `dmesg`), after which the node resumes; or replace the node",
 )
+_DISK_ADVICE: Final = "delete data or grow the volume, but never delete files from log/ or snapshots/"
+DISK_LOW: Final = ConditionType(
+    "disk_low", Severity.WARNING, (), "The disk is nearly full, so the node will soon reject writes.", _DISK_ADVICE
+)
 DISK_FULL: Final = ConditionType(
     "disk_full",
     Severity.CRITICAL,
-    _BROKEN,
-    "The disk has no space for the WAL, so the node rejects writes.",
-    "grow the volume or free some space, but never delete files from log/ or snapshots/",
+    (HealthCheck.QUORUM, HealthCheck.HEALTH),
+    "Only the reserve is left on the disk, so the node rejects writes that add data. It stays ready for deletions.",
+    _DISK_ADVICE,
 )
 BACKUP_FAILING: Final = ConditionType(
     "backup_failing",
@@ -165,6 +169,7 @@ CONDITION_TYPES: Final = (
     RESYNCING,
     STOPPING,
     DISK_HUNG,
+    DISK_LOW,
     DISK_FULL,
     BACKUP_FAILING,
     PEER_UNREACHABLE,
@@ -210,6 +215,8 @@ def _node_conditions(status: NodeStatus) -> Iterator[Condition]:
         yield DISK_HUNG.report(f"{node} is not serving: its disk is hung")
     if status.disk_full:
         yield DISK_FULL.report(f"{node} is rejecting writes: its disk is full")
+    elif status.disk_low:
+        yield DISK_LOW.report(f"{node} will soon reject writes: its disk is nearly full")
     if status.backup is not None and status.backup.problem:
         yield BACKUP_FAILING.report(f"backups are FAILING on {node}: {status.backup.problem}")
 

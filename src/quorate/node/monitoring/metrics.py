@@ -29,7 +29,7 @@ from quorate.net.wire.admin import (
     QuotaStatus,
     RouterStatus,
 )
-from quorate.node.monitoring.conditions import DISK_FULL, DISK_HUNG
+from quorate.node.monitoring.conditions import DISK_FULL, DISK_HUNG, DISK_LOW
 from quorate.services.monitoring import MetricSpec
 from quorate.services.registry import SERVICES
 
@@ -175,7 +175,8 @@ SERVICE_METRICS: Final = (
 """The statistics that several services share, and those that each one declares."""
 _CONDITION_GAUGES: Final = MappingProxyType(
     {
-        DISK_FULL.code: "1 while the disk has no space for the WAL and writes are rejected.",
+        DISK_LOW.code: "1 while the disk is nearly full, and writes are still accepted.",
+        DISK_FULL.code: "1 while only the reserve is left on the disk, and writes that add data are rejected.",
         DISK_HUNG.code: "1 while an fsync does not return, and the node is disconnected from its peers.",
     }
 )

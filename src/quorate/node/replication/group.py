@@ -11,7 +11,8 @@ import asyncio
 import logging
 import sys
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequence
+from contextlib import asynccontextmanager
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import CONFIG_PREFIX
@@ -43,6 +44,7 @@ from quorate.node.replication.messages import (
     ResumeForwarding,
     ServiceMessage,
 )
+from quorate.node.replication.pinned_snapshot import PinnedSnapshot
 from quorate.node.replication.proposals import FrontendCallbacks, ProposalQueue
 from quorate.node.replication.read_consistency import ReadConsistencyGate
 from quorate.node.replication.snapshot_header import SnapshotHeader
@@ -175,8 +177,9 @@ class ReplicatedGroup:
         )
         self._checksum_index = 0
         """The index at which `corruption_checker` must compute a checksum of the store."""
-        self.index_callback: tuple[int, Callable[[], None]] | None = None
-        """An index, and a function to call while the store holds exactly the entries up to it."""
+        self._pin_request: tuple[int, asyncio.Event] | None = None
+        """The index at which `pin` waits to capture the store, and the event that ends the wait."""
+        self._pinned: PinnedSnapshot | None = None
         self._host = host
         self._codec = host.payload_codec
         self.proposals = ProposalQueue(
@@ -188,6 +191,7 @@ class ReplicatedGroup:
             config.max_uncommitted_bytes,
             self._may_admit_large,
             store.is_cleanup if isinstance(store, ShrinkableStore) else lambda _: False,
+            self._is_snapshot_behind,
         )
         self._apply_lag = ApplyLagGate(group_id, config.node_id, self.replica, host)
         self._apply_limits = environment.apply_limits
@@ -198,8 +202,6 @@ class ReplicatedGroup:
         """
         self._entry_abandoned = False
         """Whether the store holds part of an entry that will not be finished. Only loading a snapshot repairs that."""
-        self.apply_paused = False
-        """While this is set, no new entry is started, because a snapshot is waiting for the current entry to finish."""
         self._unapplied_waiters: Sequence[Waiter] = ()
         """The waiters of the current batch whose commands have not been applied yet."""
         self._installing_index = 0
@@ -263,7 +265,7 @@ class ReplicatedGroup:
             await asyncio.wait([confirmed], timeout=timeout_ms / 1000)
             if confirmed.done() and confirmed.result():
                 break
-            if self.leadership.leader is not None and not self._host.rejects_writes(self.group_id):
+            if self.leadership.leader is not None and self.has_space_for(1):
                 deadline_s = loop.time() + timeout_ms / 1000
             await asyncio.sleep(READ_INDEX_RETRY_S)
         while self.is_replaying():  # noqa: ASYNC110 - only at start-up
@@ -297,6 +299,9 @@ class ReplicatedGroup:
 
     def format(self) -> int:
         return self._host.format()
+
+    def has_space_for(self, size_bytes: int) -> bool:
+        return size_bytes <= self._host.space_limits(self.group_id).write_bytes
 
     def transfer_leadership(self, reason: str) -> None:
         self._host.transfer_leadership(self.group_id, reason)
@@ -477,11 +482,7 @@ class ReplicatedGroup:
         clock = self._host.clock
         if self._unapplied_entries or self._current_entry is not None:
             start_s = clock()
-            while (
-                self._continue_entry(start_s + self._apply_limits.time_budget_s)
-                and self._unapplied_entries
-                and not self.apply_paused
-            ):
+            while self._continue_entry(start_s + self._apply_limits.time_budget_s) and self._unapplied_entries:
                 if clock() - start_s > APPLY_BUDGET_S:
                     break
                 self._current_entry = self._apply_entry(self._unapplied_entries.popleft())
@@ -514,11 +515,50 @@ class ReplicatedGroup:
         if self.leadership.role is not Role.LEADER:
             self.proposals.abandon_in_flight()
 
-    def on_snapshot_taken(self, index: int, size_bytes: int) -> None:
-        assert index >= self.snapshot_index, (index, self.snapshot_index)
-        self.snapshot_index = index
+    @asynccontextmanager
+    async def pin(self, index: int | None = None) -> AsyncIterator[PinnedSnapshot]:
+        """Capture the store once it holds exactly the entries up to `index`, and retain that state until the exit.
+
+        The default is the end of the current entry. A store allows one pin at a time. The caller must be cancelled if
+        the store is replaced or the group stops, because the index may then never be applied.
+        """
+        assert self._pinned is None and self._pin_request is None, "the group is already pinned"
+        if index is None:
+            index = self.applied_index + self._holds_partial_entry()
+        try:
+            if index == self.applied_index:
+                self._pinned = self._capture()
+            else:
+                captured = asyncio.Event()
+                self._pin_request = index, captured
+                await captured.wait()
+            assert self._pinned is not None
+            yield self._pinned
+        finally:
+            if self._pinned is not None:
+                self._pinned.close()
+            self._pinned = self._pin_request = None
+
+    def _capture(self) -> PinnedSnapshot:
+        configuration = self.replica.configuration_at(self.applied_index)
+        encoded_configuration = configuration.encode() if configuration.voters else b""
+        return PinnedSnapshot(
+            index=self.applied_index,
+            term=self.applied_term,
+            log_bytes=self.bytes_since_snapshot,
+            header=SnapshotHeader(self.time_ms, encoded_configuration, self.store.cluster_format),
+            chunks=self.store.snapshot(),
+        )
+
+    def _is_snapshot_behind(self) -> bool:
+        return self._pinned is not None and self._pinned.holds_writes()
+
+    def on_snapshot_taken(self, pinned: PinnedSnapshot, size_bytes: int) -> None:
+        assert pinned.index >= self.snapshot_index, (pinned.index, self.snapshot_index)
+        self.bytes_since_snapshot -= pinned.log_bytes
+        self.snapshot_index = pinned.index
         self.snapshot_bytes = size_bytes
-        self._log_cache.on_compacted(index)
+        self._log_cache.on_compacted(pinned.index)
 
     def evict_entries(self) -> None:
         """Let the replica drop entries that exceed this group's share of the log cache, if all members applied them.
@@ -649,8 +689,9 @@ class ReplicatedGroup:
             self.check_apply_lag()
         if entry.index == self._checksum_index:
             self.corruption_checker.compute_checksum()
-        if self.index_callback is not None and entry.index == self.index_callback[0]:
-            self.index_callback[1]()
+        if self._pin_request is not None and entry.index == self._pin_request[0]:
+            self._pinned = self._capture()
+            self._pin_request[1].set()
 
     def _holds_partial_entry(self) -> bool:
         return self._current_entry is not None or self._entry_abandoned

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from quorate.consensus.api.replica import Effects, Event, Leadership, Message, NodeId
 from quorate.node.replication.messages import PayloadCodec
+from quorate.node.replication.space_policy import SpaceLimits
 
 
 class GroupHost(Protocol):
@@ -107,14 +108,6 @@ class GroupHost(Protocol):
         """Handle a corruption check that found this node's data to differ from that of a quorum."""
         ...
 
-    def is_disk_full(self) -> bool:
-        """Return whether this node's WAL has no space for more entries."""
-        ...
-
-    def has_space_for(self, payload_bytes: int) -> bool:
-        """Return whether this node's WAL, even if it is full, can still persist entries of this size."""
-        ...
-
-    def rejects_writes(self, group_id: int) -> bool:
-        """Return whether the group must reject writes, because the local disk is full or no quorum has free space."""
+    def space_limits(self, group_id: int) -> SpaceLimits:
+        """Return the size of the commands that the disks of this node and of a quorum of the group can store now."""
         ...

@@ -85,9 +85,10 @@ class ServiceMessage(Message, frozen=True, array_like=True, tag="ServiceMessage"
 
 
 class DiskStatus(Message, frozen=True, array_like=True, tag="DiskStatus", gc=False):
-    """Reports whether the sender's disk is full, so that the leader can reject writes that no quorum can store."""
+    """Reports the sender's `SpaceLimits`, so that its peers can reject the commands that no quorum can store."""
 
-    full: bool
+    write_bytes: int
+    cleanup_bytes: int
 
 
 class SnapshotRequest(Message, frozen=True, array_like=True, tag="SnapshotRequest", gc=False):

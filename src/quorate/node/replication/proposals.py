@@ -43,6 +43,7 @@ from quorate.node.replication.messages import (
     PayloadCodec,
     ResumeForwarding,
 )
+from quorate.node.replication.space_policy import NO_LIMITS, SpaceLimits
 from quorate.services.api import RejectReason, Waiter
 
 MAX_ENTRY_BYTES = 1 << 20
@@ -125,8 +126,13 @@ class ProposalQueue:
         max_uncommitted_bytes: int,
         may_admit_large: Callable[[], bool],
         is_cleanup: Callable[[bytes], bool],
+        is_snapshot_behind: Callable[[], bool],
     ) -> None:
-        """`is_cleanup` selects the commands that a full disk still accepts (see `ShrinkableStore`)."""
+        """`is_cleanup` selects the commands that a full disk still accepts (see `ShrinkableStore`).
+
+        A leader proposes nothing while `is_snapshot_behind` returns True.
+        """
+        self._is_snapshot_behind = is_snapshot_behind
         self._is_cleanup = is_cleanup
         self.admission = AdmissionController(self._on_admitted, self._on_not_admitted, may_admit_large, host.now_ms)
         self._group_id = group_id
@@ -166,8 +172,6 @@ class ProposalQueue:
         """The time since which commands have been pending with no reachable leader."""
         self._pause: _TransferPause | None = None
         self._is_frozen = False
-        self.is_snapshot_behind: Callable[[], bool] | None = None
-        """Set while the group writes a snapshot. The leader proposes nothing while it returns True."""
         self._callbacks: FrontendCallbacks | None = None
 
     def attach(self, callbacks: FrontendCallbacks) -> None:
@@ -198,7 +202,7 @@ class ProposalQueue:
         self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None, charges: Sequence[Charge]
     ) -> None:
         """Queue a submission, splitting it in half until each part is small enough or is a single command."""
-        weight_bytes = sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
+        weight_bytes = _weight_bytes(commands)
         if weight_bytes > LARGE_BATCH_BYTES and len(commands) > 1:
             half = len(commands) // 2
             self._enqueue(commands[:half], waiters[:half], term, [])
@@ -222,15 +226,15 @@ class ProposalQueue:
             self.admission.flush()
         # The frontend is notified last, because it may submit commands that have not been checked.
         rejected: list[Waiter] = []
-        if self._pending and self._host.is_disk_full():
-            # This applies to followers too: a node that cannot store a write's entry could never respond to it.
-            self._keep_only_cleanup(rejected)
-        self._send(leadership, uncommitted_bytes, rejected)
+        # This applies to followers too: a node that cannot store a write's entry could never respond to it.
+        if (self._pending or self._forwarded) and (limits := self._host.space_limits(self._group_id)) is not NO_LIMITS:
+            in_flight_bytes = uncommitted_bytes() if leadership.role is Role.LEADER else self._in_flight_bytes
+            self._keep_what_fits(limits, in_flight_bytes, rejected)
+        self._send(leadership, uncommitted_bytes)
         if rejected:
             self.callbacks.on_rejected(rejected, RejectReason.DISK_FULL)
-            self.admission.reject_queued(RejectReason.DISK_FULL)
 
-    def _send(self, leadership: Leadership, uncommitted_bytes: Callable[[], int], rejected: list[Waiter]) -> None:
+    def _send(self, leadership: Leadership, uncommitted_bytes: Callable[[], int]) -> None:
         if self._pending:
             self._reject_stale_terms(leadership)
         is_paused = self._pause is not None
@@ -246,11 +250,9 @@ class ProposalQueue:
                     break
                 if in_flight_bytes and (self._should_linger() or self._should_delay(0, in_flight_bytes)):
                     break
-                if self.is_snapshot_behind is not None and self.is_snapshot_behind():
+                if self._is_snapshot_behind():
                     self._host.schedule_in(SNAPSHOT_WAIT_MS)
                     break
-                if self._host.rejects_writes(self._group_id):
-                    self._keep_only_cleanup(rejected)
                 if not self._propose_one(in_flight_bytes):
                     break
         elif leadership.leader is not None and self._pending and not is_paused:
@@ -434,17 +436,23 @@ class ProposalQueue:
             self._pending = deque(pending for pending in self._pending if pending.term in (None, leader_term))
             self._reject(stale, RejectReason.NO_LEADER)
 
-    def _keep_only_cleanup(self, rejected: list[Waiter]) -> None:
-        """Drop all queued commands except deletions that fit on the full disk, and add their waiters to `rejected`.
+    def _keep_what_fits(self, limits: SpaceLimits, in_flight_bytes: int, rejected: list[Waiter]) -> None:
+        """Drop the queued commands for which the disks have no space, and add their waiters to `rejected`.
 
-        A forwarded batch is kept or rejected as a whole.
+        A forwarded batch is kept or rejected as a whole. Its sender has applied the same limits to each command.
         """
+        queued_bytes = sum([submission.weight_bytes for submission in self._pending])
+        queued_bytes += sum([_weight_bytes(batch.commands) for _, batch in self._forwarded])
+        if in_flight_bytes + queued_bytes <= limits.write_bytes:
+            return
         kept_bytes = 0
 
         def keeps(commands: Sequence[bytes]) -> bool:
             nonlocal kept_bytes
-            total_bytes = kept_bytes + sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
-            if not (self._host.has_space_for(total_bytes) and all(map(self._is_cleanup, commands))):
+            total_bytes = kept_bytes + _weight_bytes(commands)
+            if in_flight_bytes + total_bytes > limits.write_bytes and not (
+                total_bytes <= limits.cleanup_bytes and all(map(self._is_cleanup, commands))
+            ):
                 return False
             kept_bytes = total_bytes
             return True
@@ -628,6 +636,10 @@ class ProposalQueue:
         self.admission.release(charges)
         if self.admission.needs_flush():
             self._host.schedule()
+
+
+def _weight_bytes(commands: Sequence[bytes]) -> int:
+    return sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
 
 
 def _count_commands(batches: Sequence[Batch]) -> int:

@@ -23,7 +23,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.quotas import QuotaTracker
-from quorate.node.replication.disk_full import DiskFullTracker
+from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, ShardReport
@@ -32,7 +32,6 @@ from quorate.services.membership.commands import MarkBalanced, PlaceShard
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore, MembershipResult
-from quorate.storage.snapshots import SnapshotStore
 
 _log = logging.getLogger(__name__)
 
@@ -62,8 +61,7 @@ class PlacementController:
         node: ControlledNode,
         groups: Mapping[int, ReplicatedGroup],
         host: GroupHost,
-        disks: DiskFullTracker,
-        snapshots: SnapshotStore,
+        disks: DiskSpace,
         live_peers: Callable[[], list[NodeId]],
     ) -> None:
         self._node = node
@@ -72,7 +70,6 @@ class PlacementController:
         self._groups = groups
         self._host = host
         self._disks = disks
-        self._snapshots = snapshots
         self._live_peers = live_peers
         self._last_step_ms = self._next_report_ms = 0
         self._live_since_ms: dict[NodeId, int] = {}
@@ -107,7 +104,7 @@ class PlacementController:
     def health(self) -> NodeHealth:
         """Return this node's view of the members."""
         live = frozenset([self._node_id, *self._live_peers()])
-        full_disks = self._disks.full_peers().union([self._node_id] if self._disks.is_local_full() else [])
+        full_disks = self._disks.full_peers().union([self._node_id] if self._disks.is_full() else [])
         full_disks |= {node for node, report in self._reports.items() if report.lacks_snapshot_space}
         full = full_disks.union(node for node, report in self._reports.items() if report.is_full)
         delay_ms = 1000 * self._node.config.placement.rebuild_delay_s
@@ -129,7 +126,7 @@ class PlacementController:
             self._node.leader_placement.led_terms(),
             is_full=bool(groups) and self._node.quotas.quota_of(groups[0].service_name).is_reached(),
             can_lead=self._node.leader_placement.can_lead(now_ms),
-            lacks_snapshot_space=bool(self._snapshots.groups_without_space()),
+            lacks_snapshot_space=self._disks.has_rejected_snapshot(),
         )
         unrelated = self._node.peer_status.unrelated_peers()
         previous, self._sent_reports = self._sent_reports, {}

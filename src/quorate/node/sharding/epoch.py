@@ -19,7 +19,8 @@ from quorate.node.replication.decode_check import apply_entries, effective_entri
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import ReplicaReport
 from quorate.node.replication.snapshot_header import SnapshotHeader
-from quorate.node.replication.snapshotter import Snapshotter, write_chunks
+from quorate.node.replication.snapshot_transfers import SnapshotTransfers
+from quorate.node.replication.snapshotter import write_chunks
 from quorate.services.membership.directory import Epoch, GroupRecord
 from quorate.services.sharded import ShardStore
 from quorate.storage.snapshots import SnapshotStore
@@ -56,13 +57,13 @@ async def replay_log(
     group_id: int,
     log: RecoveredState,
     protocol: ConsensusProtocol,
-    snapshotter: Snapshotter,
+    transfers: SnapshotTransfers,
     scheduler: Scheduler,
 ) -> int:
     """Load a stopped replica's snapshot and entries, committed or not, into an empty store. Return the log's time."""
     time_ms = 0
     if log.compacted.index:
-        time_ms = (await snapshotter.restore(group_id, store, log.compacted.index))[1].time_ms
+        time_ms = (await transfers.restore(group_id, store, log.compacted.index))[1].time_ms
 
     def apply(time_ms: int) -> Steps[int]:
         for entry in _usable_entries(log, protocol):

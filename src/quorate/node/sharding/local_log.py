@@ -37,6 +37,7 @@ from quorate.node.replication.snapshotter import (
     find_snapshot,
     write_chunks,
 )
+from quorate.node.replication.space_policy import SnapshotEstimate
 from quorate.services.sharded import LocalState, Router
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.format import AppliedThrough, WalRecord
@@ -204,11 +205,15 @@ class HostedLocalLog:
             callback()
 
     def is_full(self) -> bool:
-        return not self._is_writable() or self._storage.wal.is_full
+        return not self._is_writable() or self._is_disk_full()
 
     def has_space_for(self, size_bytes: int) -> bool:
         unsynced_bytes = self._appended_bytes - self._durable_bytes
-        return self._is_writable() and self._storage.host.has_space_for(unsynced_bytes + size_bytes)
+        limit_bytes = self._storage.host.space_limits(self.group_id).cleanup_bytes
+        return self._is_writable() and unsynced_bytes + size_bytes <= limit_bytes
+
+    def _is_disk_full(self) -> bool:
+        return not self._storage.host.space_limits(self.group_id).write_bytes
 
     def _is_writable(self) -> bool:
         is_disk_behind = self._appended_bytes - self._durable_bytes > MAX_UNSYNCED_BYTES
@@ -238,24 +243,23 @@ class HostedLocalLog:
 
     # --- snapshots ---------------------------------------------------------------------------
 
-    def estimate_snapshot_bytes(self) -> int:
-        """Return the size that the next snapshot would have if every record since the last one had added data."""
-        return self._snapshot_bytes + self._bytes_since_snapshot
+    def estimate_snapshot(self) -> SnapshotEstimate:
+        return SnapshotEstimate(self._snapshot_bytes, self._bytes_since_snapshot)
 
     def tick(self, now_ms: int) -> None:
         """Start a snapshot if the log has grown in proportion to the state, or keeps a large WAL from shrinking.
 
         On a full disk, any new record may have been a deletion, after which a snapshot frees space.
         """
-        wal = self._storage.wal
-        retry_at_ms = self._full_disk_retry_at_ms if wal.is_full else self._retry_at_ms
+        wal, is_disk_full = self._storage.wal, self._is_disk_full()
+        retry_at_ms = self._full_disk_retry_at_ms if is_disk_full else self._retry_at_ms
         if self._last_index == self._snapshot_index or self._snapshot_task is not None or now_ms < retry_at_ms:
             return
         if self._is_stopped or self._driver.is_halted() or (self._router is not None and not self.is_loaded):
             return
         due_bytes = max(self._storage.snapshot_threshold_bytes, self._snapshot_bytes // 2)
         is_pinning = wal.size_bytes() > 2 * due_bytes and wal.pinning_group() == self.group_id
-        if self._bytes_since_snapshot >= due_bytes or is_pinning or wal.is_full:
+        if self._bytes_since_snapshot >= due_bytes or is_pinning or is_disk_full:
             self._snapshot_started_ms = now_ms
             self._snapshot_task = asyncio.get_running_loop().create_task(self._take_snapshot(), name="local-snapshot")
             self._snapshot_task.add_done_callback(self._on_snapshot_done)

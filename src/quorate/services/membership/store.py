@@ -322,6 +322,13 @@ class ClusterStore:
                 results.append(self.execute(command))
         return results
 
+    def is_cleanup(self, command: bytes) -> bool:
+        """Implement `ShrinkableStore`. All changes are small, and only these two begin work that needs much space."""
+        try:
+            return not isinstance(decode(command), CreateGroup | StartReshard)
+        except ValueError:
+            return False
+
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Raise ValueError if a command does not decode."""
         for data in commands:

@@ -113,8 +113,8 @@ class WriteAheadLog:
         """The error from the last attempt to enlarge the spare for an oversized block, if it failed."""
         self._admitted_bytes = 0
         """The size of the entries that `admit` has accepted for the next block."""
-        self._oversized: dict[int, int] = {}
-        """The size of each group's next entries, if they need a larger spare than the disk can hold."""
+        self.written_bytes = 0
+        """The size of all blocks that this object has written."""
         self._failure: OSError | None = None
 
     @classmethod
@@ -199,6 +199,7 @@ class WriteAheadLog:
         block_offset = active.end + len(prefix)
         block = builder.finish(RECORDS_BLOCK, active.sequence, block_offset, active.durable_end)
         self._write_active(prefix + block if prefix else block)
+        self.written_bytes += size_bytes
         for group, records in self._buffered:
             for record in records:
                 if isinstance(record, OldestNeeded):
@@ -255,41 +256,26 @@ class WriteAheadLog:
 
         `try_allocate` retries the allocation, and `write` retries the enlargement.
         """
-        return self._allocation_error is not None or self._growth_error is not None or bool(self._oversized)
+        return self._allocation_error is not None or self._growth_error is not None
 
     @property
     def allocation_error(self) -> OSError | None:
         """The error that prevented allocating the spare (no disk space or no file descriptor), or `None`."""
-        if self._oversized:
-            return DiskFullError(f"the leader's next entries need {max(self._oversized.values())} bytes")
         return self._allocation_error or self._growth_error
 
-    def admit(self, group: int, size_bytes: int) -> bool:
-        """Return whether the next block can take more entries from a leader, and count them if so.
+    def admit(self, size_bytes: int) -> bool:
+        """Return whether the next block can take more entries, and count them if so.
 
         A backlog can exceed the spare before `is_full` is true. Its block would stay buffered, and hold up the records
-        that free space. If these entries do not even fit alone, the WAL is full until the disk has space for them, or
-        until `forget_oversized`.
+        that free space.
         """
         block_bytes = size_bytes + (self._admitted_bytes if self._buffered else 0)
-        if not self._can_hold(block_bytes):
-            if self._spare is not None and not self._can_hold(size_bytes):
-                self._oversized[group] = size_bytes
-            return False
-        if self.is_full and size_bytes > self.available_bytes():
+        if not self.can_hold(block_bytes) or (self.is_full and size_bytes > self.preallocated_bytes()):
             return False
         self._admitted_bytes = block_bytes
         return True
 
-    def forget_oversized(self, group: int) -> None:
-        """Stop waiting for space for the group's entries that `admit` refused, because it no longer needs them."""
-        self._oversized.pop(group, None)
-
-    def groups_without_space(self) -> set[int]:
-        """Return the groups whose next entries do not fit although there is a spare. Only a snapshot can help them."""
-        return set(self._oversized)
-
-    def _can_hold(self, block_bytes: int) -> bool:
+    def can_hold(self, block_bytes: int) -> bool:
         """Return whether a block fits, and leaves an eighth of its segment or a new spare for small records."""
         if block_bytes <= _entry_limit(self._active.size_bytes) - self._active.end:
             return True
@@ -301,16 +287,18 @@ class WriteAheadLog:
         except OSError:
             return True  # The write reports a failed disk.
 
-    def available_bytes(self) -> int:
-        """Return how many bytes entries may still use while the WAL is full.
+    def preallocated_bytes(self) -> int:
+        """Return how many more bytes of entries the next block can take without allocating disk space.
 
-        One eighth of the active segment is reserved for small records such as votes.
+        One eighth of the last segment is reserved for small records such as votes.
         """
-        active = self._active
         builder = BlockBuilder()
         for group, records in self._buffered:
             builder.add(group, records)
-        return _entry_limit(active.size_bytes) - active.end - builder.size_bytes()
+        limit_bytes = _entry_limit(self._active.size_bytes) - self._active.end
+        if self._spare is not None:
+            limit_bytes = max(limit_bytes, _entry_limit(self._spare.size_bytes))
+        return max(0, limit_bytes - builder.size_bytes())
 
     def try_allocate(self) -> bool:
         """Allocate the spare segment if there is none. Call this periodically while `is_full` is true.
@@ -330,7 +318,6 @@ class WriteAheadLog:
                 self._on_allocation_error(error)
                 return False
         self._allocation_error = None
-        self._oversized = {group: size for group, size in self._oversized.items() if not self._can_hold(size)}
         return True
 
     async def allocate_async(self) -> None:

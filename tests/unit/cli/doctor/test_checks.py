@@ -67,7 +67,7 @@ def configure(cluster: FakeCluster, **settings: object) -> None:
         ("disk-latency", Result.WARN, lambda c: c.set_diagnostics(2, fsync_ms=20)),
         ("disk-latency", Result.FAIL, lambda c: c.set_diagnostics(2, fsync_ms=200)),
         ("free-space", Result.WARN, lambda c: c.set_diagnostics(2, free_bytes=500 << 20)),
-        ("free-space", Result.FAIL, lambda c: c.group(2).update(snapshot_bytes=1 << 40)),
+        ("free-space", Result.WARN, lambda c: c.statuses[2].update(disk_low=True)),
         ("memory", Result.WARN, lambda c: set_quota(c, used_mib=80, limit_mib=100)),
         ("memory", Result.WARN, lambda c: set_quota(c, used_mib=0, limit_mib=257)),
         ("clock-skew", Result.FAIL, lambda c: set_clock(c, -1_200, -1_100)),

@@ -78,7 +78,7 @@ def test_rejections_and_failures_are_explained(cluster: Cluster, shard: Shard) -
 
 @pytest.mark.integration
 def test_commands_do_not_wait_for_a_full_node(cluster: Cluster, shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster.nodes.nodes[3]._snapshots, "groups_without_space", lambda: {1})
+    monkeypatch.setattr(cluster.nodes.nodes[3].disk_space, "has_rejected_snapshot", lambda: True)
     cluster.sleep(2)
     assert "node 3 is full" in shard("rebalance", "--timeout", "5").stdout
     result = shard("reshard", "--shards", "2", "--replicas", "4", "--timeout", "5")

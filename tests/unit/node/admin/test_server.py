@@ -163,7 +163,8 @@ def test_healthy_node_passes_all_probes() -> None:
     [
         ({"groups": [group(role="follower", leader=None)]}, False, False, "zookeeper: no leader is known to node 0"),
         ({"groups": [group(), group("cluster", role="follower", leader=None)]}, False, True, ""),
-        ({"disk_full": True}, False, False, "node 0 is rejecting writes: its disk is full"),
+        ({"disk_full": True}, False, True, ""),
+        ({"disk_low": True}, True, True, ""),
         (FORMING, False, False, "node 0 is forming: node 2 (127.0.0.1:3183) has not been met yet"),
         ({"state": "joining"}, False, False, "node 0 is joining: waiting for the other nodes"),
         (
@@ -482,7 +483,7 @@ def test_node_without_a_quorum_is_ready_only_for_eventual_traffic() -> None:
     assert readyz_eventual(status(**isolated))[0] and not readyz(status(**isolated))[0]
     assert readyz_eventual(status(**isolated, service_problems={"etcd": "its port is in use"}))[0]
     for change in (
-        {"disk_full": True},
+        {"disk_hung": True},
         {"state": "joining"},
         {"routers": [router | {"serving": False}]},
         {"routers": [router | {"serving": False}], "service_problems": {"objects": "its port is in use"}},

@@ -12,7 +12,7 @@ from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.net.wire.zookeeper.protocol import PING_XID, Create, Op
 from quorate.node.config.config import LimitsConfig, NodeConfig, TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.snapshotter import Snapshotter
+from quorate.node.replication.snapshot_transfers import SnapshotTransfers
 from tests.support.marks import soak
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 from tests.support.zookeeper.raw_client import RawClient
@@ -26,13 +26,13 @@ LOADING_S = 6.0
 
 def slow_down_installs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make installing a peer's snapshot take as long as it would for a large store."""
-    install = Snapshotter._install
+    install = SnapshotTransfers._install
 
-    async def delayed_install(self: Snapshotter, group: ReplicatedGroup) -> None:
+    async def delayed_install(self: SnapshotTransfers, group: ReplicatedGroup) -> None:
         await asyncio.sleep(LOADING_S)
         await install(self, group)
 
-    monkeypatch.setattr(Snapshotter, "_install", delayed_install)
+    monkeypatch.setattr(SnapshotTransfers, "_install", delayed_install)
 
 
 def write_many(cluster: ZooKeeperCluster, node: int) -> None:

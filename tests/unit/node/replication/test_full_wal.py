@@ -40,5 +40,8 @@ def test_snapshots_of_deleted_data_are_replaced(kept: list[float], deleted: list
     wal._spare = None
     disk.capacity_bytes -= segment_bytes
     assert not wal.try_allocate() and wal.pinning_group() is None
-    cluster.wait_for(lambda: not wal.is_full or None)
+    emptied = [cluster.replica(0, group) for group in groups[len(kept) :]]
+    cluster.wait_for(lambda: all(group.snapshot_bytes < segment_bytes // 16 for group in emptied) or None)
+    cluster.pass_time(1)
+    assert cluster.nodes[0].status().disk_full == bool(kept), "writes resume exactly if every snapshot would fit"
     cluster.close()

@@ -20,6 +20,7 @@ from quorate.node.replication.proposals import (
     FrontendCallbacks,
     ProposalQueue,
 )
+from quorate.node.replication.space_policy import NO_LIMITS, SpaceLimits
 from quorate.services.api import SINGLE_FLOW, RejectReason, Waiter
 
 NODE, PEER, BOOT = 0, 1, 77
@@ -37,8 +38,7 @@ class QueueHarness:
     """Connects a `ProposalQueue` to a fake frontend and a fake node that record its calls."""
 
     reject_with: Rejection | None = None
-    full: bool = False
-    quorum_full: bool = False
+    limits: SpaceLimits = NO_LIMITS
     connected: bool = True
     uncommitted: int = 0
     now: int = 1000
@@ -59,6 +59,7 @@ class QueueHarness:
             max_uncommitted_bytes=1000,
             may_admit_large=lambda: True,
             is_cleanup=is_deletion,
+            is_snapshot_behind=lambda: False,
         )
         self.proposals.attach(FrontendCallbacks(self._on_rejected, self._on_lost))
 
@@ -133,14 +134,8 @@ class QueueHarness:
     def on_diverged(self, reason: str) -> None:
         raise AssertionError("not used here")
 
-    def is_disk_full(self) -> bool:
-        return self.full
-
-    def has_space_for(self, payload_bytes: int) -> bool:
-        return not self.full or payload_bytes < 500
-
-    def rejects_writes(self, group_id: int) -> bool:
-        return self.full or self.quorum_full
+    def space_limits(self, group_id: int) -> SpaceLimits:
+        return self.limits
 
     def submit(self, *commands: bytes, term: int | None = None) -> None:
         self.proposals.admission.submit(commands, [command.decode() for command in commands], term, SINGLE_FLOW, None)
@@ -335,7 +330,7 @@ def test_overloaded_leader_preserves_the_order_of_queued_batches() -> None:
 
 
 def test_follower_with_a_full_disk_rejects_instead_of_forwarding() -> None:
-    harness = QueueHarness(full=True)
+    harness = QueueHarness(limits=SpaceLimits(0, 499))
     harness.submit(b"a")
     harness.flush(FOLLOWER)
     assert harness.sent == [] and harness.outcomes == [("DISK_FULL", "a")]
@@ -410,7 +405,7 @@ def test_waiters_are_notified_once_of_a_rejected_forward() -> None:
 
 
 def test_leader_with_a_full_disk_rejects_local_and_forwarded_commands() -> None:
-    harness = QueueHarness(full=True)
+    harness = QueueHarness(limits=SpaceLimits(0, 499))
     harness.submit(b"a")
     harness.proposals.on_forward(PEER, Forward(5, Batch(PEER, 9, 4, [b"x"])), LEADER)
     harness.flush(LEADER)
@@ -420,7 +415,7 @@ def test_leader_with_a_full_disk_rejects_local_and_forwarded_commands() -> None:
 
 
 def test_leader_with_a_full_disk_accepts_deletions_that_fit() -> None:
-    harness = QueueHarness(full=True)
+    harness = QueueHarness(limits=SpaceLimits(0, 499))
     large = b"delete" * 100
     harness.submit(b"a", b"delete 1", large, b"b")
     harness.proposals.on_forward(PEER, Forward(5, Batch(PEER, 9, 4, [b"delete 2", b"x"])), LEADER)
@@ -430,6 +425,15 @@ def test_leader_with_a_full_disk_accepts_deletions_that_fit() -> None:
     assert [batch.commands for batch in payload.batches] == [[b"delete 3"], [b"delete 1"]]
     assert harness.outcomes == [("DISK_FULL", "a"), ("DISK_FULL", large.decode()), ("DISK_FULL", "b")]
     assert harness.sent == [(PEER, ForwardRejected(9, 4, True))]
+
+
+@pytest.mark.parametrize("leadership", [LEADER, FOLLOWER])
+def test_write_that_does_not_fit_is_rejected_alone(leadership: Leadership) -> None:
+    harness = QueueHarness(limits=SpaceLimits(900, 900))
+    harness.submit(b"a", b"x" * 901, b"delete 1")
+    harness.flush(leadership)
+    assert harness.outcomes == [("DISK_FULL", "x" * 901)]
+    assert len(harness.proposed) + len(harness.sent) == 1
 
 
 def test_proposal_rejected_by_the_replica_is_forwarded_to_the_next_leader() -> None:
@@ -500,6 +504,7 @@ def test_large_write_is_not_starved_by_other_writes(origin: int) -> None:
         max_uncommitted_bytes=64 << 20,
         may_admit_large=lambda: True,
         is_cleanup=is_deletion,
+        is_snapshot_behind=lambda: False,
     )
     harness.proposals.attach(FrontendCallbacks(harness._on_rejected, harness._on_lost))
     for iteration in range(200):

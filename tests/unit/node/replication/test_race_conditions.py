@@ -11,7 +11,7 @@ from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ServerError
 from quorate.consensus.raft.state import RaftState
 from quorate.node.config.config import LimitsConfig
-from quorate.node.replication.snapshotter import Snapshotter
+from quorate.node.replication.snapshot_transfers import SnapshotTransfers
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.storage.snapshots import SnapshotReceiver, SnapshotWriter
 from quorate.storage.wal.log import WriteAheadLog
@@ -48,13 +48,13 @@ def start_cluster(
 
 def slow_down_installs(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     """Make loading a snapshot take as long as it would for a large store."""
-    install = Snapshotter._load_chunks
+    install = SnapshotTransfers._load_chunks
 
-    async def delayed(self: Snapshotter, *arguments: object) -> object:
+    async def delayed(self: SnapshotTransfers, *arguments: object) -> object:
         await asyncio.sleep(seconds)
         return await install(self, *arguments)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(Snapshotter, "_load_chunks", delayed)
+    monkeypatch.setattr(SnapshotTransfers, "_load_chunks", delayed)
 
 
 def assert_catches_up(cluster: ZooKeeperCluster, node: int, leader: int) -> None:
@@ -92,15 +92,15 @@ def test_follower_handles_a_newer_snapshot_before_an_older_one_is_durable(monkey
     cluster, leader, lagging = start_cluster(limits=SMALL_LOG_CACHE)
     cluster.lose_power(lagging)
     write_many(cluster, leader, 200)
-    install = Snapshotter.install
+    install = SnapshotTransfers.install
     indexes = []
 
-    def delayed_install(self: Snapshotter, group_id: int, index: int) -> None:
+    def delayed_install(self: SnapshotTransfers, group_id: int, index: int) -> None:
         # Simulate a WAL sync that takes one second.
         indexes.append(index)
         asyncio.get_running_loop().call_later(1.0, install, self, group_id, index)
 
-    monkeypatch.setattr(Snapshotter, "install", delayed_install)
+    monkeypatch.setattr(SnapshotTransfers, "install", delayed_install)
     cluster.start_and_wait(lagging)
     write_many(cluster, leader, 200)
     cluster.pass_time(2.0)

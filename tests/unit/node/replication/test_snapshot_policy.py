@@ -15,6 +15,7 @@ from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.config.config import LimitsConfig
 from quorate.node.replication import snapshotter
 from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.snapshot_transfers import SnapshotTransfers
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
 VALUE_BYTES = 4_000
@@ -154,9 +155,8 @@ def test_operator_is_told_if_no_node_has_space_for_a_snapshot(caplog: pytest.Log
     cluster.start_all()
     evict_and_limit_space(cluster, [0, 1])
     restart_wiped(cluster, 2)
-    cluster.wait_for(lambda: caplog.text.count("node 2 cannot catch up") >= 2 or None)
-    write(cluster, 1, 1, [0, 1])
-    assert not cluster.is_serving(2)
+    cluster.wait_for(lambda: "node 2 cannot catch up" in caplog.text or None)
+    assert cluster.nodes[0].status().disk_full and not cluster.is_serving(2)
     cluster.disks[0].capacity_bytes = None
     cluster.wait_for(lambda: cluster.is_serving(2) or None, 60)
 
@@ -203,7 +203,7 @@ def test_entries_are_not_rewritten_while_a_snapshot_is_installed(monkeypatch: py
     leader = cluster.start_all()
     write(cluster, 2, 6)
     wiped, rewrites = (leader + 1) % 3, list[int]()
-    monkeypatch.setattr(snapshotter.Snapshotter, "_start_install", lambda *_: None)
+    monkeypatch.setattr(SnapshotTransfers, "_start_install", lambda *_: None)
     restart_wiped(cluster, wiped)
     cluster.wait_for(lambda: ((group := cluster.group(wiped)) is not None and group.is_installing()) or None)
     wal = cluster.nodes[wiped]._wal

@@ -19,6 +19,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService
 from quorate.node.monitoring.metrics import PrometheusExporter
 from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.messages import DiskStatus
 from quorate.services.common.shard_map import ShardMap
 from quorate.services.membership.commands import AnyCommand, CreateGroup, DropGroup, FinishSlotMove, StartReshard
 from quorate.services.membership.store import ClusterStore
@@ -185,10 +186,10 @@ def test_losing_a_peer_wakes_only_its_shards() -> None:
 
 def test_full_disks_block_only_the_shards_that_lose_their_quorum() -> None:
     cluster = ShardedCluster()
-    tracker = cluster.nodes[1]._disk_tracker
+    space = cluster.nodes[1].disk_space
     for peer in (2, 3, 4):
-        tracker.on_disk_status(peer, True)
-    assert [tracker.rejects_writes(group) for group in cluster.shard_groups.values()] == [False, True, False]
+        space.on_disk_status(peer, DiskStatus(0, 0))
+    assert [not space.limits(group).write_bytes for group in cluster.shard_groups.values()] == [False, True, False]
     assert {group.shard_count for group in cluster.shards(1)} == {3}
 
 

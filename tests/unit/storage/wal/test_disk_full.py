@@ -48,7 +48,7 @@ def test_admitted_backlog_leaves_space_for_a_vote(entries_per_block: int) -> Non
     index = 0
     for _ in range(30):
         for _ in range(entries_per_block):
-            if log.admit(0, 200):
+            if log.admit(200):
                 log.append(0, [entry(index := index + 1, bytes(100))])
         log.write()
     assert index > 5
@@ -60,12 +60,10 @@ def test_admitted_backlog_leaves_space_for_a_vote(entries_per_block: int) -> Non
 def test_oversized_entries_are_admitted_once_the_disk_has_grown() -> None:
     disk = SimulatedDisk(capacity_bytes=3 * SEGMENT_BYTES)
     log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
-    assert not log.admit(7, 2 * SEGMENT_BYTES)
-    log.try_allocate()
-    assert log.is_full and log.groups_without_space() == {7}
+    assert not log.admit(2 * SEGMENT_BYTES)
+    assert not log.can_hold(2 * SEGMENT_BYTES)
     disk.capacity_bytes = 4 * SEGMENT_BYTES
-    log.try_allocate()
-    assert log.admit(7, 2 * SEGMENT_BYTES) and log.allocation_error is None
+    assert log.admit(2 * SEGMENT_BYTES) and log.allocation_error is None
 
 
 def test_segment_allocation_on_slow_disk_does_not_block_event_loop() -> None:

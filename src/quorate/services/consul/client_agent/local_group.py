@@ -66,6 +66,9 @@ class LocalGroup:
 
     def transfer_leadership(self, reason: str) -> None: ...
 
+    def has_space_for(self, size_bytes: int) -> bool:
+        return True
+
     def expedite_commit_notifications(self) -> None: ...
 
     def send_message(self, node: NodeId, message: bytes) -> None: ...

@@ -284,9 +284,11 @@ class SlotMover:
     # --- on the target ---------------------------------------------------------------------------------
 
     async def on_offer(self, offer: OfferSlots) -> OfferOutcome | None:
-        """Check the quota, and log an empty part to find out whether the shard has a quorum and disk space."""
+        """Check the quota and the disks, and log an empty part to find out whether the shard has a quorum."""
         if not self._shard.quota.has_room_for(offer.size_bytes):
             return OfferOutcome(MoveObstacle.QUOTA)
+        if not self._shard.group.has_space_for(max(1, offer.size_bytes)):
+            return OfferOutcome(MoveObstacle.DISK_FULL)
         outcome = await self._shard.submit(msgspec.msgpack.encode(Adopt(offer.move)), self._shard.group.leadership.term)
         obstacle = _obstacle_of(outcome)
         return OfferOutcome(obstacle) if obstacle or isinstance(outcome, int) else None

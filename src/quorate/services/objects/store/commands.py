@@ -286,6 +286,8 @@ class StartAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2
     attempt_id: int
     slot: Slot | None = None
     """See `Postpone.slot`."""
+    is_renewal: bool = False
+    """A full disk accepts a renewal, but starts no attempt."""
 
 
 class RetryTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
@@ -406,3 +408,28 @@ Command: TypeAlias = (
     | TaskCommand
     | Reconcile
 )
+
+
+def is_cleanup(command: object) -> bool:
+    """Return whether a full disk accepts a command, because it deletes data or completes work that was admitted.
+
+    That work is a prepared transaction, a running activity, a slot move whose target has accepted the offer, or a shard
+    recovery.
+    """
+    if isinstance(command, Prepare):
+        return _adds_nothing(command.commit)
+    if isinstance(command, Commit):
+        if command.completed_tasks and not (command.reads or command.writes or command.results):
+            return True  # The outcome of an activity, whose successors replace its task.
+        return _adds_nothing(command) and (bool(command.writes) or command.attempt is not None)
+    if isinstance(command, StartAttempt):
+        return command.is_renewal
+    if isinstance(command, Postpone):
+        return command.attempt_id != 0
+    return isinstance(
+        command, Resolve | Decide | Forget | Drain | Release | Adopt | Purge | Reconcile | Sweep | CancelTask | SetFence
+    )
+
+
+def _adds_nothing(commit: Commit) -> bool:
+    return not commit.tasks and all(state is None for _, state in commit.writes)

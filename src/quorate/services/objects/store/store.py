@@ -30,13 +30,13 @@ from quorate.services.objects.store.commands import (
     Postpone,
     Prepare,
     Purge,
-    Reconcile,
     Release,
     Resolve,
     RetryTask,
     SetFence,
     StartAttempt,
     Sweep,
+    is_cleanup,
     time_prefix,
 )
 from quorate.services.objects.store.indexes import IndexTable
@@ -147,15 +147,11 @@ class ObjectsStore(State):
         return time_prefix(self.time_ms + (STRICT_CLOCK_SKEW_MS if self.results.is_half_full() else MAX_CLOCK_SKEW_MS))
 
     def is_cleanup(self, data: bytes) -> bool:
-        """Implement `ShrinkableStore`. A recovery needs a `Reconcile` from every shard, even from a full one."""
+        """Implement `ShrinkableStore`."""
         try:
-            command = self._decode(data)
+            return is_cleanup(self._decode(data))
         except msgspec.MsgspecError:
             return False
-        if not isinstance(command, Commit):
-            return isinstance(command, Sweep | CancelTask | SetFence | Reconcile)
-        only_deletes = bool(command.writes) and all(state is None for _, state in command.writes)
-        return only_deletes and not command.tasks and command.attempt is None
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Raise ValueError if a command does not decode."""

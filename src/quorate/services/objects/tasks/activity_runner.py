@@ -212,7 +212,7 @@ class ActivityRunner:
     async def _run_under_lease(self, due: DueActivity, options: ActivityOptions) -> ActivityResult | None:
         """Return the result of a new attempt, or None if the task has changed since it was due."""
         try:
-            if not await self._extend_lease(due):
+            if not await self._extend_lease(due, is_renewal=False):
                 return None
         except TimeoutError:
             return ActivityResult(0, problem=Problem(NOT_STARTED, "NotStarted", "the task's shard was unavailable"))
@@ -223,9 +223,9 @@ class ActivityRunner:
         renewal.cancel()
         return result if isinstance(result, ActivityResult) else _INTERRUPTED
 
-    async def _extend_lease(self, due: DueActivity) -> bool:
+    async def _extend_lease(self, due: DueActivity, *, is_renewal: bool) -> bool:
         """Take or renew the lease. Return False if the store refuses. Raises `TimeoutError`."""
-        command = StartAttempt(due.key.decode(), due.revision, due.task.attempt_id)
+        command = StartAttempt(due.key.decode(), due.revision, due.task.attempt_id, is_renewal=is_renewal)
         async with asyncio.timeout((LEASE_MS - RENEWAL_INTERVAL_MS) / 1000):
             return await self._replicate(due.task, command)
 
@@ -233,7 +233,7 @@ class ActivityRunner:
         await asyncio.sleep(RENEWAL_INTERVAL_MS / 1000)
         while True:
             with suppress(TimeoutError):
-                if not await self._extend_lease(due):
+                if not await self._extend_lease(due, is_renewal=True):
                     return
                 await asyncio.sleep(RENEWAL_INTERVAL_MS / 1000)
 
