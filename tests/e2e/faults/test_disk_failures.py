@@ -19,7 +19,7 @@ from quorate.storage.wal.format import BLOCK_HEADER_BYTES, Block
 from quorate.storage.wal.segments import iter_blocks
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, pause
-from tests.support.e2e.small_disks import SmallDisk, mounted_disk
+from tests.support.e2e.small_disks import SmallDisk, mounted_disk, stays_full
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
@@ -413,7 +413,7 @@ def can_write(client: Any, path: str) -> bool:
 def test_full_disk_recovers_after_deletions_in_a_service_that_did_not_fill_it(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    """ZooKeeper retains the WAL, and its snapshot does not fit until Consul's old snapshot has been replaced."""
+    """ZooKeeper's writes resume only once Consul's old snapshot has been replaced."""
     settings = {"storage": {"segment_bytes": 1 << 20, "snapshot_threshold_bytes": 64 << 20}}
     with mounted_disk(tmp_path / "disk", 20 << 20) as disk:
         data_dirs = {0: disk.directory / "data"}
@@ -434,8 +434,7 @@ def test_full_disk_recovers_after_deletions_in_a_service_that_did_not_fill_it(
         def is_full_for_good() -> bool:
             while can_create():
                 pass
-            log = node.log_text()
-            return log.rfind("could not be taken") > log.rfind("took a snapshot")
+            return stays_full(node)
 
         def consul_snapshot_bytes() -> int:
             with contextlib.suppress(FileNotFoundError):
@@ -446,6 +445,6 @@ def test_full_disk_recovers_after_deletions_in_a_service_that_did_not_fill_it(
             send("PUT", "consul", f"/v1/kv/old/{number}", value)
         send("POST", "admin", "/snapshot", b"{}")
         eventually(lambda: consul_snapshot_bytes() > 25 * len(value), "Consul's snapshot has all keys")
-        eventually(is_full_for_good, "writes are rejected and no snapshot fits")
+        eventually(is_full_for_good, "writes are rejected, and no snapshot would change that")
         send("DELETE", "consul", "/v1/kv/old?recurse")
         eventually(can_create, "writes are accepted again")

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.client.zookeeper.errors import ZooKeeperError
+from quorate.client.zookeeper.errors import ServerError
 from quorate.consensus.registry import PROTOCOLS
 from quorate.lab.simulation.harness.cluster import client_host
 from quorate.node.replication.admission import LARGE_COMMAND_BYTES, MAX_APPLY_WAIT_MS
@@ -88,7 +88,7 @@ def test_write_that_does_not_fit_is_refused_and_blocks_nothing(protocol: str) ->
     for node in set(harness.cluster.initial_members) - {leader}:
         harness.inject("full-disk", str(node), 12_000)
     harness.advance(1)
-    with pytest.raises(ZooKeeperError, match="SYSTEM_ERROR"):
+    with pytest.raises(ServerError, match="error -1"):
         change_data(harness, delete=False, paths=PATHS[:1], size_bytes=40_000)
     change_data(harness, delete=False, paths=PATHS[:1])
     change_data(harness, delete=True, paths=PATHS[:1])

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.e2e.cluster import Node
+
 
 class SmallDisk:
     """A small file system with a ballast file that can fill it."""
@@ -24,6 +26,13 @@ class SmallDisk:
 
     def free_space(self) -> None:
         self._ballast.unlink(missing_ok=True)
+
+
+def stays_full(node: Node) -> bool:
+    """Return whether the node is full although all its snapshots are current, so that only deletions can help."""
+    status = node.get_json("/status")
+    has_snapshots = all(group["snapshot_index"] == group["applied_index"] for group in status["groups"])
+    return bool(has_snapshots and status["disk_full"] and status["disk_available_bytes"] <= status["disk_needed_bytes"])
 
 
 @contextlib.contextmanager

@@ -204,14 +204,17 @@ def test_leader_with_a_full_disk_transfers_its_leadership(protocol: str) -> None
 
 
 @pytest.mark.integration
-def test_leader_with_a_full_disk_stays_until_a_quorum_can_write() -> None:
+def test_leadership_stays_with_the_node_that_has_space_until_a_quorum_can_write() -> None:
     cluster, leader, follower = start_cluster()
     cluster.lose_power(follower)
     cluster.pass_time(3)
     assert cluster.leader() == leader
     fill_leader_disk(cluster, leader)
     cluster.pass_time(5)
-    assert cluster.leader() == leader
+    [successor] = {0, 1, 2} - {leader, follower}
+    assert cluster.leader() == successor
+    with pytest.raises(ServerError):
+        write_many(cluster, successor, 1)
     cluster.start(follower)
     cluster.pass_time(5)
     write_many(cluster, follower, 1)
