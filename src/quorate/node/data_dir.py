@@ -21,8 +21,8 @@ from quorate.node.config.protocols import (
     parse_stored_protocols,
 )
 from quorate.node.replication.decode_check import apply_entries, decoding
-from quorate.node.replication.snapshotter import CorruptDataError
 from quorate.node.sharding.local_log import is_local_group
+from quorate.node.storage.snapshotter import CorruptDataError
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity, IdentityMismatchError

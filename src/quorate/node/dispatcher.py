@@ -20,7 +20,6 @@ from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.connectivity import Connectivity
-from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import (
@@ -46,9 +45,10 @@ from quorate.node.replication.messages import (
     WakeUp,
 )
 from quorate.node.replication.quiescence import Quiescence
-from quorate.node.replication.snapshot_transfers import SnapshotTransfers
 from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
+from quorate.node.storage.disk_space import DiskSpace
+from quorate.node.storage.snapshot_transfers import SnapshotTransfers
 from quorate.services.membership.directory import replica_identity
 
 

@@ -50,12 +50,12 @@ from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import PeerFrameDecoder, ReplicaReport
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshot_header import SnapshotHeader
-from quorate.node.replication.snapshot_transfers import SnapshotTransfers
-from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.epoch import describe_replica, replay_log, write_first_snapshot
 from quorate.node.sharding.hosted_router import HostedRouter, RouterEnvironment
 from quorate.node.sharding.local_log import HostedLocalLog, LocalStorage, first_group_of, local_group_of
 from quorate.node.sharding.topology import Topology, shards_by_group, topology_of
+from quorate.node.storage.snapshot_transfers import SnapshotTransfers
+from quorate.node.storage.snapshotter import Snapshotter
 from quorate.services.api import Frontend, FrontendConfig
 from quorate.services.common.schema_registry import SchemaRegistry
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId

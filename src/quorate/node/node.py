@@ -68,7 +68,6 @@ from quorate.node.monitoring.diagnostics import DiagnosticsReporter
 from quorate.node.monitoring.metrics import PrometheusExporter
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.connectivity import Connectivity
-from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import (
@@ -81,8 +80,6 @@ from quorate.node.replication.messages import (
 )
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.quiescence import Quiescence
-from quorate.node.replication.snapshot_transfers import SnapshotTransfers
-from quorate.node.replication.snapshotter import CorruptDataError, Snapshotter
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.cluster_listeners import ClusterListeners
 from quorate.node.security.context import SecurityContext
@@ -92,6 +89,9 @@ from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.operations import ShardOperations
 from quorate.node.sharding.recovery import RecoveryCoordinator
 from quorate.node.status import StatusReporter
+from quorate.node.storage.disk_space import DiskSpace
+from quorate.node.storage.snapshot_transfers import SnapshotTransfers
+from quorate.node.storage.snapshotter import CorruptDataError, Snapshotter
 from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
@@ -184,9 +184,8 @@ class Node:
         self.cluster_frontend: ClusterFrontend | None = None
         """Accepts membership changes. None until this node belongs to a cluster."""
         self._reconciler: MembershipReconciler | None = None
-        max_election_timeout_ms = config.timing.longest_election_timeout_ms
         self.leader_transfer = LeaderTransfer(
-            self._host, self._links, self._on_leadership_transferred, max_election_timeout_ms
+            self._host, self._links, self._on_leadership_transferred, config.timing.longest_election_timeout_ms
         )
         self.snapshotter = self._build_snapshotter()
         self.snapshot_transfers = self._build_snapshot_transfers(outbox)

@@ -15,7 +15,7 @@ from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.node import Node
-from quorate.node.replication.snapshotter import CorruptDataError
+from quorate.node.storage.snapshotter import CorruptDataError
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, CorruptIdentityError, Identity, read_identity
 from quorate.storage.datadir.quarantine import quarantine
 from quorate.storage.disk.api import Disk

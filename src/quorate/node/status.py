@@ -36,10 +36,10 @@ from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.conditions import find_conditions
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.connectivity import Connectivity
-from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.space_policy import SpaceState
 from quorate.node.security.context import SecurityContext
+from quorate.node.storage.disk_space import DiskSpace
+from quorate.node.storage.space_policy import SpaceState
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
 from quorate.storage.wal.sync_policy import SyncPolicy

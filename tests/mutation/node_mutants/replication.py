@@ -9,7 +9,7 @@ from tests.mutation.mutant import Change, Mutant
 _DRIVER: Final = "quorate.node.replication.driver"
 _GROUP: Final = "quorate.node.replication.group"
 _PROPOSALS: Final = "quorate.node.replication.proposals"
-_SNAPSHOTTER: Final = "quorate.node.replication.snapshotter"
+_SNAPSHOTTER: Final = "quorate.node.storage.snapshotter"
 
 MUTANTS: Final = (
     Mutant(

@@ -20,7 +20,7 @@ import pytest
 import quorate
 from quorate.common.security.ca import CertificateAuthority
 from quorate.node.node import Node
-from quorate.node.replication.snapshotter import CorruptDataError
+from quorate.node.storage.snapshotter import CorruptDataError
 from quorate.services.api import ReadInfo, ReadOptions
 from quorate.statemachine.frontend import InProcessFrontend
 from tests.support.bank_state_machine import Account, Bank, Company

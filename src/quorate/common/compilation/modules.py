@@ -199,7 +199,7 @@ SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.node.dispatcher",
             "quorate.node.monitoring.stall_detector",
             "quorate.node.node",
-            "quorate.node.replication.disk_space",
+            "quorate.node.storage.disk_space",
             "quorate.node.replication.quiescence",
             "quorate.storage.snapshots",
             "quorate.storage.wal.format",

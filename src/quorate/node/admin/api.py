@@ -14,10 +14,10 @@ from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import ServiceReport
-from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.operations import ShardOperations
+from quorate.node.storage.snapshotter import Snapshotter
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 

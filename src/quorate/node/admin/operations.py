@@ -46,7 +46,7 @@ from quorate.node.backup.shard_recovery import shards_of
 from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.snapshotter import SnapshotError
+from quorate.node.storage.snapshotter import SnapshotError
 from quorate.services.api import ClusterChangeError, OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError

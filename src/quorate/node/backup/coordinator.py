@@ -41,7 +41,7 @@ from quorate.net.peer.requests import AwaitedRequests
 from quorate.node.backup.shard_recovery import shards_of
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.messages import BackupRequest, BackupResponse, BackupStep
-from quorate.node.replication.snapshotter import SnapshotError
+from quorate.node.storage.snapshotter import SnapshotError
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.backup import CHUNK_BYTES, BackupEncoder, BackupGroup
 

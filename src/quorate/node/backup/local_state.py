@@ -11,8 +11,8 @@ from contextlib import aclosing
 from dataclasses import dataclass
 
 from quorate.consensus.api.replica import NodeId
-from quorate.node.replication.snapshotter import SnapshotError
 from quorate.node.sharding.hosted_router import HostedRouter
+from quorate.node.storage.snapshotter import SnapshotError
 from quorate.storage.backup import BackupEncoder
 
 

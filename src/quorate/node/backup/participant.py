@@ -19,7 +19,7 @@ from quorate.consensus.api.replica import NodeId
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import BackupRequest, BackupResponse, BackupStep
-from quorate.node.replication.snapshotter import SnapshotError, Snapshotter
+from quorate.node.storage.snapshotter import SnapshotError, Snapshotter
 from quorate.storage.backup import CHUNK_BYTES, UNKNOWN_SIZE, BackupGroup, is_valid_chunk
 from quorate.storage.disk.api import File
 from quorate.storage.snapshots import SnapshotStream

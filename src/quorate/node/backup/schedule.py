@@ -31,7 +31,7 @@ from quorate.net.wire.admin import BackupStatus
 from quorate.node.backup import destination
 from quorate.node.backup.destination import MAX_CLOCK_SKEW_S, Job, JobResult
 from quorate.node.config.config import NodeConfig
-from quorate.node.replication.snapshotter import SnapshotError
+from quorate.node.storage.snapshotter import SnapshotError
 
 _log = logging.getLogger(__name__)
 

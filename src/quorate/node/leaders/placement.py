@@ -29,10 +29,10 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.leaders.core import best_core, find_cores
 from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.replication.connectivity import Connectivity
-from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, BalanceLeader, ShardReport
+from quorate.node.storage.disk_space import DiskSpace
 from quorate.services.membership.commands import NodeLabels
 from quorate.services.membership.leader_balance import plan_transfers
 from quorate.services.membership.sharding import replica_sets

@@ -11,8 +11,7 @@ import asyncio
 import logging
 import sys
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Hashable, Iterator, Sequence
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import CONFIG_PREFIX
@@ -44,7 +43,7 @@ from quorate.node.replication.messages import (
     ResumeForwarding,
     ServiceMessage,
 )
-from quorate.node.replication.pinned_snapshot import PinnedSnapshot
+from quorate.node.replication.pinned_snapshot import Pin, PinnedSnapshot
 from quorate.node.replication.proposals import FrontendCallbacks, ProposalQueue
 from quorate.node.replication.read_consistency import ReadConsistencyGate
 from quorate.node.replication.snapshot_header import SnapshotHeader
@@ -177,9 +176,7 @@ class ReplicatedGroup:
         )
         self._checksum_index = 0
         """The index at which `corruption_checker` must compute a checksum of the store."""
-        self._pin_request: tuple[int, asyncio.Event] | None = None
-        """The index at which `pin` waits to capture the store, and the event that ends the wait."""
-        self._pinned: PinnedSnapshot | None = None
+        self._pin: Pin | None = None
         self._host = host
         self._codec = host.payload_codec
         self.proposals = ProposalQueue(
@@ -515,29 +512,20 @@ class ReplicatedGroup:
         if self.leadership.role is not Role.LEADER:
             self.proposals.abandon_in_flight()
 
-    @asynccontextmanager
-    async def pin(self, index: int | None = None) -> AsyncIterator[PinnedSnapshot]:
-        """Capture the store once it holds exactly the entries up to `index`, and retain that state until the exit.
+    def pin(self, index: int | None = None) -> Pin:
+        """Return an async context manager that captures the store at `index`, and retains that state until its exit.
 
         The default is the end of the current entry. A store allows one pin at a time. The caller must be cancelled if
         the store is replaced or the group stops, because the index may then never be applied.
         """
-        assert self._pinned is None and self._pin_request is None, "the group is already pinned"
-        if index is None:
-            index = self.applied_index + self._holds_partial_entry()
-        try:
-            if index == self.applied_index:
-                self._pinned = self._capture()
-            else:
-                captured = asyncio.Event()
-                self._pin_request = index, captured
-                await captured.wait()
-            assert self._pinned is not None
-            yield self._pinned
-        finally:
-            if self._pinned is not None:
-                self._pinned.close()
-            self._pinned = self._pin_request = None
+        assert self._pin is None, "the group is already pinned"
+        pin = self._pin = Pin(self.session_token() if index is None else index, self._unpin)
+        if pin.index == self.applied_index:
+            pin.on_captured(self._capture())
+        return pin
+
+    def _unpin(self) -> None:
+        self._pin = None
 
     def _capture(self) -> PinnedSnapshot:
         configuration = self.replica.configuration_at(self.applied_index)
@@ -551,7 +539,7 @@ class ReplicatedGroup:
         )
 
     def _is_snapshot_behind(self) -> bool:
-        return self._pinned is not None and self._pinned.holds_writes()
+        return self._pin is not None and self._pin.holds_writes()
 
     def on_snapshot_taken(self, pinned: PinnedSnapshot, size_bytes: int) -> None:
         assert pinned.index >= self.snapshot_index, (pinned.index, self.snapshot_index)
@@ -689,9 +677,8 @@ class ReplicatedGroup:
             self.check_apply_lag()
         if entry.index == self._checksum_index:
             self.corruption_checker.compute_checksum()
-        if self._pin_request is not None and entry.index == self._pin_request[0]:
-            self._pinned = self._capture()
-            self._pin_request[1].set()
+        if self._pin is not None and entry.index == self._pin.index:
+            self._pin.on_captured(self._capture())
 
     def _holds_partial_entry(self) -> bool:
         return self._current_entry is not None or self._entry_abandoned

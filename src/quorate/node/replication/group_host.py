@@ -7,7 +7,7 @@ from typing import Protocol
 
 from quorate.consensus.api.replica import Effects, Event, Leadership, Message, NodeId
 from quorate.node.replication.messages import PayloadCodec
-from quorate.node.replication.space_policy import SpaceLimits
+from quorate.node.storage.space_policy import SpaceLimits
 
 
 class GroupHost(Protocol):

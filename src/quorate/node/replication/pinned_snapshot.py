@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from itertools import chain
 
@@ -44,3 +45,34 @@ class PinnedSnapshot:
         if self._open_chunks is not None:
             self._open_chunks.close()
             self._open_chunks = None
+
+
+class Pin:
+    """The context manager that `ReplicatedGroup.pin` returns. Entering it waits until the state has been captured."""
+
+    def __init__(self, index: int, on_exit: Callable[[], None]) -> None:
+        self.index = index
+        self._on_exit = on_exit
+        self._snapshot: PinnedSnapshot | None = None
+        self._captured = asyncio.Event()
+
+    def on_captured(self, snapshot: PinnedSnapshot) -> None:
+        self._snapshot = snapshot
+        self._captured.set()
+
+    def holds_writes(self) -> bool:
+        return self._snapshot is not None and self._snapshot.holds_writes()
+
+    async def __aenter__(self) -> PinnedSnapshot:
+        try:
+            await self._captured.wait()
+        except BaseException:
+            await self.__aexit__()
+            raise
+        assert self._snapshot is not None
+        return self._snapshot
+
+    async def __aexit__(self, *exception: object) -> None:
+        if self._snapshot is not None:
+            self._snapshot.close()
+        self._on_exit()

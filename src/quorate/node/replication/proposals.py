@@ -43,7 +43,7 @@ from quorate.node.replication.messages import (
     PayloadCodec,
     ResumeForwarding,
 )
-from quorate.node.replication.space_policy import NO_LIMITS, SpaceLimits
+from quorate.node.storage.space_policy import NO_LIMITS, SpaceLimits
 from quorate.services.api import RejectReason, Waiter
 
 MAX_ENTRY_BYTES = 1 << 20
@@ -227,7 +227,7 @@ class ProposalQueue:
         # The frontend is notified last, because it may submit commands that have not been checked.
         rejected: list[Waiter] = []
         # This applies to followers too: a node that cannot store a write's entry could never respond to it.
-        if (self._pending or self._forwarded) and (limits := self._host.space_limits(self._group_id)) is not NO_LIMITS:
+        if (self._pending or self._forwarded) and (limits := self._host.space_limits(self._group_id)) != NO_LIMITS:
             in_flight_bytes = uncommitted_bytes() if leadership.role is Role.LEADER else self._in_flight_bytes
             self._keep_what_fits(limits, in_flight_bytes, rejected)
         self._send(leadership, uncommitted_bytes)

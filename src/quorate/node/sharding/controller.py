@@ -23,11 +23,11 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.quotas import QuotaTracker
-from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, ShardReport
 from quorate.node.sharding.decisions import NodeHealth, next_automatic_command
+from quorate.node.storage.disk_space import DiskSpace
 from quorate.services.membership.commands import MarkBalanced, PlaceShard
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.sharding import replica_sets

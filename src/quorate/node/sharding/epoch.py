@@ -19,8 +19,8 @@ from quorate.node.replication.decode_check import apply_entries, effective_entri
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import ReplicaReport
 from quorate.node.replication.snapshot_header import SnapshotHeader
-from quorate.node.replication.snapshot_transfers import SnapshotTransfers
-from quorate.node.replication.snapshotter import write_chunks
+from quorate.node.storage.snapshot_transfers import SnapshotTransfers
+from quorate.node.storage.snapshotter import write_chunks
 from quorate.services.membership.directory import Epoch, GroupRecord
 from quorate.services.sharded import ShardStore
 from quorate.storage.snapshots import SnapshotStore

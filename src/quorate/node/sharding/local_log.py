@@ -30,14 +30,14 @@ from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredStat
 from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.snapshotter import (
+from quorate.node.storage.snapshotter import (
     EARLY_RETRY_DELAY_MS,
     RETRY_DELAY_MS,
     CorruptDataError,
     find_snapshot,
     write_chunks,
 )
-from quorate.node.replication.space_policy import SnapshotEstimate
+from quorate.node.storage.space_policy import SnapshotEstimate
 from quorate.services.sharded import LocalState, Router
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.format import AppliedThrough, WalRecord

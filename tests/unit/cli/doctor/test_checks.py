@@ -67,7 +67,6 @@ def configure(cluster: FakeCluster, **settings: object) -> None:
         ("disk-latency", Result.WARN, lambda c: c.set_diagnostics(2, fsync_ms=20)),
         ("disk-latency", Result.FAIL, lambda c: c.set_diagnostics(2, fsync_ms=200)),
         ("free-space", Result.WARN, lambda c: c.set_diagnostics(2, free_bytes=500 << 20)),
-        ("free-space", Result.WARN, lambda c: c.statuses[2].update(disk_low=True)),
         ("memory", Result.WARN, lambda c: set_quota(c, used_mib=80, limit_mib=100)),
         ("memory", Result.WARN, lambda c: set_quota(c, used_mib=0, limit_mib=257)),
         ("clock-skew", Result.FAIL, lambda c: set_clock(c, -1_200, -1_100)),
@@ -117,6 +116,12 @@ def test_disable_protobuf_trim_is_recommended_for_a_large_store_that_stalls(
 def test_own_certificate_is_checked() -> None:
     assert problems(FakeCluster(), {"--cert": [-1]}) == {"certificates": Result.FAIL}
     assert problems(FakeCluster(), {"--ca": []}) == {"certificates": Result.UNKNOWN}
+
+
+def test_free_space_follows_the_nodes_own_estimate() -> None:
+    cluster = FakeCluster()
+    cluster.statuses[2].update(disk_low=True, disk_needed_bytes=1 << 40)
+    assert problems(cluster) == {"members": Result.WARN, "free-space": Result.WARN}
 
 
 def test_checks_that_need_diagnostics_are_unknown_without_them() -> None:

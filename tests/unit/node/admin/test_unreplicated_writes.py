@@ -22,7 +22,7 @@ from quorate.node.admin.operations import MembershipChangeResult
 from quorate.node.admin.shards import ShardRoutes
 from quorate.node.disaster_recovery import inspect_backup
 from quorate.node.membership.peer_admission import RemovedFromClusterError
-from quorate.node.replication.snapshotter import SnapshotError
+from quorate.node.storage.snapshotter import SnapshotError
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.services.api import ClusterChangeError
 from quorate.services.membership.commands import Add, Remove

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.node.replication.snapshotter import CorruptDataError
+from quorate.node.storage.snapshotter import CorruptDataError
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
 

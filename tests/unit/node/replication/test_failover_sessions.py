@@ -12,7 +12,7 @@ from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.net.wire.zookeeper.protocol import PING_XID, Create, Op
 from quorate.node.config.config import LimitsConfig, NodeConfig, TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.snapshot_transfers import SnapshotTransfers
+from quorate.node.storage.snapshot_transfers import SnapshotTransfers
 from tests.support.marks import soak
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 from tests.support.zookeeper.raw_client import RawClient

@@ -11,7 +11,7 @@ from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ServerError
 from quorate.consensus.raft.state import RaftState
 from quorate.node.config.config import LimitsConfig
-from quorate.node.replication.snapshot_transfers import SnapshotTransfers
+from quorate.node.storage.snapshot_transfers import SnapshotTransfers
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.storage.snapshots import SnapshotReceiver, SnapshotWriter
 from quorate.storage.wal.log import WriteAheadLog

@@ -20,8 +20,8 @@ from quorate.lab.simulation.invariants.shards import ShardInvariants, find_lefto
 from quorate.lab.simulation.runtime.machine import EPOCH_MS
 from quorate.lab.simulation.runtime.violation import Violation, format_error
 from quorate.net.http1.messages import StreamingResponse
-from quorate.node.replication.snapshotter import SnapshotError
 from quorate.node.sharding.operations import ShardOperations
+from quorate.node.storage.snapshotter import SnapshotError
 from quorate.services.api import ClusterChangeError
 from quorate.services.common.shard_map import ShardId, ShardMap
 from quorate.services.objects.router import ObjectsRouter

@@ -32,7 +32,7 @@ from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.tracing.trace import FAULTS_PLACE
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.membership.peer_admission import RemovedFromClusterError
-from quorate.node.replication.snapshotter import CorruptDataError
+from quorate.node.storage.snapshotter import CorruptDataError
 from quorate.storage.datadir.metadata import CorruptIdentityError
 from quorate.storage.snapshots import CorruptSnapshotError
 from quorate.storage.wal.errors import CorruptWalError

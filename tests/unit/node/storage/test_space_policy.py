@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorate.node.replication.space_policy import (
+from quorate.node.storage.space_policy import (
     NO_LIMITS,
     UNLIMITED_BYTES,
     DiskUsage,

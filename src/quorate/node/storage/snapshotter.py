@@ -17,11 +17,11 @@ import msgspec
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.consensus.api.replica import Compacted
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ENTRY_OVERHEAD_BYTES, ReplicatedGroup
 from quorate.node.replication.pinned_snapshot import PinnedSnapshot
-from quorate.node.replication.space_policy import SpaceAction
+from quorate.node.storage.disk_space import DiskSpace
+from quorate.node.storage.space_policy import SpaceAction
 from quorate.storage.disk.api import DiskFullError, File
 from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotStore, SnapshotWriter
 from quorate.storage.wal.log import WriteAheadLog

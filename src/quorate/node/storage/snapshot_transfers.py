@@ -21,13 +21,13 @@ from quorate.net.peer.snapshot_transfer import SnapshotOffer, SnapshotTransferEr
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.decode_check import decoding
-from quorate.node.replication.disk_space import DiskSpace
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import SnapshotRequest
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header, read_header
-from quorate.node.replication.snapshotter import RETRY_DELAY_MS, Snapshotter, find_snapshot
+from quorate.node.storage.disk_space import DiskSpace
+from quorate.node.storage.snapshotter import RETRY_DELAY_MS, Snapshotter, find_snapshot
 from quorate.services.api import SnapshotLoader, Store
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 from quorate.storage.wal.log import WriteAheadLog
