@@ -122,8 +122,8 @@ MUTANTS: Final = (
         (
             Change(
                 "quorate.node.replication.pinned_snapshot",
-                "self.index = index",
-                "self.index = index - 1",
+                "self.index = index\n        self.term",
+                "self.index = index - 1\n        self.term",
             ),
         ),
         check="state machine agreement",
