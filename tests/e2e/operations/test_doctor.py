@@ -203,9 +203,9 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
-def test_small_disk_fails_and_full_disk_does_not_count(make_cluster: MakeCluster, small_disk: Path) -> None:
+def test_small_disk_warns_and_full_disk_does_not_count(make_cluster: MakeCluster, small_disk: Path) -> None:
     cluster = make_cluster(data_directories={2: small_disk / "data"}).start()
-    assert "node 2 has " in wait_for(cluster, "free-space", "fail")
+    assert "node 2 has " in wait_for(cluster, "free-space", "warn")
     wait_until_can_stop(cluster, 0)
     with (small_disk / "ballast").open("wb", buffering=0) as file, contextlib.suppress(OSError):
         while True:

@@ -25,7 +25,7 @@ from tests.support.e2e.cart_cluster import (
 )
 from tests.support.e2e.cluster import Cluster, Node, eventually, fail, quorate, succeed
 from tests.support.e2e.shards import change, wait_until_healthy
-from tests.support.e2e.small_disks import mounted_disk
+from tests.support.e2e.small_disks import mounted_disk, stays_full
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
@@ -130,11 +130,10 @@ def test_full_volume_recovers_after_deletions(make_cluster: MakeCluster, tmp_pat
         def is_full_for_good() -> bool:
             while can_write(key := f"c{len(keys)}"):
                 keys.append(key)
-            log = node.log_text()
-            return log.rfind("local log could not be taken") > log.rfind("local log: took a snapshot")
+            return stays_full(node)
 
         try:
-            eventually(is_full_for_good, "writes are rejected and no snapshot fits")
+            eventually(is_full_for_good, "writes are rejected for good")
             call(node, f"{keys[0]}/remove", "all", item="x" * 50_000)
             for key in keys[1:]:
                 delete(node, key)

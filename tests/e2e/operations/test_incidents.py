@@ -316,6 +316,7 @@ INCIDENTS = [
     Incident(
         name="full volumes",
         cause=fill_volumes,
+        ready=NODES,
         alerts=["QuorateDiskFull"],
         diagnosis="its disk is full",
         advice="grow the volume",

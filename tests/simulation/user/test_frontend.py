@@ -248,7 +248,7 @@ def test_client_reports_each_outcome() -> None:
     harness.on_server(harness.frontend.on_rejected, harness.group.waiters[1:2], RejectReason.DISK_FULL)
     harness.on_server(harness.frontend.on_outcome_unknown, harness.group.waiters[2:])
     assert done.result() == b"result"
-    assert isinstance(refused.exception(), Refused) and str(refused.exception()) == "the disk is full"
+    assert isinstance(refused.exception(), Refused) and str(refused.exception()) == RejectReason.DISK_FULL.value
     assert isinstance(lost.exception(), OutcomeUnknown)
 
 
