@@ -355,11 +355,10 @@ def test_follower_with_full_disk_does_not_block_writes_and_catches_up(
     follower = cluster.followers()[0]
     disk = small_disks[follower.node]
     client = cluster.client([node for node in cluster.nodes if node is not follower])
-    client.create("/counted", b"")
     for number in range(600):
         if number % 20 == 0:
             disk.fill()
-        client.set("/counted", b"%d" % number * 100)
+        client.create(f"/counted-{number}", b"%d" % number * 200)
     eventually(lambda: follower.require_status().disk_full, "the follower's disk is full")
     follower.wait_for_log("the disk is full")
     assert follower.require_status().commit_index < cluster.leader().require_status().commit_index
@@ -369,7 +368,7 @@ def test_follower_with_full_disk_does_not_block_writes_and_catches_up(
     assert follower.log_text().count("writes are rejected until there is space") <= 6, "the log must not be flooded"
     reader = cluster.client([follower])
     reader.sync("/")
-    assert reader.get("/counted")[0] == b"599" * 100
+    assert reader.get("/counted-599")[0] == b"599" * 200
 
 
 def test_leader_rejects_writes_when_follower_disks_are_full(
@@ -418,7 +417,7 @@ def test_full_disk_recovers_after_deletions_in_a_service_that_did_not_fill_it(
     with mounted_disk(tmp_path / "disk", 20 << 20) as disk:
         data_dirs = {0: disk.directory / "data"}
         cluster = make_cluster(1, settings, data_directories=data_dirs, services=["zookeeper", "consul"]).start()
-        [node], client, value = cluster.nodes, cluster.client(), b"x" * 200_000
+        [node], client, value = cluster.nodes, cluster.client(), b"x" * 100_000
 
         def send(method: str, listener: str, path: str, body: bytes | None = None) -> None:
             url, headers = f"http://{node.config.listen[listener]}{path}", {"content-type": "application/json"}
@@ -441,10 +440,10 @@ def test_full_disk_recovers_after_deletions_in_a_service_that_did_not_fill_it(
                 return sum(path.stat().st_size for path in node.data.glob("snapshots/*-consul.snapshot"))
             return -1
 
-        for number in range(25):
+        for number in range(50):
             send("PUT", "consul", f"/v1/kv/old/{number}", value)
         send("POST", "admin", "/snapshot", b"{}")
-        eventually(lambda: consul_snapshot_bytes() > 25 * len(value), "Consul's snapshot has all keys")
+        eventually(lambda: consul_snapshot_bytes() > 50 * len(value), "Consul's snapshot has all keys")
         eventually(is_full_for_good, "writes are rejected, and no snapshot would change that")
         send("DELETE", "consul", "/v1/kv/old?recurse")
         eventually(can_create, "writes are accepted again")

@@ -47,6 +47,7 @@ MAX_RECORD_OVERHEAD_BYTES: Final = 128
 MEASURE_INTERVAL_MS: Final = 250
 REPORT_INTERVAL_MS: Final = 1000
 """Unchanged limits are repeated this often, because a peer discards them whenever a connection closes."""
+WARNING_INTERVAL_MS: Final = 60_000
 TRANSFER_INTERVAL_MS: Final = 1000
 """The delay before each attempt to transfer leadership. Equal disks fill together, and peers need time to report it."""
 
@@ -97,6 +98,7 @@ class DiskSpace:
         self._next_measure_ms = 0
         self._next_report_ms = 0
         self._next_transfer_ms = 0
+        self._next_warning_ms = 0
 
     # --- this node ---------------------------------------------------------------------------
 
@@ -160,9 +162,9 @@ class DiskSpace:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
         if self.state() is not self._logged_state:
             self._next_transfer_ms = now_ms + TRANSFER_INTERVAL_MS
-            self._log_state()
+            self._log_state(now_ms)
 
-    def _log_state(self) -> None:
+    def _log_state(self, now_ms: int) -> None:
         previous, self._logged_state = self._logged_state, self.state()
         sizes = f"{self.available_bytes()} bytes are available, and the next snapshots need {self.needed_bytes()}"
         if self._logged_state is SpaceState.FULL:
@@ -173,7 +175,8 @@ class DiskSpace:
             )
         elif previous is SpaceState.FULL:
             _log.info("the disk has free space again: writes are accepted")
-        elif self._logged_state is SpaceState.LOW:
+        elif self._logged_state is SpaceState.LOW and now_ms >= self._next_warning_ms:
+            self._next_warning_ms = now_ms + WARNING_INTERVAL_MS
             _log.warning("disk space is low: %s", sizes)
 
     def _measure(self) -> None:
