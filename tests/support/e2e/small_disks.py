@@ -32,7 +32,7 @@ def stays_full(node: Node) -> bool:
     """Return whether the node is full although all its snapshots are current, so that only deletions can help."""
     status = node.get_json("/status")
     has_snapshots = all(group["snapshot_index"] == group["applied_index"] for group in status["groups"])
-    return bool(has_snapshots and status["disk_full"] and status["disk_available_bytes"] <= status["disk_needed_bytes"])
+    return bool(has_snapshots and status["disk_full"])
 
 
 @contextlib.contextmanager

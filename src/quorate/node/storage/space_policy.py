@@ -108,6 +108,10 @@ def plan_space(usage: DiskUsage) -> SpacePlan:
     # Snapshots are replaced one at a time, but all of them may have to grow before any WAL segment is released.
     needed_bytes = largest_bytes + log_bytes + small_write_bytes
     room_bytes = usage.available_bytes - needed_bytes
+    if usage.reserve_bytes < needed_bytes:
+        room_bytes -= (
+            segment_bytes  # Until the reserve has grown, the next WAL segment could take the snapshot's space.
+        )
     reserve_bytes = _reserve_bytes(usage, needed_bytes)
     if room_bytes <= 0 or not usage.has_spare_segment or usage.has_refused_data:
         action = SpaceAction.REPLACE_SNAPSHOTS
@@ -122,7 +126,7 @@ def plan_space(usage: DiskUsage) -> SpacePlan:
         reserve_bytes,
         # A write is stored in the WAL and in the next snapshot, and another leader may send one at the same time.
         min(UNLIMITED_BYTES, max(small_write_bytes, (room_bytes - segment_bytes) // 3)),
-        segment_bytes // 4 if reserve_bytes else room_bytes // 8,
+        min(segment_bytes // 4, room_bytes // 2) if reserve_bytes else room_bytes // 8,
     )
 
 

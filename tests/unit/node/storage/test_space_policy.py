@@ -40,13 +40,14 @@ def usage(
     [
         pytest.param(usage(1000), "NORMAL", "NONE", id="much space"),
         pytest.param(usage(1000, []), "NORMAL", "NONE", id="no groups"),
-        pytest.param(usage(216), "NORMAL", "NONE", id="just above the alert"),
-        pytest.param(usage(215), "LOW", "NONE", id="alert"),
-        pytest.param(usage(133), "LOW", "TRUNCATE_WAL", id="less than two segments of room"),
-        pytest.param(usage(103), "LOW", "TRUNCATE_WAL", id="last byte"),
-        pytest.param(usage(102), "FULL", "REPLACE_SNAPSHOTS", id="only the snapshot fits"),
+        pytest.param(usage(232), "NORMAL", "NONE", id="just above the alert"),
+        pytest.param(usage(231), "LOW", "NONE", id="alert"),
+        pytest.param(usage(149), "LOW", "TRUNCATE_WAL", id="less than two segments of room"),
+        pytest.param(usage(119), "LOW", "TRUNCATE_WAL", id="last byte"),
+        pytest.param(usage(118), "FULL", "REPLACE_SNAPSHOTS", id="only the snapshot fits"),
+        pytest.param(usage(10, reserve=100), "FULL", "REPLACE_SNAPSHOTS", id="a WAL segment could take the space"),
         pytest.param(usage(0, reserve=110), "LOW", "TRUNCATE_WAL", id="the reserve counts"),
-        pytest.param(usage(20, transient=200), "NORMAL", "NONE", id="files of a running snapshot count"),
+        pytest.param(usage(40, transient=200), "NORMAL", "NONE", id="files of a running snapshot count"),
         pytest.param(usage(300, [(100, 100)]), "NORMAL", "TRUNCATE_WAL", id="a long log is no reason for an alert"),
         pytest.param(usage(300, [(100, 0)] * 5), "NORMAL", "NONE", id="snapshots are replaced one at a time"),
         pytest.param(usage(300, [(100, 40)] * 5), "FULL", "REPLACE_SNAPSHOTS", id="all snapshots may grow"),
@@ -78,9 +79,14 @@ def test_reserve(disk: DiskUsage, reserve: int) -> None:
     assert plan_space(disk).reserve_bytes == reserve
 
 
-@pytest.mark.parametrize(("free", "write_bytes"), [(102, 0), (103, 2), (418, 100), (1 << 40, UNLIMITED_BYTES)])
+@pytest.mark.parametrize(("free", "write_bytes"), [(118, 0), (119, 2), (434, 100), (1 << 40, UNLIMITED_BYTES)])
 def test_largest_write(free: int, write_bytes: int) -> None:
     assert plan_space(usage(free)).write_bytes == write_bytes
+
+
+@pytest.mark.parametrize(("free", "valid_for_bytes"), [(120, 1), (200, 4), (918, 100)])
+def test_plan_expires_before_writes_use_up_the_room_or_outgrow_the_reserve(free: int, valid_for_bytes: int) -> None:
+    assert plan_space(usage(free)).valid_for_bytes == valid_for_bytes
 
 
 @pytest.mark.parametrize(("free", "fits"), [(219, False), (220, True)])
