@@ -25,7 +25,7 @@ def main() -> None:
     from quorate.cli.main import main as run_cli
     from quorate.node import main as node_main
     from quorate.node.config.config import NodeConfig
-    from quorate.node.group_manager import HostedService
+    from quorate.node.groups.catalog import HostedService
     from quorate.node.host.environment import NodeEnvironment
     from quorate.node.node import Node
     from quorate.services.api import Service

@@ -236,8 +236,10 @@ def cluster_commands(version: int) -> list[bytes]:
         return [cluster.VersionReached(group, members_version) for group in (0, 1)]
 
     commands: list[cluster.AnyCommand] = [
-        cluster.FormCluster("b" * 32, [voter(1), voter(9)], [0, 1]),
-        cluster.Recover("c" * 32, voter(1), [0, 1], 2),
+        cluster.FormCluster(
+            "b" * 32, [voter(1), voter(9)], [GroupRecord(0, "cluster", "raft"), GroupRecord(1, "zookeeper", "zab")]
+        ),
+        cluster.Recover("c" * 32, voter(1), [], 2),
         cluster.Add(0, 2, address(2), auto_promote=True),
         cluster.BindIncarnation(2, incarnation_of(2), address(2), "10.0.0.2:4181", ""),
         *version_reached_commands(4),
@@ -255,7 +257,6 @@ def cluster_commands(version: int) -> list[bytes]:
         ),
         cluster.Remove(1, 2),
         cluster.Remove(0, 2),
-        cluster.SeedDirectory([GroupRecord(0, "cluster", "raft"), GroupRecord(1, "zookeeper", "zab")]),
         *version_reached_commands(10),
         cluster.Add(0, 4, address(4)),
         cluster.BindIncarnation(4, incarnation_of(4), address(4), ""),
@@ -273,7 +274,7 @@ def cluster_commands(version: int) -> list[bytes]:
     commands += [
         *(cluster.VersionReached(group, 14) for group in (0, 100)),
         cluster.SetLabels(3, incarnation_of(3), cluster.NodeLabels("host", "zone")),
-        cluster.StartReshard(0, 7, "etcd", 2, 1, {0: (3,), 1: (4,)}),
+        cluster.StartReshard(0, 8, "etcd", 2, 1, {0: (3,), 1: (4,)}),
         cluster.FinishSlotMove(SlotMove(2, 0, 1, 8192, 8200)),
         cluster.CancelReshard(),
         cluster.SetLeaderZone("zone"),

@@ -26,7 +26,7 @@ from quorate.lab.textbook.two_phase_commit import records as two_phase_commit_re
 from quorate.lab.textbook.two_phase_commit import table as two_phase_commit_table
 from quorate.net.http1.batch import BatchedRequest, BatchedResponse
 from quorate.net.peer import handshake, handshake_messages, shared_secret_auth, snapshot_transfer
-from quorate.node import group_manager
+from quorate.node import group_metadata
 from quorate.node.monitoring import event_log
 from quorate.node.replication import messages as replication_messages
 from quorate.node.replication import snapshot_header
@@ -520,7 +520,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
                 client_addresses=(("s9", "s10"),),
             )
         ],
-        groups=[11],
+        records=[],
     ),
     cluster_commands.JoinDataNode(node=1, incarnation="s2", address="s3", admin="s4"),
     cluster_commands.Add(expected_version=1, node=2, address="s3", replaces=4, auto_promote=True),
@@ -533,7 +533,6 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         node=1, incarnation="s2", address="s3", admin="s4", name="s5", client_addresses=(("s6", "s7"),)
     ),
     cluster_commands.VersionReached(group=1, version=2, replica_set_version=3),
-    cluster_commands.SeedDirectory(records=[]),
     cluster_commands.CreateGroup(service="s1", protocol="s2", nodes=(3,), is_exclusive=False),
     cluster_commands.DropGroup(group=1),
     cluster_commands.IncrementVersion(expected_version=1),
@@ -543,7 +542,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     directory.GroupDirectory(version=1, next_group=2, groups={}),
     cluster_commands.NodeLabels(host="s1", zone="s2"),
     session_token.SessionToken(version=1, indexes=((2, 3),)),
-    group_manager._SavedRecord(group=1, service="s2", protocol="s3", shard=4),
+    group_metadata.SavedRecord(group=1, service="s2", protocol="s3", shard=4),
     topology.Topology(
         directory_version=1,
         service="s2",
@@ -595,7 +594,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     _RETIREMENT,
     _FENCE,
-    group_manager._SavedDirectory(version=1, topology=None, schemas=schema_registry.SchemaRegistry(2)),
+    group_metadata.SavedDirectory(version=1, topology=None, schemas=schema_registry.SchemaRegistry(2)),
     objects_commands.SetFence(fence=_FENCE),
     routing_messages.ScanParts(parts=(SchemaPart(1, "s2"),), fence=_FENCE),
     routing_messages.ScannedParts(parts=(SchemaPart(1, "s2"),), slots=((3, 4),)),
@@ -625,7 +624,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
             name="s8",
             client_addresses=(("s9", "s10"),),
         ),
-        groups=[11],
+        founding_records=[],
         version=12,
     ),
     cluster_store._MembershipState(

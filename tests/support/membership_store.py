@@ -10,9 +10,11 @@ from quorate.services.membership.commands import (
     VersionReached,
     encode,
 )
+from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore, MembershipResult
 
 GROUPS = [0, 1]
+RECORDS = [GroupRecord(0, "cluster", "raft"), GroupRecord(1, "zookeeper", "zab")]
 
 
 def address(node: int) -> str:
@@ -31,11 +33,11 @@ def incarnation_of(node: int, number: int = 1) -> str:
 class MembershipHarness:
     """Applies commands to a `ClusterStore` and checks their results."""
 
-    def __init__(self, voters: int = 3) -> None:
+    def __init__(self, voters: int = 3, records: list[GroupRecord] = RECORDS) -> None:
         """Form a cluster of the nodes 1 to `voters`. With 0 voters, the cluster stays unformed."""
         self.store = ClusterStore()
         if voters:
-            self.apply_ok(FormCluster("c" * 32, [voter(node) for node in range(1, voters + 1)], GROUPS))
+            self.apply_ok(FormCluster("c" * 32, [voter(node) for node in range(1, voters + 1)], records))
 
     def apply(self, command: AnyCommand) -> MembershipResult:
         """Encode and apply a command, as the log would, and check that a rejected command changes nothing."""

@@ -17,12 +17,19 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from quorate.common.runtime import format_version
 from quorate.consensus.api.records import CompactedThrough, RecoveredState
 from quorate.consensus.api.replica import NodeId
 from quorate.node.backup.shard_recovery import shards_of
 from quorate.node.config.protocols import CLUSTER_GROUP, strip_quorum_sizes
-from quorate.node.disaster_recovery import RecoveryError, RecoverySource, protocol_of, snapshot_chunks, stage_snapshot
+from quorate.node.disaster_recovery import (
+    RecoveryError,
+    RecoverySource,
+    apply_recovery,
+    protocol_of,
+    snapshot_chunks,
+    stage_snapshot,
+)
+from quorate.node.group_metadata import initial_metadata
 from quorate.node.sharding.local_log import LOCAL_SERVICE, local_group_of
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import Member, NodeLabels, Recover
@@ -51,10 +58,7 @@ def plan_cluster(
         )
     if not len(members) == len({member.node for member in members}) == len({member.address for member in members}):
         raise RecoveryError("two members have the same ID or address")
-    store = ClusterStore.deserialize(source.members.serialize())
-    store.cluster_format = format_version.NEWEST
-    if problem := store.execute(Recover(cluster_id, core[0], store.groups, source.membership_version() + 1)).problem:
-        raise RecoveryError(problem)
+    store = apply_recovery(source, Recover(cluster_id, core[0], [], source.membership_version() + 1))
     store.members = {member.node: member for member in sorted(members, key=lambda member: member.node)}
     labels = {node: labels[node] for node in store.members}
     state = store.sharding = replace(store.sharding, labels=labels, balanced=tuple(labels))
@@ -105,7 +109,10 @@ async def restore_cluster(
         incarnation = plan.members[node].incarnation
         identity = NewIdentity(name, plan.cluster_id, node, incarnation, protocol, recovered_from=source.cluster_id)
         own_logs = {info.group: logs[info.group] for info in staged[node]}
-        rebuild_data_dir(disk, own_logs, {}, identity, f"restored from {path.name}", unpacked=staged[node])
+        metadata = initial_metadata(plan, own_logs.keys() & plan.directory.groups.keys())
+        rebuild_data_dir(
+            disk, own_logs, {}, identity, f"restored from {path.name}", metadata=metadata, unpacked=staged[node]
+        )
 
 
 async def _stage_local_logs(

@@ -1,9 +1,8 @@
-"""Opens a node's data directory and checks that its identity, services and protocols match the configuration."""
+"""Opens a node's data directory and checks that its identity and protocols match the configuration."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import closing, suppress
@@ -53,7 +52,7 @@ class DataDirectory:
     local_logs: dict[int, RecoveredState]
     """Likewise for the pseudo-groups of `sharding.local_log`."""
     metadata: Mapping[int, bytes]
-    """The metadata recovered from the WAL, by group ID (see `group_manager`)."""
+    """The metadata recovered from the WAL, by group ID (see `group_metadata`)."""
     protocols: Mapping[str, str]
     """The name of the consensus protocol, by configured service. The group directory overrides it."""
     torn_tail: TornTail | None
@@ -70,30 +69,6 @@ class DataDirectory:
         latest_members = ClusterStore.deserialize(members.serialize(), members.cluster_format)
         apply_entries(latest_members, self.recovered.get(CLUSTER_GROUP, RecoveredState()).entries)
         return latest_members
-
-    def check_services(self, latest_members: ClusterStore, configured: Mapping[int, str]) -> None:
-        """Check that the configuration lists the services of a cluster that has no group directory yet.
-
-        Args:
-            latest_members: The result of `latest_members`.
-            configured: The configured services, by group ID.
-
-        Raises:
-            IdentityMismatchError: The two sets of services differ.
-        """
-        existing_groups = set(latest_members.groups) - {CLUSTER_GROUP}
-        if not existing_groups:
-            # The bootstrap entry has not reached this node yet, but the WAL may already hold records of the cluster's
-            # groups.
-            existing_groups = {*configured, *self.recovered} - {CLUSTER_GROUP}
-        if existing_groups != configured.keys():
-            service_names = {spec.group_id: spec.name for spec in SERVICES.values()}
-            existing_services = [service_names.get(group, f"group {group}") for group in sorted(existing_groups)]
-            raise IdentityMismatchError(
-                f"this data directory belongs to a cluster that serves {' and '.join(existing_services)}, but the "
-                f"configuration lists {' and '.join(configured.values())}: set services = "
-                f"{json.dumps(existing_services)}"
-            )
 
     def format(self) -> int:
         """Return the format that is durably recorded in the identity file."""
@@ -224,7 +199,7 @@ def _resolve_protocols(
     """Return the protocol of each service, given the data directory and the `protocol` setting.
 
     A cluster keeps the protocols that it was bootstrapped with, so the setting must match them or be omitted. Otherwise
-    this raises `IdentityMismatchError`. A mismatch in the set of services is left to `DataDirectory.check_services`.
+    this raises `IdentityMismatchError`.
     """
     # After a quarantine, the setting comes from the old directory, and may name a service that has since been disabled.
     named = parse_protocols(protocol_setting, {*services, *SERVICES})

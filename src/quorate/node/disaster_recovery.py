@@ -73,6 +73,7 @@ from quorate.node.config.protocols import (
     parse_stored_protocols,
     strip_quorum_sizes,
 )
+from quorate.node.group_metadata import initial_metadata
 from quorate.node.replication.decode_check import apply_entries, check_log, decoding, effective_entries, load_snapshot
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
@@ -475,9 +476,9 @@ def resume_recovery(disk: Disk) -> RecoveryResult | None:
 def group_records(members: ClusterStore, protocol_spec: str) -> dict[int, GroupRecord]:
     """Return the group directory's records. Raises `RecoveryError` if `protocol_spec` names an unknown protocol.
 
-    A cluster without a directory has only founding groups, so the result then describes every group that it could have.
+    If `members` has not applied `FormCluster`, the result describes every founding group that the cluster could have.
     """
-    if members.directory.version:
+    if members.version:
         return members.directory.groups
     names = {CLUSTER_GROUP: CLUSTER_SERVICE, **{spec.group_id: spec.name for spec in SERVICES.values()}}
     try:
@@ -610,16 +611,35 @@ async def _rebuild_data_dir(
         strip_quorum_sizes(source.protocol),
         recovered_from=source.cluster_id or "0" * 32,
     )
-    new_entries = _recovery_entries(source, options, node, peer)
-    archive_dir = rebuild_data_dir(disk, recovered, new_entries, identity, reason, unpacked=(*staged, *prepared))
+    records = [record for group, record in source.records().items() if group in source.groups]
+    survivor = Member(node, peer, "", options.incarnation, voter=True)
+    command = Recover(options.cluster_id, survivor, records, source.membership_version() + 1)
+    members = apply_recovery(source, command)
+    new_entries, metadata = (
+        _recovery_entries(source, command, members.groups),
+        initial_metadata(members, members.groups),
+    )
+    archive_dir = rebuild_data_dir(
+        disk, recovered, new_entries, identity, reason, metadata=metadata, unpacked=(*staged, *prepared)
+    )
     services = source.services()
     return RecoveryResult(cluster, options.cluster_id, node, peer, identity.protocol, services, archive_dir)
 
 
+def apply_recovery(source: RecoverySource, command: Recover) -> ClusterStore:
+    """Return a copy of the source's cluster store that has applied `command`. Raises `RecoveryError`."""
+    members = ClusterStore.deserialize(source.members.serialize(), format_version.NEWEST)
+    if problem := members.execute(command).problem:
+        raise RecoveryError(problem)
+    return members
+
+
 def protocol_of(records: Mapping[int, GroupRecord], group: int) -> ConsensusProtocol:
-    protocol = PROTOCOLS.get(strip_quorum_sizes(records[group].protocol)) if group in records else None
-    if protocol is None:
+    if group not in records:
         raise RecoveryError(f"cannot determine the protocol of group {group}")
+    protocol = PROTOCOLS.get(strip_quorum_sizes(records[group].protocol))
+    if protocol is None:
+        raise RecoveryError(f"group {group} uses the unknown protocol {records[group].protocol!r}")
     return protocol
 
 
@@ -631,21 +651,16 @@ def _peer_address(source: RecoverySource, node: NodeId) -> str:
     return address
 
 
-def _recovery_entries(
-    source: RecoverySource, options: RecoveryOptions, node: NodeId, peer: str
-) -> dict[int, list[Entry]]:
-    """Return the entries to append to each group's log to make `node` the only member."""
-    version = source.membership_version() + 1
-    configuration = Configuration.make(version, {node: options.incarnation}).encode()
-    groups = sorted({*source.groups, *source.members.groups})
+def _recovery_entries(source: RecoverySource, command: Recover, groups: Iterable[int]) -> dict[int, list[Entry]]:
+    """Return the entries to append to each group's log to make the survivor the only member."""
+    node = command.member.node
+    configuration = Configuration.make(command.version, {node: command.member.incarnation}).encode()
     new_entries: dict[int, list[Entry]] = {}
     for group_id in groups:
         group = source.groups.get(group_id)
         index, term = (group.last_index, group.next_term()) if group is not None else (0, 1)
         new_entries[group_id] = [Entry(index + 1, term, configuration)]
-    member = Member(node, peer, "", options.incarnation, voter=True)
-    command = encode(Recover(options.cluster_id, member, groups, version))
-    payload = PayloadCodec().encode(Payload(0, [Batch(node, 0, 0, [command])], format_version.NEWEST))
+    payload = PayloadCodec().encode(Payload(0, [Batch(node, 0, 0, [encode(command)])], format_version.NEWEST))
     last = new_entries[CLUSTER_GROUP][-1]
     new_entries[CLUSTER_GROUP].append(Entry(last.index + 1, last.term, payload))
     return new_entries

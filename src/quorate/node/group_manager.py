@@ -1,19 +1,11 @@
 """Starts and stops a node's replicas and their frontends, following the group directory in the cluster group.
 
-After a restart, the cluster store is behind until a leader confirms its log again. The node must neither wait for that
-nor repeat old changes, so it keeps two kinds of metadata in the WAL, where they are ordered with the votes:
-
-- Each replica's `GroupRecord` precedes its first vote, together with its shard ID. A restart needs nothing else to
-  start the replica.
-- The cluster group's metadata is the newest directory version that the node has acted on. Older versions are ignored,
-  because they could delete a replica that has voted, or create one again without its votes. Once a service is sharded,
-  the metadata includes the `Topology`, with which the node routes requests until the cluster group has caught up. It
-  also has the registered schemas, so that a node can run its user code without a quorum.
+After a restart, a node first starts the replicas that its WAL lists (see `group_metadata`).
 
 A sharded service has a router on every member, with or without a local replica (see `sharding.hosted_router`). The
 router's local log belongs to the service, and is deleted only when the service is disabled (see `sharding.local_log`).
 
-Until a cluster has a directory, its groups are the *seeds*: the services in the configuration.
+The *seeds* are the services in the configuration. They decide the groups only at a founding member's first start.
 """
 
 from __future__ import annotations
@@ -38,6 +30,7 @@ from quorate.node.config.address import Address
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, quorum_sizes
 from quorate.node.data_dir import DataDirectory
+from quorate.node.group_metadata import SavedDirectory, SavedRecord, encode_record
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.port_check import listener_problems
 from quorate.node.membership.peer_admission import PeerAdmission, describe_role_mismatch
@@ -126,20 +119,6 @@ class ManagedNode(Protocol):
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
 
 
-class _SavedRecord(GroupRecord, frozen=True):
-    """The WAL metadata of a replica: its `GroupRecord` and its shard."""
-
-    shard: ShardId = FIRST_SHARD
-
-
-class _SavedDirectory(msgspec.Struct, frozen=True, array_like=True):
-    """The WAL metadata of the cluster group."""
-
-    version: int
-    topology: Topology | None
-    schemas: SchemaRegistry | None
-
-
 @dataclass(frozen=True, slots=True)
 class _LoadedReplica:
     """A replica whose snapshot and log have been read and checked, but which is not running yet."""
@@ -184,10 +163,11 @@ class GroupManager:
         self._outbox = outbox
         self._scheduler = scheduler
         self._services = {hosted.service.name: hosted for hosted in seeds}
-        self.seed_records = [
+        self._seed_records = [
             GroupRecord(hosted.group_id, name, data_dir.protocols[name]) for name, hosted in self._services.items()
         ]
         """The directory as the configuration describes it."""
+        [self._cluster_record] = [record for record in self._seed_records if record.group == CLUSTER_GROUP]
         self.frame_decoder = PeerFrameDecoder(protocols.values(), host.payload_codec)
         self._saved: dict[int, GroupRecord] = {}
         """The records in the WAL, by group ID. The cluster group has none."""
@@ -242,14 +222,12 @@ class GroupManager:
         data_dir = self._data_dir
         with decoding("the list of groups in the WAL"):
             self._read_metadata()
-        [cluster_record] = [record for record in self.seed_records if record.group == CLUSTER_GROUP]
-        cluster = await self._load(cluster_record)
-        if not self._version:
-            self._topology = topology_of(self._node.members)  # Disaster recovery leaves only a snapshot.
+        cluster = await self._load(self._cluster_record)
         if self._topology is not None:
             self._admission.lost_incarnations |= self._topology.lost_incarnations
         self._check_role()
-        records = self._records_at_startup()
+        is_first_start = CLUSTER_GROUP not in data_dir.metadata
+        records = self._first_records() if is_first_start else [self._saved[group] for group in sorted(self._saved)]
         if self._find_service is None and records:
             self._check_fixed_services(records)
         loaded = [await self._load(record) for record in records]
@@ -257,7 +235,11 @@ class GroupManager:
         await self._load_routers([replica for replica in loaded if replica is not None])
         # Modify the data directory only after everything has loaded successfully.
         data_dir.enable_writes()
-        if self._version:
+        if is_first_start:
+            for record in records:
+                self._save_record(record, FIRST_SHARD)
+            self._save_metadata()  # This comes last, so that a restart finds either all records or a first start.
+        else:
             # A crash may have come between discarding a group's log and deleting its snapshots.
             local_groups = [group_id for group_id, log in self.local_logs.items() if not log.is_empty()]
             kept = {*self._saved, *data_dir.recovered, *local_groups, CLUSTER_GROUP}
@@ -285,35 +267,17 @@ class GroupManager:
         for group_id, data in self._data_dir.metadata.items():
             if group_id != CLUSTER_GROUP:
                 self._saved[group_id] = msgspec.msgpack.decode(data, type=GroupRecord)
-                self._shards[group_id] = msgspec.msgpack.decode(data, type=_SavedRecord).shard
+                self._shards[group_id] = msgspec.msgpack.decode(data, type=SavedRecord).shard
             else:
-                saved = msgspec.msgpack.decode(data, type=_SavedDirectory)
+                saved = msgspec.msgpack.decode(data, type=SavedDirectory)
                 self._version, self._topology, self._schemas = saved.version, saved.topology, saved.schemas
 
-    def _records_at_startup(self) -> list[GroupRecord]:
-        """Return the service groups that can start before the cluster group has a leader."""
-        data_dir = self._data_dir
-        unsaved = sorted(data_dir.recovered.keys() - self._saved.keys() - {CLUSTER_GROUP})
-        if self._version and not unsaved:
-            return sorted(self._saved.values(), key=lambda record: record.group)
-        latest = data_dir.latest_members(self._node.members)
-        if self._version or latest.directory.version:
-            # Disaster recovery leaves logs without records, and so does a crash just after the directory was seeded.
-            # These entries may be uncommitted, but a group that has a log was certainly created.
-            self._shards = shards_by_group(latest) | self._shards
-            if unsaved and not self._version:
-                # After `quorate recover`, the log may list shards that the cluster group's snapshot does not.
-                self._topology = topology_of(latest)
-            known = [latest.directory.groups[group] for group in unsaved if group in latest.directory.groups]
-            records = [*self._saved.values(), *(record for record in known if record.replica_id(self._node_id) == 0)]
-            return sorted(records, key=lambda record: record.group)
-        if self._node.config.is_data_node:
-            return []
-        if not (self._admission.local_identity().has_fixed_services or data_dir.identity.founders or unsaved):
+    def _first_records(self) -> list[GroupRecord]:
+        """Return the service groups of a node that starts its groups for the first time."""
+        has_fixed_services = self._find_service is None
+        if self._node.config.is_data_node or not (self._data_dir.identity.founders or has_fixed_services):
             return []  # This node has just joined, and its configuration may list any services.
-        seeds = [record for record in self.seed_records if record.group != CLUSTER_GROUP]
-        data_dir.check_services(latest, {record.group: record.service for record in seeds})
-        return seeds
+        return [record for record in self._seed_records if record.group != CLUSTER_GROUP]
 
     def _check_role(self) -> None:
         """Raise `IdentityMismatchError` if the configuration has another role than this data directory joined with."""
@@ -324,7 +288,7 @@ class GroupManager:
 
     def _check_fixed_services(self, records: Sequence[GroupRecord]) -> None:
         """Raise `IdentityMismatchError` if an embedded node was given the data directory of another application."""
-        configured = {record.service for record in self.seed_records if record.group != CLUSTER_GROUP}
+        configured = {record.service for record in self._seed_records if record.group != CLUSTER_GROUP}
         original = {record.service for record in records if record.group < FIRST_CREATED_GROUP}
         enabled = {record.service for record in (*records, self._topology) if record is not None}
         if not original <= configured <= enabled:
@@ -339,7 +303,7 @@ class GroupManager:
         Raises:
             OSError: The listener of a service in the configuration cannot be opened.
         """
-        configured = {record.service for record in self.seed_records}
+        configured = {record.service for record in self._seed_records}
         groups = [*self._groups.values()]
         for group in groups:
             if group.service_name in configured and self._router_of(group) is None:
@@ -373,6 +337,10 @@ class GroupManager:
             await local_log.stop()
 
     # --- queries -----------------------------------------------------------------------------
+
+    def saved_records(self) -> list[GroupRecord]:
+        """Return the records of this node's replicas, including that of the cluster group, by group ID."""
+        return [self._cluster_record, *(self._saved[group] for group in sorted(self._saved))]
 
     def problems(self) -> dict[str, str]:
         """Return the reason for each enabled service that this node cannot serve."""
@@ -460,7 +428,7 @@ class GroupManager:
                 router.set_schemas(schemas)
 
     def _save_metadata(self) -> None:
-        saved = _SavedDirectory(self._version, self._topology, self._schemas)
+        saved = SavedDirectory(self._version, self._topology, self._schemas)
         self._driver.persist(CLUSTER_GROUP, [SaveMetadata(msgspec.msgpack.encode(saved))])
 
     def _new_directory(self) -> GroupDirectory | None:
@@ -552,8 +520,7 @@ class GroupManager:
 
     def _save_record(self, record: GroupRecord, shard: ShardId) -> None:
         self._saved[record.group], self._shards[record.group] = record, shard
-        saved = _SavedRecord(**msgspec.structs.asdict(record), shard=shard)
-        self._driver.persist(record.group, [SaveMetadata(msgspec.msgpack.encode(saved))])
+        self._driver.persist(record.group, [SaveMetadata(encode_record(record, shard))])
 
     async def _create_or_update(self, record: GroupRecord, shard: ShardId) -> None:
         if (epoch := self._epoch_to_start(record)) is not None:
@@ -626,7 +593,7 @@ class GroupManager:
         self._node.quotas.release(service)
         if self._environment.connections is not None:
             self._environment.connections.remove(service)
-        if all(record.service != service for record in self.seed_records):
+        if all(record.service != service for record in self._seed_records):
             # Find it again if it is enabled again, because the operator may have fixed its files by then.
             del self._services[service]
 

@@ -19,7 +19,7 @@ from quorate.common.runtime.log_config import configure_logging
 from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.node.config.address import format_addresses, wildcard_mismatch
 from quorate.node.config.config import NodeConfig, enable_problem
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.node.host.allocator import disable_protobuf_trim, tune_allocator
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import FdLimit

@@ -451,7 +451,7 @@ class Node:
             self.cluster_frontend,
             self._groups,
             self._quiescence,
-            self._group_manager.seed_records,
+            self._group_manager.saved_records(),
             self._host,
             self._listener.incarnation_of,
             lambda: self.peer_status.newest_membership_version,
@@ -510,7 +510,7 @@ class Node:
 
         Raises:
             OSError: A listener could not be opened, or disk I/O failed.
-            IdentityMismatchError: The configured services differ from those of a cluster without a group directory.
+            IdentityMismatchError: The data directory belongs to a node with another role or other fixed services.
             UnknownFormatError: This release cannot read the data.
             CorruptDataError: Data is missing.
             CorruptSnapshotError: A snapshot is corrupt.

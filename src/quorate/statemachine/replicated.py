@@ -42,7 +42,7 @@ from quorate.node.config.config import (
     TlsConfig,
 )
 from quorate.node.config.security import LISTENERS
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node

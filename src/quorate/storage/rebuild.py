@@ -2,7 +2,7 @@
 
 ```python
 finish_interrupted_rebuild(disk)  # Every recovery command calls this first.
-archive_dir = rebuild_data_dir(disk, groups, extra_entries, identity, reason)  # "before-recovery-1"
+archive_dir = rebuild_data_dir(disk, groups, extra_entries, identity, reason, metadata=metadata)  # "before-recovery-1"
 ```
 
 The new WAL and identity file are staged in `recovering/`, and then replace the old ones atomically (see
@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from quorate.common.runtime import format_version
-from quorate.consensus.api.records import CompactedThrough, Entry, Record, RecoveredState, SaveEntry, SaveState
+from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState, SaveEntry, SaveState
 from quorate.consensus.api.replica import NodeId
 from quorate.storage.datadir.atomic_rename import (
     CorruptRenamePlanError,
@@ -39,6 +39,7 @@ from quorate.storage.datadir.metadata import (
 from quorate.storage.datadir.quarantine import archive_renames
 from quorate.storage.disk.api import Disk
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
+from quorate.storage.wal.format import SaveMetadata, WalRecord
 from quorate.storage.wal.log import DEFAULT_SEGMENT_BYTES, WriteAheadLog
 
 STAGING_DIR = "recovering"
@@ -72,6 +73,7 @@ def rebuild_data_dir(
     identity: NewIdentity,
     reason: str,
     *,
+    metadata: Mapping[int, bytes],
     unpacked: Sequence[SnapshotInfo] = (),
     segment_bytes: int = DEFAULT_SEGMENT_BYTES,
 ) -> str:
@@ -87,6 +89,7 @@ def rebuild_data_dir(
         extra_entries: Entries to append to each group's recovered entries. Their indexes must continue from those.
         identity: The new identity.
         reason: The explanation to save next to the old files.
+        metadata: The data of a `SaveMetadata` record for each group that needs one.
         unpacked: Snapshots staged by `backup.unpack`, which replace all existing snapshots. If there are none, the
             existing snapshots stay in place.
         segment_bytes: The segment size of the new WAL.
@@ -108,7 +111,7 @@ def rebuild_data_dir(
     _check_snapshots(disk, groups, unpacked)
     discard_staged(disk, [info.path for info in unpacked])
     try:
-        _write_wal(disk, groups, extra_entries, segment_bytes)
+        _write_wal(disk, groups, extra_entries, metadata, segment_bytes)
         Identity.create(
             disk,
             identity.cluster,
@@ -203,14 +206,18 @@ def _check_snapshots(disk: Disk, groups: Mapping[int, RecoveredState], unpacked:
 
 
 def _write_wal(
-    disk: Disk, groups: Mapping[int, RecoveredState], extra_entries: Mapping[int, Sequence[Entry]], segment_bytes: int
+    disk: Disk,
+    groups: Mapping[int, RecoveredState],
+    extra_entries: Mapping[int, Sequence[Entry]],
+    metadata: Mapping[int, bytes],
+    segment_bytes: int,
 ) -> None:
-    """Write the recovered state, recovered entries and extra entries of every group to the staged WAL."""
+    """Write the metadata, recovered state, recovered entries and extra entries of every group to the staged WAL."""
     wal, _ = WriteAheadLog.open(disk, _STAGED_WAL_DIR, segment_bytes=segment_bytes)
     try:
         for group in sorted({*groups, *extra_entries}):
             recovered = groups.get(group, RecoveredState())
-            records: list[Record] = []
+            records: list[WalRecord] = [SaveMetadata(metadata[group])] if group in metadata else []
             if recovered.compacted != CompactedThrough(0, 0):
                 records.append(recovered.compacted)
             if recovered.state is not None:

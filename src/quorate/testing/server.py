@@ -21,7 +21,7 @@ from quorate.errors import CannotStart, NodeStopped
 from quorate.net.port_reservation import loopback_ports
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, StorageConfig, make_config
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.main import build_service
 from quorate.node.node import Node

@@ -17,6 +17,7 @@ from quorate.node.replication.decode_check import load_snapshot
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.services.membership.commands import Add, AnyCommand, FormCluster, Member, VersionReached, encode
+from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.commands import create_session
 from quorate.services.zookeeper.store.store import ZooKeeperStore
@@ -34,7 +35,6 @@ MEMBERS = [
     Member(node, f"10.0.0.{node + 1}:3181", f"10.0.0.{node + 1}:4181", INCARNATIONS[node], voter=True)
     for node in range(3)
 ]
-FORM_CLUSTER = FormCluster(CLUSTER_ID, MEMBERS, [0, 1])
 ADD_LEARNER = Add(0, 3, "10.0.0.4:3181")
 
 
@@ -46,8 +46,12 @@ def cluster_entry(index: int, term: int, command: AnyCommand) -> Entry:
     return Entry(index, term, payload(encode(command)))
 
 
-CLUSTER_LOG = (Entry(1, 1, b""), cluster_entry(2, 1, FORM_CLUSTER), cluster_entry(3, 2, ADD_LEARNER))
-"""The log of group 0: the cluster is formed and a learner is added, which brings the membership to version 2."""
+def form_cluster(protocol: str) -> FormCluster:
+    services = ["cluster", "zookeeper"]
+    # A single name is not validated, so that a test can use an unknown protocol.
+    protocols = parse_stored_protocols(protocol, services) if "=" in protocol else dict.fromkeys(services, protocol)
+    records = [GroupRecord(group, service, protocols[service]) for group, service in enumerate(services)]
+    return FormCluster(CLUSTER_ID, MEMBERS, records)
 
 
 def configuration(version: int) -> Configuration:
@@ -95,18 +99,20 @@ def write_data_dir(
 ) -> None:
     """Write the data directory of a stopped node. With `snapshot_at`, group 0 is compacted through that index."""
     Identity.create(disk, "lab", node, INCARNATIONS[node], protocol, cluster_id=CLUSTER_ID, founders=INCARNATIONS)
+    # The cluster is formed and a learner is added, which brings the membership to version 2.
+    cluster_log = (Entry(1, 1, b""), cluster_entry(2, 1, form_cluster(protocol)), cluster_entry(3, 2, ADD_LEARNER))
     compacted = None
     if snapshot_at:
         store = ClusterStore()
-        for entry in CLUSTER_LOG[:snapshot_at]:
+        for entry in cluster_log[:snapshot_at]:
             if entry.payload:
                 for batch in PayloadCodec().decode(entry.payload).batches:
                     store.apply(batch.commands, 0)
-        last_entry = CLUSTER_LOG[snapshot_at - 1]
+        last_entry = cluster_log[snapshot_at - 1]
         asyncio.run(take_snapshot(disk, 0, last_entry.index, last_entry.term, "cluster", store.serialize()))
         compacted = CompactedThrough(last_entry.index, last_entry.term)
     protocols = parse_stored_protocols(strip_quorum_sizes(protocol), ["cluster", "zookeeper"])
-    write_log(disk, 0, CLUSTER_LOG, 2, compacted, protocols["cluster"])
+    write_log(disk, 0, cluster_log, 2, compacted, protocols["cluster"])
     write_log(disk, 1, service_log, 3, protocol=protocols["zookeeper"])
 
 
@@ -133,7 +139,7 @@ def make_backup(
     writer.create(b"/precious")
     znodes = znodes or [*writer.store.snapshot()]
     store = ClusterStore()
-    for command in (FORM_CLUSTER, ADD_LEARNER, VersionReached(0, 2), VersionReached(1, 2)):
+    for command in (form_cluster(protocol), ADD_LEARNER, VersionReached(0, 2), VersionReached(1, 2)):
         assert store.execute(command).problem is None
     infos = {
         0: asyncio.run(take_snapshot(disk, 0, 30, 5, "cluster", store.serialize())),

@@ -10,7 +10,7 @@ from typing import Any
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.api import Service
 from quorate.services.frontends import NoFrontend
@@ -59,7 +59,7 @@ class Cluster(ZooKeeperCluster):
         super().__init__(count, seed, spares=spares)
         self.find_service = lambda node, name: HostedService(0, JOURNAL) if name == "journal" else None
         self.start_all()
-        self.wait_for(lambda: all(node.members.directory.version for node in self.nodes.values()) or None)
+        self.wait_for(lambda: all(node.members.version for node in self.nodes.values()) or None)
 
     def execute(self, command: AnyCommand) -> MembershipResult:
         """Submit a command through the leader of the cluster group, and return its result."""

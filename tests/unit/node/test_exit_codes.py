@@ -21,6 +21,7 @@ from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.node import main
 from quorate.node.config.address import Address
 from quorate.node.config.config import ListenConfig, NodeConfig, StorageConfig, TlsConfig
+from quorate.node.disaster_recovery import inspect_wal
 from quorate.node.main import EXIT_BAD_CONFIG, EXIT_CORRUPT_DATA, EXIT_FAILED, EXIT_OK
 from quorate.node.membership.peer_admission import SINGLE_NODE_WAIT_MS
 from quorate.node.security.tls_reloader import load_tls_files
@@ -203,41 +204,19 @@ def test_internal_error_is_logged_with_a_traceback(
     assert record.exc_info
 
 
-@pytest.mark.parametrize(
-    ("formed_with", "started_with", "message"),
-    [
-        (
-            ("zookeeper",),
-            BOTH_SERVICES,
-            'serves zookeeper, but the configuration lists zookeeper and etcd: set services = ["zookeeper"]',
-        ),
-        (
-            BOTH_SERVICES,
-            ("etcd",),
-            'zookeeper and etcd, but the configuration lists etcd: set services = ["zookeeper", "etcd"]',
-        ),
-        (("etcd",), ("zookeeper",), 'serves etcd, but the configuration lists zookeeper: set services = ["etcd"]'),
-    ],
-)
-def test_services_setting_must_match_until_the_cluster_has_a_group_directory(
-    formed_with: tuple[str, ...],
-    started_with: tuple[str, ...],
-    message: str,
-    caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("started_with", [BOTH_SERVICES, ("etcd",)])
+def test_services_setting_matters_only_at_the_first_start(
+    started_with: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.services.membership.group_registry.GroupRegistry.seed_directory", lambda *_: None)
+    """The first run ends before the cluster is formed, so only the WAL's metadata lists its groups."""
     disk = SimulatedDisk()
-    assert run_node(disk, services=formed_with) == EXIT_OK
+    with monkeypatch.context() as patch:
+        patch.setattr("quorate.node.membership.reconciler.MembershipReconciler._advance_membership", lambda *_: None)
+        assert run_node(disk, services=("zookeeper",)) == EXIT_OK
     disk.lose_power(Random(1))
-    with caplog.at_level(logging.ERROR):
-        assert run_node(disk, services=started_with) == EXIT_BAD_CONFIG
-    (record,) = caplog.records
-    assert message in record.getMessage()
-    disk.lose_power(Random(1))
-    monkeypatch.undo()
-    assert run_node(disk, services=formed_with) == EXIT_OK, "the failed start must not change anything"
     assert run_node(disk, services=started_with) == EXIT_OK
+    members = inspect_wal(disk).members
+    assert [record.service for record in members.directory.groups.values()] == ["cluster", "zookeeper"]
 
 
 @pytest.mark.parametrize(
@@ -305,19 +284,6 @@ def test_protocol_can_change_before_the_node_joins_a_cluster() -> None:
     identity = Identity.load(disk)
     assert identity is not None
     assert identity.protocol == "zab"
-
-
-def test_services_are_inferred_from_the_wal_if_the_membership_is_unknown(caplog: pytest.LogCaptureFixture) -> None:
-    """The node was stopped after its group's first vote, but before it received any membership information."""
-    disk = SimulatedDisk()
-    identity = Identity.open(disk, "paris", 0, "0" * 32, "raft")
-    identity.record_bootstrap("c" * 32, {0: "0" * 32})
-    log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
-    log.append(SERVICES["etcd"].group_id, [SaveState(b"?")])
-    log.close()
-    with caplog.at_level(logging.ERROR):
-        assert run_node(disk, services=("zookeeper",)) == EXIT_BAD_CONFIG
-    assert 'set services = ["zookeeper", "etcd"]' in caplog.records[0].getMessage()
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from quorate.consensus.api.replica import Message, Role
 from quorate.lab.simulation.harness.cluster import CLIENT_PORT, SERVICE_GROUP, node_host
 from quorate.node.admin.health import health, readyz
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.node.replication.messages import OpenedEnvelope, ServiceMessage
 from quorate.services.api import Service
 from quorate.services.membership.commands import Add, AnyCommand, CreateGroup, DropGroup, Promote, Remove, SetReplicas

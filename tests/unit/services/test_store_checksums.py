@@ -19,6 +19,7 @@ from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.formats.service_samples import SERVICES
 from tests.support.etcd.store_helpers import apply_all, encode_command, finish_compaction, put
+from tests.support.membership_store import RECORDS
 from tests.support.zookeeper.store_helpers import Writer
 
 ENTRY_COUNT = 1200
@@ -47,7 +48,7 @@ def make_zookeeper_store() -> ZooKeeperStore:
 
 def make_cluster_store() -> ClusterStore:
     store = ClusterStore()
-    store.execute(Recover("c" * 32, Member(1, "a:1", "", "1" * 32, voter=True), [0, 1]))
+    store.execute(Recover("c" * 32, Member(1, "a:1", "", "1" * 32, voter=True), RECORDS))
     return store
 
 

@@ -93,7 +93,7 @@ class MembershipStatus(msgspec.Struct, frozen=True):
 
 
 class DirectoryStatus(msgspec.Struct, frozen=True):
-    """The group IDs in the group directory that a node has applied. The defaults stand for having no directory."""
+    """The group IDs in the group directory that a node has applied. Both are empty before `FormCluster`."""
 
     groups: tuple[int, ...] = ()
     next_group: int = 0

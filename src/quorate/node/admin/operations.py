@@ -585,13 +585,13 @@ def _check_new_node(node_info: NodeInfo, change: Add, local: LocalIdentity) -> s
         )
     if node_info.node != change.node:
         return f"{subject} is node {node_info.node}, not node {change.node}"
-    has_directory = not local.has_fixed_services
-    if node_info.services != local.services and not has_directory:
+    if node_info.services != local.services and local.has_fixed_services:
         services = json.dumps(local.services)
         return f"{subject} serves {' and '.join(node_info.services)}: set services = {services} in its configuration"
-    if has_directory and cluster_protocol(node_info.protocol) != (needed := cluster_protocol(local.protocol)):
+    needed = cluster_protocol(local.protocol)
+    if cluster_protocol(node_info.protocol) != needed and not local.has_fixed_services:
         return f'{subject} runs the protocol {node_info.protocol}: set protocol = "{needed}" in its configuration'
-    if node_info.protocol != local.protocol and not has_directory:
+    if node_info.protocol != local.protocol and local.has_fixed_services:
         return (
             f'{subject} runs the protocol {node_info.protocol}: set protocol = "{local.protocol}" in its configuration'
         )

@@ -37,7 +37,7 @@ from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import LedShard, ServiceQuery, ServiceReport
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import CreateGroup, DropGroup
-from quorate.services.membership.directory import NOT_SEEDED, GroupRecord
+from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
 
@@ -98,13 +98,12 @@ class ServiceOperations:
     async def _list(self, body: Body) -> Response:
         reports = await self.collect_reports()
         directory = self._node.members.directory
-        if self._node.config.is_data_node and not directory.version:
+        if self._node.config.is_data_node and not self._node.members.version:
             problem = "this data node has just started, and the cluster group has not confirmed the services yet"
             return json_response({"problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE)
-        # Until the directory exists, the services are those with which the cluster was formed.
-        founding = [GroupRecord(g.group_id, g.service_name, g.protocol.name) for g in self._node.groups()]
+        # Until this node has applied `FormCluster`, as after a restart without a quorum, it lists its own replicas.
         records: dict[str, GroupRecord] = {}
-        for record in directory.groups.values() if directory.version else founding:
+        for record in directory.groups.values() or self._group_manager.saved_records():
             records.setdefault(record.service, record)  # A sharded service is identified by its first group.
         names = dict.fromkeys([*SERVICES, *(name for name in records if records[name].group != CLUSTER_GROUP)])
         sharded = {directory.groups[group].service for group in directory.replica_sets()}
@@ -172,11 +171,11 @@ class ServiceOperations:
             await asyncio.sleep(0.05)
         while not all(map(self._is_connected, node.members.core_members)) and loop.time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
-        # The directory appears shortly after the cluster has formed.
+        # A new cluster is formed shortly after its first election.
         deadline_s = loop.time() + CHANGE_WAIT_TIMEOUT_S
-        while not node.members.directory.version:
+        while not node.members.version:
             if loop.time() >= deadline_s:
-                raise _RejectedError(NOT_SEEDED)
+                raise _RejectedError("the cluster is still starting: try again in a moment")
             await asyncio.sleep(0.05)
 
     async def _wait_for_format(self, name: str) -> None:

@@ -31,7 +31,6 @@ from quorate.services.membership.commands import (
     NodeLabels,
     Promote,
     Resync,
-    SeedDirectory,
     SetLabels,
     Swap,
     UpdateAddresses,
@@ -73,7 +72,7 @@ class MembershipReconciler:
         frontend: ClusterFrontend,
         groups: Mapping[int, ReplicatedGroup],
         quiescence: Quiescence,
-        seed_records: Sequence[GroupRecord],
+        founding_records: Sequence[GroupRecord],
         host: GroupHost,
         connected_incarnation: Callable[[NodeId], str | None],
         newest_membership_version: Callable[[], int],
@@ -87,7 +86,7 @@ class MembershipReconciler:
         self._frontend = frontend
         self._groups = groups
         self._quiescence = quiescence
-        self._seed_records = sorted(seed_records, key=lambda record: record.group)
+        self._founding_records = sorted(founding_records, key=lambda record: record.group)
         self._host = host
         self._connected_incarnation = connected_incarnation
         """Returns the incarnation with which a peer is connected, or None if it is not connected."""
@@ -170,13 +169,11 @@ class MembershipReconciler:
     # --- as leader of the cluster group ------------------------------------------------------
 
     def _advance_membership(self, now_ms: int) -> None:
-        """Submit the initial membership, the initial group directory, or the next automatic promotion or swap."""
+        """Submit the command that forms the cluster, or the next automatic promotion or swap."""
         if not self._store.version:
             if self._identity.founders:
                 self._submit(self._build_form_command(), now_ms)
             return
-        if not self._store.directory.version:
-            self._submit(SeedDirectory(self._seed_records), now_ms)
         command = self._store.next_automatic_command(self._has_all_replicas)
         if command is not None:
             self._submit(command, now_ms)
@@ -198,7 +195,7 @@ class MembershipReconciler:
             Member(node, addresses.get(node, ""), self._admission.admin_address(node), incarnation, voter=True)
             for node, incarnation in self._identity.founders.items()
         ]
-        return FormCluster(self._identity.cluster_id, members, [record.group for record in self._seed_records])
+        return FormCluster(self._identity.cluster_id, members, self._founding_records)
 
     # --- join requests -----------------------------------------------------------------------
 
@@ -306,7 +303,7 @@ class MembershipReconciler:
             if result.problem != self._last_rejection:
                 self._last_rejection = result.problem
                 _log.warning("the cluster group rejected %s: %s", type(command).__name__, result.problem)
-        elif result.changed and not isinstance(command, VersionReached | UpdateAddresses | SetLabels | SeedDirectory):
+        elif result.changed and not isinstance(command, VersionReached | UpdateAddresses | SetLabels):
             self._metrics.member_resyncs += isinstance(command, Resync)
             _log.info("membership version %d: %s", result.version, _describe_command(command))
 

@@ -173,13 +173,11 @@ class ShardOperations:
 
 
 async def _wait_until_started(frontend: ClusterFrontend) -> None:
-    """Give a cluster that has just been started a moment to elect a leader and list its groups."""
+    """Give a cluster that has just been started a moment to elect a leader and be formed."""
     loop, store = asyncio.get_running_loop(), frontend.store
     deadline_s = loop.time() + START_TIMEOUT_S
     while loop.time() < deadline_s and not (  # noqa: ASYNC110
-        frontend.leadership.leader is not None
-        and store.directory.version
-        and not (store.version == 1 and store.pending_groups())
+        frontend.leadership.leader is not None and store.version and not (store.version == 1 and store.pending_groups())
     ):
         await asyncio.sleep(0.05)
 

@@ -65,11 +65,15 @@ class Command(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FormCluster(Command, frozen=True, tag="FormCluster"):
-    """A command that creates version 1 of the cluster membership from the founding members and their incarnations."""
+    """A command that creates version 1 of the membership and of the group directory.
+
+    The handshake ensures that the founding members run the same services and protocols, so every leader submits the
+    same records.
+    """
 
     cluster_id: str
     members: list[Member]
-    groups: list[int]
+    records: list[GroupRecord]
 
 
 class Add(Command, frozen=True, tag="Add"):
@@ -172,19 +176,10 @@ class Recover(Command, frozen=True, tag="Recover"):
 
     cluster_id: str
     member: Member
-    groups: list[int]
+    founding_records: list[GroupRecord]
+    """The groups of the new cluster if the old one was never formed, as in an import. Otherwise the groups are kept."""
     version: int = 0
     """The minimum new version, in case another group's log has a later version than the cluster group."""
-
-
-class SeedDirectory(Command, frozen=True, tag="SeedDirectory"):
-    """Creates the group directory from the groups with which the cluster was formed, of which it knows only the IDs.
-
-    The leader of the cluster group submits it right after `FormCluster`. The handshake ensures that the founding
-    members run the same services and protocols, so every leader submits the same records.
-    """
-
-    records: list[GroupRecord]
 
 
 class CreateGroup(Command, frozen=True, tag="CreateGroup"):
@@ -325,7 +320,6 @@ AnyCommand: TypeAlias = (
     | UpdateAddresses
     | VersionReached
     | Recover
-    | SeedDirectory
     | CreateGroup
     | DropGroup
     | SetReplicas

@@ -17,7 +17,6 @@ from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 FIRST_CREATED_GROUP: Final = 100
 """The first ID that `CreateGroup` assigns. Lower IDs are reserved for the groups with which a cluster is formed."""
 MAX_GROUPS: Final = 1_024
-NOT_SEEDED: Final = "the cluster is still starting: try again in a moment"
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True):
@@ -104,7 +103,7 @@ class GroupDirectory(msgspec.Struct, frozen=True, array_like=True):
     """The records of all consensus groups, including the cluster group. Every change creates a new instance."""
 
     version: int = 0
-    """Increases with every change. It is 0 until `SeedDirectory` has described the cluster's original groups."""
+    """Increases with every change. It is 0 until this node has applied `FormCluster`."""
     next_group: int = FIRST_CREATED_GROUP
     """The ID of the next group. IDs are never reused, so that a late message cannot reach a different group."""
     groups: dict[int, GroupRecord] = {}

@@ -16,14 +16,12 @@ from quorate.services.membership.commands import (
     DropGroup,
     InvalidChangeError,
     Member,
-    SeedDirectory,
     SetReplicas,
     VersionReached,
 )
 from quorate.services.membership.directory import (
     FIRST_CREATED_GROUP,
     MAX_GROUPS,
-    NOT_SEEDED,
     Epoch,
     GroupDirectory,
     GroupRecord,
@@ -76,23 +74,10 @@ class GroupRegistry:
         self._on_shards_dropped = on_shards_dropped
 
     def reset(self, directory: GroupDirectory, versions: dict[int, int]) -> None:
-        """Replace the state, when a snapshot is loaded or the cluster is formed or recovered."""
+        """Replace the state, when a snapshot is loaded."""
         self.directory, self.versions = directory, versions
 
     # --- commands ----------------------------------------------------------------------------
-
-    def seed_directory(self, command: SeedDirectory) -> None:
-        self._cluster.check_formed()
-        if self.directory.version:
-            return
-        records = sorted(command.records, key=lambda record: record.group)
-        if [record.group for record in records] != sorted(self.versions):
-            raise InvalidChangeError(
-                f"the cluster was formed with the groups {format_ids(sorted(self.versions))}, not "
-                f"{format_ids([record.group for record in records])}"
-            )
-        groups = {record.group: GroupRecord(record.group, record.service, record.protocol) for record in records}
-        self.directory = GroupDirectory(1, max(FIRST_CREATED_GROUP, max(self.versions) + 1), groups)
 
     def create_group(self, command: CreateGroup) -> int:
         directory, cluster = self.directory, self._require_record(CLUSTER_GROUP)
@@ -164,6 +149,15 @@ class GroupRegistry:
 
     # --- steps of other commands -------------------------------------------------------------
 
+    def form(self, records: Sequence[GroupRecord]) -> None:
+        """Create the directory of a new cluster from its founding groups. Only commands may call this."""
+        groups = {
+            record.group: GroupRecord(record.group, record.service, record.protocol)
+            for record in sorted(records, key=lambda record: record.group)
+        }
+        self.directory = GroupDirectory(1, max(FIRST_CREATED_GROUP, max(groups) + 1), groups)
+        self.versions = dict.fromkeys(groups, self._cluster.version)
+
     def add_group(self, service: str, protocol: str, nodes: tuple[int, ...] | None) -> int:
         """Add a group that has been validated to the directory, and return its ID. Only commands may call this."""
         directory = self.directory
@@ -230,22 +224,21 @@ class GroupRegistry:
                 self.versions[group] = self._cluster.version
 
     def on_recovered(self, survivor: int) -> None:
-        """Move the groups that a recovery has kept to the surviving member, and drop the others."""
+        """Move all groups to the surviving member."""
         directory = self.directory
-        if directory.version:
-            # The survivor has a new incarnation, so its replica IDs can start again.
-            alone = ReplicaSet((survivor,), {survivor: 0})
-            records = {
-                # Explicit quorum sizes, as in paxos:4+2, were valid only for the former voters.
-                group: replace(
-                    record,
-                    protocol=record.protocol.partition(":")[0],
-                    replica_set=None if record.replica_set is None else alone,
-                )
-                for group, record in directory.groups.items()
-                if group in self.versions
-            }
-            self.directory = GroupDirectory(directory.version + 1, directory.next_group, records)
+        # The survivor has a new incarnation, so its replica IDs can start again.
+        alone = ReplicaSet((survivor,), {survivor: 0})
+        records = {
+            # Explicit quorum sizes, as in paxos:4+2, were valid only for the former voters.
+            group: replace(
+                record,
+                protocol=record.protocol.partition(":")[0],
+                replica_set=None if record.replica_set is None else alone,
+            )
+            for group, record in directory.groups.items()
+        }
+        self.directory = GroupDirectory(directory.version + 1, directory.next_group, records)
+        self.versions = dict.fromkeys(records, self._cluster.version)
 
     # --- queries and checks ------------------------------------------------------------------
 
@@ -294,8 +287,6 @@ class GroupRegistry:
 
     def _require_record(self, group: int) -> GroupRecord:
         self._cluster.check_formed()
-        if not self.directory.version:
-            raise InvalidChangeError(NOT_SEEDED)
         record = self.directory.groups.get(group)
         if record is None:
             raise InvalidChangeError(f"there is no group {group}")

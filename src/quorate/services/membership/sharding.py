@@ -32,7 +32,7 @@ from quorate.services.membership.commands import (
     SetLeaderZone,
     StartReshard,
 )
-from quorate.services.membership.directory import MAX_GROUPS, NOT_SEEDED, GroupDirectory, ReplicaSet
+from quorate.services.membership.directory import MAX_GROUPS, GroupDirectory, ReplicaSet
 from quorate.services.membership.group_registry import GroupRegistry
 
 DEFAULT_REPLICA_COUNT: Final = 3
@@ -105,6 +105,8 @@ class Cluster(Protocol):
 
     def require_member(self, node: int) -> Member: ...
 
+    def check_formed(self) -> None: ...
+
     def check_no_pending_change(self) -> None: ...
 
 
@@ -125,8 +127,7 @@ def check_reshard(cluster: Cluster, service: str, shard_count: int) -> ShardMap:
     if not 1 <= shard_count <= MAX_SHARDS:
         raise InvalidChangeError(f"the number of shards must be from 1 to {MAX_SHARDS}, not {shard_count}")
     records, state = cluster.directory.groups_of(service), cluster.sharding
-    if not cluster.directory.version:
-        raise InvalidChangeError(NOT_SEEDED)
+    cluster.check_formed()
     if not records or records[0].group == 0:
         raise InvalidChangeError(f"the service {service[:40]} is not enabled: see `quorate service enable`")
     shard_map = state.shard_map or ShardMap({FIRST_SHARD: records[0].group})

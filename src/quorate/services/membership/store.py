@@ -61,7 +61,6 @@ from quorate.services.membership.commands import (
     Recover,
     Remove,
     Resync,
-    SeedDirectory,
     SetLabels,
     SetLeaderZone,
     SetReplicas,
@@ -74,6 +73,7 @@ from quorate.services.membership.commands import (
 )
 from quorate.services.membership.directory import (
     GroupDirectory,
+    GroupRecord,
     ReplicaSet,
 )
 from quorate.services.membership.group_registry import CLUSTER_GROUP, GroupRegistry, format_ids
@@ -157,7 +157,6 @@ class ClusterStore:
             UpdateAddresses: self._update_addresses,
             VersionReached: registry.record_version_reached,
             Recover: self._recover,
-            SeedDirectory: registry.seed_directory,
             CreateGroup: registry.create_group,
             DropGroup: registry.drop_group,
             SetReplicas: registry.set_replicas,
@@ -591,7 +590,7 @@ class ClusterStore:
             if command.cluster_id != self.cluster_id:
                 raise InvalidChangeError(f"this is cluster {self.cluster_id}, not {command.cluster_id}")
             return
-        self._reset_members(command.cluster_id, command.members, command.groups, 1)
+        self._reset_members(command.cluster_id, command.members, command.records, 1)
 
     def _recover(self, command: Recover) -> None:
         survivor = replace(command.member, voter=True, auto_promote=False, replaces=NO_NODE, is_data_node=False)
@@ -605,20 +604,21 @@ class ClusterStore:
             if member.incarnation and member.incarnation != survivor.incarnation
         }
         version = max(self.version + 1, command.version)
-        directory = self.directory
-        groups = [group for group in command.groups if not directory.version or group in directory.groups]
-        self._reset_members(command.cluster_id, [survivor], groups, version)
+        self._reset_members(command.cluster_id, [survivor], command.founding_records, version)
         self.removed |= removed
         # The new cluster may be started with any code. Its shards have no fence, so they must log it again.
         self.schemas = self.schemas.with_only_members(()).after_recovery()
         self._shards.on_recovered()
         self.group_registry.on_recovered(survivor.node)
 
-    def _reset_members(self, cluster_id: str, members: Sequence[Member], groups: Sequence[int], version: int) -> None:
-        """Validate `members` and make them the entire membership."""
+    def _reset_members(
+        self, cluster_id: str, members: Sequence[Member], founding_records: Sequence[GroupRecord], version: int
+    ) -> None:
+        """Validate `members` and make them the entire membership. A new cluster also gets its group directory."""
         if not cluster_id:
             raise InvalidChangeError("a cluster needs an id")
-        if not groups:
+        is_new = not self.version
+        if is_new and not founding_records:
             raise InvalidChangeError("a cluster needs at least one group")
         _check_initial_members(members)
         self.cluster_id, self.version = cluster_id, version
@@ -629,7 +629,8 @@ class ClusterStore:
             for member in sorted(members, key=lambda member: member.node)
         }
         self.leaving = {}
-        self.group_registry.reset(self.directory, dict.fromkeys(sorted(groups), version))
+        if is_new:
+            self.group_registry.form(founding_records)
 
     # --- state changes -----------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from quorate.services.membership.commands import Add, FormCluster, Member, Promo
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity
 from quorate.storage.snapshots import SnapshotStore
+from tests.support.membership_store import RECORDS
 from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
@@ -197,7 +198,7 @@ def test_peer_is_dialed_at_its_registered_and_configured_addresses() -> None:
     harness = AdmissionHarness({0: "100", 1: "201"})
     assert harness.admission.state is JoinState.MEMBER
     members = [Member(node, f"10.0.0.9:{100 + node}", "", f"{node:032x}", voter=True) for node in (0, 1)]
-    assert harness.store.execute(FormCluster("c" * 32, members, [0])).problem is None
+    assert harness.store.execute(FormCluster("c" * 32, members, RECORDS[:1])).problem is None
     dialed = set()
     for _ in range(2):
         dialed.add(harness.admission.addresses()[1])

@@ -15,7 +15,7 @@ from quorate.net.http1.messages import StreamingResponse
 from quorate.node.cluster_restore import plan_cluster, restore_cluster
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.disaster_recovery import inspect_backup
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.services.membership.commands import Add, AnyCommand, CreateGroup, Member, NodeLabels
 from quorate.services.zookeeper.service import ZOOKEEPER
 from tests.support.objects_cluster import APPLES, Cluster, sharded_cluster

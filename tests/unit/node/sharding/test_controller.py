@@ -13,7 +13,7 @@ import pytest
 from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.config.config import LimitsConfig, NodeConfig, PlacementConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations

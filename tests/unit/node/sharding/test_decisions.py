@@ -20,7 +20,6 @@ from quorate.services.membership.commands import (
     Promote,
     Remove,
     Resync,
-    SeedDirectory,
     SetLabels,
     SetLeaderZone,
     StartReshard,
@@ -38,8 +37,7 @@ HEALTHY = NodeHealth(frozenset(range(10)))
 
 class Sharded(MembershipHarness):
     def __init__(self, voters: int, placements: dict[int, tuple[int, ...]] | None = None) -> None:
-        super().__init__(voters)
-        self.apply_ok(SeedDirectory([GroupRecord(0, "cluster", "raft"), GroupRecord(1, "objects", "raft")]))
+        super().__init__(voters, [GroupRecord(0, "cluster", "raft"), GroupRecord(1, "objects", "raft")])
         if placements is not None:
             self.apply_ok(StartReshard(0, 1, "objects", len(placements), len(placements[0]), placements))
             self.finish()

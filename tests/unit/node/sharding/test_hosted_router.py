@@ -16,7 +16,7 @@ from quorate.cli.ops.status import format_status
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.admin.health import health, readyz
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.node.monitoring.metrics import PrometheusExporter
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import DiskStatus

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import pytest
 
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.node.sharding.local_log import MAX_UNSYNCED_BYTES, local_group_of
 from quorate.services.api import FrontendConfig
 from quorate.services.membership.commands import Add, CreateGroup, DropGroup

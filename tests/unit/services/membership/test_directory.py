@@ -9,26 +9,18 @@ from quorate.services.membership.commands import (
     AnyCommand,
     CreateGroup,
     DropGroup,
+    FormCluster,
     Promote,
     Recover,
     Remove,
     Resync,
-    SeedDirectory,
     SetReplicas,
     VersionReached,
 )
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.safety_check import assess_change
 from quorate.services.membership.store import ClusterStore
-from tests.support.membership_store import MembershipHarness, address, incarnation_of, voter
-
-SEED = SeedDirectory([GroupRecord(1, "zookeeper", "zab"), GroupRecord(0, "cluster", "raft")])
-
-
-def seeded(voters: int = 3) -> MembershipHarness:
-    harness = MembershipHarness(voters)
-    harness.apply_ok(SEED)
-    return harness
+from tests.support.membership_store import RECORDS, MembershipHarness, address, incarnation_of, voter
 
 
 def create(harness: MembershipHarness, nodes: tuple[int, ...] | None = None) -> int:
@@ -44,26 +36,34 @@ def reach(harness: MembershipHarness, group: int) -> None:
     assert harness.store.progress_report(group) is None
 
 
-def test_directory_needs_the_original_groups() -> None:
-    harness = MembershipHarness()
-    assert "still starting" in harness.apply_rejected(CreateGroup("etcd", "raft"))
-    assert "groups 0, 1, not 1" in harness.apply_rejected(SeedDirectory(SEED.records[:1]))
-    harness.apply_ok(SEED)
+def test_form_cluster_creates_the_directory_once() -> None:
+    harness, form = MembershipHarness(0), FormCluster("c" * 32, [voter(1)], RECORDS[::-1])
+    assert "not been formed" in harness.apply_rejected(CreateGroup("etcd", "raft"))
+    harness.apply_ok(form)
+    assert [*harness.store.directory.groups.values()] == RECORDS
     create(harness)
     harness.apply_ok(DropGroup(1))
-    assert not harness.apply(SEED).changed, "a late duplicate must not bring the group back"
+    assert not harness.apply(form).changed, "a late duplicate must not bring the group back"
+
+
+def test_recovery_creates_the_directory_of_a_cluster_that_was_never_formed() -> None:
+    harness = MembershipHarness(0)
+    assert "at least one group" in harness.apply_rejected(Recover("d" * 32, voter(1), []))
+    harness.apply_ok(Recover("d" * 32, voter(1), RECORDS, 5))
+    assert [*harness.store.directory.groups.values()] == RECORDS
+    assert harness.store.group_versions == {0: 5, 1: 5}
 
 
 def test_concurrent_drops_leave_one_service() -> None:
     """Both commands were proposed while the cluster had two services, so only the store can reject the second."""
-    harness = seeded()
+    harness = MembershipHarness()
     other = create(harness)
     harness.apply_ok(DropGroup(1))
     assert "shard is the cluster's last service" in harness.apply_rejected(DropGroup(other))
 
 
 def test_group_ids_are_never_reused() -> None:
-    harness = seeded()
+    harness = MembershipHarness()
     first = create(harness)
     harness.apply_ok(DropGroup(first))
     harness.store = ClusterStore.deserialize(harness.store.serialize())
@@ -86,11 +86,11 @@ def test_group_ids_are_never_reused() -> None:
     ],
 )
 def test_invalid_command_is_rejected(command: AnyCommand, problem: str) -> None:
-    assert problem in seeded().apply_rejected(command)
+    assert problem in MembershipHarness().apply_rejected(command)
 
 
 def test_dropping_a_group_completes_the_membership_change_that_waits_for_it() -> None:
-    harness = seeded()
+    harness = MembershipHarness()
     group = create(harness)
     version = harness.apply_ok(Remove(0, 3))
     for other in (0, 1):
@@ -102,14 +102,14 @@ def test_dropping_a_group_completes_the_membership_change_that_waits_for_it() ->
 
 
 def test_initial_configuration_does_not_follow_the_membership() -> None:
-    harness = seeded()
+    harness = MembershipHarness()
     group, initial = create(harness), harness.store.target_configuration()
     harness.apply_ok(Remove(0, 3))
     assert harness.store.directory.groups[group].initial_configuration == initial
 
 
 def test_returning_node_gets_a_new_replica_id_only_if_it_has_left() -> None:
-    harness = seeded()
+    harness = MembershipHarness()
     store, group = harness.store, create(harness, (1, 2))
     harness.apply_ok(SetReplicas(group, (1,)))
     stale_report = store.progress_report(group)
@@ -127,7 +127,7 @@ def test_returning_node_gets_a_new_replica_id_only_if_it_has_left() -> None:
 
 
 def test_member_in_a_replica_set_cannot_leave_but_can_be_resynced() -> None:
-    harness = seeded()
+    harness = MembershipHarness()
     group = create(harness, (1, 2, 3))
     for command in (Remove(0, 3), Add(0, 4, address(4), replaces=3)):
         assert "must first submit SetReplicas without node 3" in harness.apply_rejected(command)
@@ -139,7 +139,7 @@ def test_member_in_a_replica_set_cannot_leave_but_can_be_resynced() -> None:
 
 
 def test_membership_change_is_dangerous_while_a_replica_set_has_no_quorum() -> None:
-    harness = seeded(5)
+    harness = MembershipHarness(5)
     group, change = create(harness, (3, 4, 5)), Promote(0, 3)
     assert assess_change(harness.store, Add(0, 6, address(6)), [1, 2, 3], {}).danger is None, "the group is unaffected"
     harness.apply_ok(Resync(3, incarnation_of(3, 2), address(3), ""))
@@ -150,17 +150,17 @@ def test_membership_change_is_dangerous_while_a_replica_set_has_no_quorum() -> N
 
 
 def test_change_is_refused_if_a_quorum_needs_a_node_that_holds_no_replica() -> None:
-    store, missing = seeded().store, {"journal": [3]}
+    store, missing = MembershipHarness().store, {"journal": [3]}
     assert "journal is unknown to node 3" in str(assess_change(store, Remove(0, 2), [1, 2, 3], {}, missing).problem)
     assert assess_change(store, Remove(0, 3), [1, 2, 3], {}, missing).problem is None
     assert assess_change(store, Add(0, 4, address(4)), [1, 2, 3], {}, missing).problem is None
 
 
 def test_recovery_keeps_the_directory_and_moves_replica_sets_to_the_survivor() -> None:
-    harness = seeded()
+    harness = MembershipHarness()
     kept, dropped = create(harness, (2, 3)), create(harness)
     harness.apply_ok(DropGroup(dropped))
-    harness.apply_ok(Recover("d" * 32, voter(1), [0, 1, kept, dropped]))
+    harness.apply_ok(Recover("d" * 32, voter(1), [GroupRecord(dropped, "shard", "raft")]))
     assert harness.store.groups == [*harness.store.directory.groups] == [0, 1, kept]
     assert harness.store.group_configuration(kept) == harness.store.target_configuration()
     assert create(harness) > dropped

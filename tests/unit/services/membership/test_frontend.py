@@ -18,10 +18,10 @@ from quorate.services.membership.frontend import ChangeRejectedError, ClusterFro
 from quorate.services.membership.store import ClusterStore, MembershipResult
 from tests.support.event_loops import LoopFactory, on_every_loop, run
 from tests.support.fake_groups import FakeGroupBase
-from tests.support.membership_store import MembershipHarness, address, voter
+from tests.support.membership_store import RECORDS, MembershipHarness, address, voter
 from tests.support.node.status_documents import group_status
 
-FORM = FormCluster("c" * 32, [voter(1), voter(2)], [0, 1])
+FORM = FormCluster("c" * 32, [voter(1), voter(2)], RECORDS)
 
 
 class SingleNodeGroup(FakeGroupBase):

@@ -24,7 +24,7 @@ from quorate.services.membership.commands import (
     encode,
 )
 from quorate.services.membership.store import MAX_CORE_NODES, ClusterStore
-from tests.support.membership_store import GROUPS, MembershipHarness, address, incarnation_of, voter
+from tests.support.membership_store import GROUPS, RECORDS, MembershipHarness, address, incarnation_of, voter
 
 
 def configuration(version: int, voters: list[int], learners: list[int] | None = None) -> Configuration:
@@ -45,12 +45,13 @@ def test_form_cluster_sets_the_membership_and_is_idempotent() -> None:
     harness = MembershipHarness(3)
     assert harness.store.target_configuration() == configuration(1, [1, 2, 3])
     assert harness.store.pending_groups() == {} and harness.store.groups == GROUPS
-    assert harness.apply(FormCluster("c" * 32, [voter(9)], [7])).problem is None, (
+    assert harness.apply(FormCluster("c" * 32, [voter(9)], RECORDS[:1])).problem is None, (
         "forming the same cluster again must be a no-op"
     )
     assert harness.store.target_configuration() == configuration(1, [1, 2, 3])
     assert (
-        harness.apply_rejected(FormCluster("d" * 32, [voter(1)], [0])) == f"this is cluster {'c' * 32}, not {'d' * 32}"
+        harness.apply_rejected(FormCluster("d" * 32, [voter(1)], RECORDS))
+        == f"this is cluster {'c' * 32}, not {'d' * 32}"
     )
 
 
@@ -80,7 +81,9 @@ def test_commands_are_rejected_before_the_cluster_is_formed() -> None:
     ],
 )
 def test_invalid_form_cluster_is_rejected(members: list[Member], groups: list[int], problem: str) -> None:
-    assert problem in MembershipHarness(0).apply_rejected(FormCluster("c" * 32, members, groups))
+    assert problem in MembershipHarness(0).apply_rejected(
+        FormCluster("c" * 32, members, [RECORDS[group] for group in groups])
+    )
 
 
 # --- single changes --------------------------------------------------------------------------
@@ -399,7 +402,7 @@ def test_invalid_resync_or_bind_is_rejected() -> None:
 
 def test_invalid_version_reached_is_rejected_and_stale_one_is_ignored() -> None:
     harness = MembershipHarness(3)
-    assert harness.apply_rejected(VersionReached(7, 1)) == "there is no group 7; the groups are 0, 1"
+    assert harness.apply_rejected(VersionReached(107, 1)) == "there is no group 107; the groups are 0, 1"
     assert (
         harness.apply_rejected(VersionReached(0, 2))
         == "group 0 cannot have reached version 2: the membership is at version 1"
@@ -431,16 +434,16 @@ def test_recover_keeps_only_the_survivor_under_a_new_cluster_id() -> None:
     harness = MembershipHarness(3)
     harness.apply_ok(Remove(0, 3))
     survivor = Member(1, address(1), "", incarnation_of(1, 2), voter=False)
-    assert "needs a new id" in harness.apply_rejected(Recover("c" * 32, survivor, GROUPS))
+    assert "needs a new id" in harness.apply_rejected(Recover("c" * 32, survivor, []))
     stale = Member(1, address(1), "", incarnation_of(3), voter=True)
-    assert "was removed" in harness.apply_rejected(Recover("d" * 32, stale, GROUPS))
-    assert harness.apply_ok(Recover("d" * 32, survivor, [0, 1, 2])) == 3
+    assert "was removed" in harness.apply_rejected(Recover("d" * 32, stale, []))
+    assert harness.apply_ok(Recover("d" * 32, survivor, [])) == 3
     store = harness.store
     assert (
         store.target_configuration() == Configuration.make(3, {1: incarnation_of(1, 2)})
         and store.cluster_id == "d" * 32
     )
-    assert store.pending_groups() == {} and store.groups == [0, 1, 2] and not store.leaving
+    assert store.pending_groups() == {} and store.groups == GROUPS and not store.leaving
     assert store.removed == {incarnation_of(1): 1, incarnation_of(2): 2, incarnation_of(3): 3}
     harness.apply_ok(Add(0, 2, address(2)))
     assert "was removed" in harness.apply_rejected(BindIncarnation(2, incarnation_of(2), address(2), ""))

@@ -23,6 +23,7 @@ from quorate.services.membership.commands import (
     decode,
     encode,
 )
+from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import MAX_CORE_NODES, ClusterStore
 from tests.support.membership_store import MembershipHarness, address, incarnation_of
 
@@ -40,7 +41,7 @@ members = st.builds(
     st.booleans(),
     st.one_of(st.just(NO_NODE), nodes),
 )
-groups = st.lists(st.integers(0, 2), max_size=3)
+groups = st.lists(st.builds(GroupRecord, st.integers(0, 2), st.just("service"), st.just("raft")), max_size=3)
 node_arguments = (nodes, incarnations, addresses, st.just("admin:1"))
 
 

@@ -89,7 +89,7 @@ def staged_files(disk: Disk) -> list[str]:
 
 
 def rebuild(disk: Disk, groups: dict[int, RecoveredState]) -> str:
-    return rebuild_data_dir(disk, groups, EXTRA_ENTRIES, IDENTITY, REASON, segment_bytes=SEGMENT_BYTES)
+    return rebuild_data_dir(disk, groups, EXTRA_ENTRIES, IDENTITY, REASON, metadata={}, segment_bytes=SEGMENT_BYTES)
 
 
 @pytest.mark.parametrize("kind", ["real", "simulated"])
@@ -127,7 +127,7 @@ def test_member_is_rebuilt_as_founder_of_new_cluster(kind: str, tmp_path: Path) 
     # A rebuilt data directory can be rebuilt again.
     second_identity = NewIdentity("paris", "d" * 32, 3, "2" * 32, "raft")
     assert (
-        rebuild_data_dir(disk, recovery.groups, {}, second_identity, REASON, segment_bytes=SEGMENT_BYTES)
+        rebuild_data_dir(disk, recovery.groups, {}, second_identity, REASON, metadata={}, segment_bytes=SEGMENT_BYTES)
         == "before-recovery-2"
     )
     log, recovery = WriteAheadLog.open(disk)
@@ -150,7 +150,9 @@ def test_backup_is_restored_as_founder_of_new_cluster(tmp_path: Path) -> None:
     unpacked = asyncio.run(unpack(path, disk))
     disk.start_recording()
     groups = {info.group: RecoveredState(compacted=CompactedThrough(info.index, info.term)) for info in unpacked}
-    rebuild_data_dir(disk, groups, EXTRA_ENTRIES, IDENTITY, REASON, unpacked=unpacked, segment_bytes=SEGMENT_BYTES)
+    rebuild_data_dir(
+        disk, groups, EXTRA_ENTRIES, IDENTITY, REASON, metadata={}, unpacked=unpacked, segment_bytes=SEGMENT_BYTES
+    )
     for image in [*disk.crash_images[-20:], after_power_loss(disk, Random(1))]:
         finish_interrupted_rebuild(image)
         assert Identity.load(image) is not None
@@ -169,7 +171,9 @@ def test_unpacked_snapshots_replace_old_ones() -> None:
     disk.rename(info.path, f"{STAGING_DIR}/{info.path}")
     moved = SnapshotInfo(0, 12, 1, "zookeeper", info.size_bytes, f"{STAGING_DIR}/{info.path}")
     groups = {0: RecoveredState(compacted=CompactedThrough(12, 1))}
-    rebuild_data_dir(disk, groups, EXTRA_ENTRIES, IDENTITY, REASON, unpacked=[moved], segment_bytes=SEGMENT_BYTES)
+    rebuild_data_dir(
+        disk, groups, EXTRA_ENTRIES, IDENTITY, REASON, metadata={}, unpacked=[moved], segment_bytes=SEGMENT_BYTES
+    )
     assert [f"snapshots/{name}" for name in disk.list("snapshots")] == [info.path]
     assert read_files(disk, "before-recovery-1") == old
 
@@ -183,7 +187,7 @@ def test_extra_entries_cannot_overwrite_existing_ones() -> None:
     before = read_files(disk)
     for extra in ({0: [Entry(12, 9, b"")]}, {0: [Entry(13, 9, b""), Entry(13, 9, b"")]}, {1: [Entry(0, 9, b"")]}):
         with pytest.raises(ValueError, match="cannot add an entry at index"):
-            rebuild_data_dir(disk, groups, extra, IDENTITY, REASON)
+            rebuild_data_dir(disk, groups, extra, IDENTITY, REASON, metadata={})
     assert (read_files(disk), staged_files(disk)) == (before, [])
 
 

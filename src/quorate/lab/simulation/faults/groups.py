@@ -92,7 +92,7 @@ def choose_late_service(plan: Plan, service_count: int) -> LateService | None:
 
 def _choose_command(world: World, random: Random) -> CreateGroup | DropGroup | SetReplicas | None:
     latest = world.operator.latest_members()
-    if latest is None or not latest.directory.version or world.groups.is_service_missing():
+    if latest is None or not latest.version or world.groups.is_service_missing():
         return None
     voters, records = sorted(latest.voters), world.groups.records()
     if not records or (len(records) < MAX_GROUPS and random.random() < 0.2):

@@ -27,7 +27,7 @@ from quorate.node.config.config import (
     StorageConfig,
 )
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.node.host.environment import ApplyLimits, NodeEnvironment
 from quorate.node.node import Node
 from quorate.node.rejoin import start_node

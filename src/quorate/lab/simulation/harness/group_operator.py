@@ -23,7 +23,7 @@ from quorate.lab.simulation.harness.scratch_service import COMMAND, SCRATCH_SERV
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.group_manager import HostedService
+from quorate.node.groups.catalog import HostedService
 from quorate.node.sharding.local_log import local_group_of
 from quorate.services.api import Service
 from quorate.services.membership.commands import CreateGroup, DropGroup, SetReplicas
