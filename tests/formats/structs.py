@@ -26,7 +26,7 @@ from quorate.lab.textbook.two_phase_commit import records as two_phase_commit_re
 from quorate.lab.textbook.two_phase_commit import table as two_phase_commit_table
 from quorate.net.http1.batch import BatchedRequest, BatchedResponse
 from quorate.net.peer import handshake, handshake_messages, shared_secret_auth, snapshot_transfer
-from quorate.node import group_metadata
+from quorate.node.groups import metadata as group_metadata
 from quorate.node.monitoring import event_log
 from quorate.node.replication import messages as replication_messages
 from quorate.node.replication import snapshot_header

@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any
 
 from quorate.common.runtime.format_version import NEWEST
+from quorate.common.runtime.memory import WRITES, MemoryBudget
 from quorate.node.replication.admission import BACKLOG_BYTES, AdmissionController, Charge
 from quorate.services.api import SINGLE_FLOW, CostFunction, Flows, ReadInfo, ReadOptions, RejectReason
 
@@ -23,7 +24,13 @@ class FakeGroupBase:
     @cached_property
     def admission(self) -> AdmissionController:
         self._charges: list[tuple[Any, Charge]] = []
-        return AdmissionController(self._admit, self.on_not_admitted, lambda: not self.followers_lagging, self.now_ms)
+        return AdmissionController(
+            self._admit,
+            self.on_not_admitted,
+            lambda: not self.followers_lagging,
+            self.now_ms,
+            MemoryBudget().for_use(WRITES),
+        )
 
     def submit(
         self,

@@ -29,7 +29,7 @@ from quorate.node.disaster_recovery import (
     snapshot_chunks,
     stage_snapshot,
 )
-from quorate.node.group_metadata import initial_metadata
+from quorate.node.groups.metadata import initial_metadata
 from quorate.node.sharding.local_log import LOCAL_SERVICE, local_group_of
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import Member, NodeLabels, Recover

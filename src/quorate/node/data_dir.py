@@ -52,7 +52,7 @@ class DataDirectory:
     local_logs: dict[int, RecoveredState]
     """Likewise for the pseudo-groups of `sharding.local_log`."""
     metadata: Mapping[int, bytes]
-    """The metadata recovered from the WAL, by group ID (see `group_metadata`)."""
+    """The metadata recovered from the WAL, by group ID (see `groups.metadata`)."""
     protocols: Mapping[str, str]
     """The name of the consensus protocol, by configured service. The group directory overrides it."""
     torn_tail: TornTail | None

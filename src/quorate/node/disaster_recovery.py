@@ -73,7 +73,7 @@ from quorate.node.config.protocols import (
     parse_stored_protocols,
     strip_quorum_sizes,
 )
-from quorate.node.group_metadata import initial_metadata
+from quorate.node.groups.metadata import initial_metadata
 from quorate.node.replication.decode_check import apply_entries, check_log, decoding, effective_entries, load_snapshot
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header

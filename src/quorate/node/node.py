@@ -18,7 +18,6 @@ from typing import Any
 
 from quorate._version import __version__
 from quorate.common.runtime.memory import MemoryBudget
-from quorate.common.runtime.scheduler import Scheduler
 from quorate.consensus.api.replica import (
     ConsensusProtocol,
     Message,
@@ -54,7 +53,11 @@ from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
 from quorate.node.data_dir import DataDirectory, FormatRecorder, open_data_dir, schedule_quarantine
 from quorate.node.dispatcher import MessageDispatcher
-from quorate.node.group_manager import GroupManager, HostedService, ServiceFinder
+from quorate.node.groups.catalog import HostedService, ServiceCatalog, ServiceFinder
+from quorate.node.groups.epoch import EpochStarter
+from quorate.node.groups.manager import GroupManager
+from quorate.node.groups.metadata import GroupMetadata
+from quorate.node.groups.router_set import RouterSet
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import extra_peer_fds
 from quorate.node.host.memory_limit import client_memory_bytes
@@ -74,18 +77,20 @@ from quorate.node.replication.messages import (
     BackupRequest,
     BackupResponse,
     PayloadCodec,
+    PeerFrameDecoder,
     ServiceReport,
     Stopping,
     TransferRequest,
 )
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.quiescence import Quiescence
+from quorate.node.runtime import NodeRuntime
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.cluster_listeners import ClusterListeners
 from quorate.node.security.context import SecurityContext
 from quorate.node.sharding.controller import PlacementController
-from quorate.node.sharding.hosted_router import HostedRouter
-from quorate.node.sharding.local_log import HostedLocalLog
+from quorate.node.sharding.hosted_router import HostedRouter, RouterEnvironment
+from quorate.node.sharding.local_log import HostedLocalLog, LocalStorage
 from quorate.node.sharding.operations import ShardOperations
 from quorate.node.sharding.recovery import RecoveryCoordinator
 from quorate.node.status import StatusReporter
@@ -145,7 +150,8 @@ class Node:
         find_service: ServiceFinder | None = None,
     ) -> None:
         self.config = config
-        self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+        runtime = self._runtime = NodeRuntime(environment)
+        self.failed = runtime.failed
         self._environment = environment
         security = self._security = security or SecurityContext(Authorizer(config))
         self._loop = asyncio.get_running_loop()
@@ -153,11 +159,9 @@ class Node:
         cluster = Service(CLUSTER_SERVICE, lambda: self.members, self._create_cluster_frontend)
         seeds = [*services, HostedService(CLUSTER_GROUP, cluster)]
         seed_names = [hosted.service.name for hosted in seeds]
-        self._monitor = NodeMonitor(config, seed_names, self._now_ms, environment.wall_ms)
-        self._scheduler = Scheduler(environment.clock, self._loop.call_soon, self._loop.call_later)
+        self._monitor = NodeMonitor(config, seed_names, self._runtime.now_ms, environment.wall_ms)
         self.memory = MemoryBudget(client_memory_bytes(config, environment.memory_limit_bytes))
         self._tick_handle: asyncio.TimerHandle | None = None
-        self._tasks: dict[asyncio.Task[None], None] = {}
         self._save_members_task: asyncio.Task[None] | None = None
         self._serving = self.is_stopping = False
         self._next_link_update_ms = 0
@@ -176,10 +180,11 @@ class Node:
         outbox = Outbox(self._links, environment.clock)
         self._quiescence = self._build_quiescence()
         driver = self._driver = self._build_driver(outbox)
+        runtime.halt_on_failure(driver.halt)
         self._groups: dict[int, ReplicatedGroup] = {}
         self.quotas = QuotaTracker(config, environment.memory_limit_bytes, self._groups)
         self.disk_space = self._build_disk_space()
-        self.format_recorder = FormatRecorder(data_dir, self._now_ms, self.spawn, driver.schedule)
+        self.format_recorder = FormatRecorder(data_dir, self._runtime.now_ms, self.spawn, driver.schedule)
         self._host = _NodeGroupHost(self, data_dir, driver, outbox, self.disk_space, self._monitor, environment)
         self.cluster_frontend: ClusterFrontend | None = None
         """Accepts membership changes. None until this node belongs to a cluster."""
@@ -192,14 +197,16 @@ class Node:
         self.backup_coordinator = self._build_backup_coordinator(outbox)
         self._backup_schedule = self._build_backup_schedule()
         self._backup_task: asyncio.Task[None] | None = None
-        manager = self._group_manager = self._build_group_manager(seeds, find_service, protocols, outbox)
+        catalog = self._catalog = ServiceCatalog(seeds, find_service, has_real_ports=environment.process_id != 0)
+        frame_decoder = PeerFrameDecoder(protocols.values(), self._host.payload_codec)
+        metadata = GroupMetadata(data_dir, driver)
+        self._router_set = self._build_router_set(metadata, outbox)
+        manager = self._group_manager = self._build_group_manager(metadata, frame_decoder, protocols, outbox)
         transfers = SnapshotTransferHandler(
             self._snapshots, self._service_of, self.snapshot_transfers.on_snapshot_received, self._admission.is_member
         )
-        peer_input = InputScheduler(self._scheduler, self.memory.child("peer"))
-        self._listener = PeerListener(
-            handshake, self, transfers, manager.frame_decoder.read, MAX_PEER_FRAME_BYTES, peer_input
-        )
+        peer_input = InputScheduler(self._runtime.scheduler, self.memory.child("peer"))
+        self._listener = PeerListener(handshake, self, transfers, frame_decoder.read, MAX_PEER_FRAME_BYTES, peer_input)
         event_log = self.event_log = self._monitor.event_log
         self.loop_lag = self._monitor.loop_lag
         self.peer_status: PeerTracker = self._build_peer_tracker()
@@ -207,15 +214,17 @@ class Node:
         if environment.connections is not None:
             environment.connections.reserved = lambda: extra_peer_fds(len(self._links.links) + 1)
         self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
-        self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager, environment.random)
-        self.leader_placement = LeaderPlacement(self, self._groups, self._host, self.disk_space, manager.problems)
+        self._service_operations = ServiceOperations(
+            self, self._links, driver.schedule, manager, catalog, environment.random
+        )
+        self.leader_placement = LeaderPlacement(self, self._groups, self._host, self.disk_space, catalog.problems)
         self._placement = self._build_placement_controller()
         self._recovery = RecoveryCoordinator(
             self, self._placement.health, self._service_operations.collect_replica_reports
         )
         self._dispatcher = self._build_dispatcher()
         self.admin_router = self._build_admin_router()
-        self._admin = AdminListener(self.admin_router, self._scheduler, self.memory.child("admin"))
+        self._admin = AdminListener(self.admin_router, self._runtime.scheduler, self.memory.child("admin"))
 
     def _build_peer_admission(self, services: list[HostedService], *, has_fixed_services: bool) -> PeerAdmission:
         return PeerAdmission(
@@ -225,9 +234,9 @@ class Node:
             [hosted.service.name for hosted in services],
             __version__,
             has_quarantined_member(self._environment.disk),
-            self._now_ms,
+            self._runtime.now_ms,
             self._on_became_member,
-            self._fail,
+            self._runtime.fail,
             lambda: self.cluster_frontend.leadership.leader if self.cluster_frontend is not None else None,
             has_fixed_services=has_fixed_services,
             is_disk_hung=self._monitor.stall_detector.is_disk_hung,
@@ -242,18 +251,25 @@ class Node:
         metrics = PrometheusExporter(
             self.status,
             self._monitor.metrics,
-            self._scheduler,
+            self._runtime.scheduler,
             self.memory,
             include_process_metrics=self._environment.process_id != 0,
         )
         node_info = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
         connections = ConnectionShare()
         console = Console(
-            authorizer, self.status_stream, self.groups, self.routers, node_info, self._now_ms, audit, connections
+            authorizer,
+            self.status_stream,
+            self.groups,
+            self.routers,
+            node_info,
+            self._runtime.now_ms,
+            audit,
+            connections,
         )
         diagnostics = DiagnosticsReporter(self._environment, self._quiescence.live_peers)
         routes: dict[Route, Handler] = {
-            **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
+            **read_only_routes(self.status, CachedResponse(metrics.render, self._runtime.now_ms)),
             **self.operations.routes(),
             **self._service_operations.routes(),
             **ShardRoutes(self, self.shard_operations).routes(),
@@ -280,9 +296,6 @@ class Node:
     def _on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
         self._monitor.on_leadership_transferred(group, trigger)
         self.leader_placement.on_leadership_transferred(group, trigger)
-
-    def _now_ms(self) -> int:
-        return int(self._loop.time() * 1000)
 
     def _service_of(self, group_id: int) -> str | None:
         group = self._groups.get(group_id)
@@ -314,7 +327,9 @@ class Node:
 
     def _build_driver(self, outbox: Outbox) -> Driver:
         stall_detector, clock = self._monitor.stall_detector, self._environment.clock
-        return Driver(self._wal, outbox, self._quiescence, stall_detector, clock, self._send_snapshot, self._fail)
+        return Driver(
+            self._wal, outbox, self._quiescence, stall_detector, clock, self._send_snapshot, self._runtime.fail
+        )
 
     def _build_peer_tracker(self) -> PeerTracker:
         return PeerTracker(
@@ -347,7 +362,7 @@ class Node:
             wal=self._wal,
             space=self.disk_space,
             driver=self._driver,
-            scheduler=self._scheduler,
+            scheduler=self._runtime.scheduler,
             clock=self._environment.clock,
             threshold_bytes=self.config.storage.snapshot_threshold_bytes,
         )
@@ -364,8 +379,8 @@ class Node:
             links=self._links,
             handshake=self.handshake,
             metrics=self._monitor.metrics,
-            scheduler=self._scheduler,
-            on_failure=self._fail,
+            scheduler=self._runtime.scheduler,
+            on_failure=self._runtime.fail,
         )
 
     def _build_backup_coordinator(self, outbox: Outbox) -> BackupCoordinator:
@@ -386,27 +401,78 @@ class Node:
             self._environment.random,
         )
 
+    def _build_router_set(self, metadata: GroupMetadata, outbox: Outbox) -> RouterSet:
+        admission = self._admission
+        return RouterSet(
+            runtime=self._runtime,
+            catalog=self._catalog,
+            metadata=metadata,
+            storage=LocalStorage(
+                wal=self._wal,
+                snapshots=self._snapshots,
+                driver=self._driver,
+                host=self._host,
+                scheduler=self._runtime.scheduler,
+                snapshot_threshold_bytes=self.config.storage.snapshot_threshold_bytes,
+                had_torn_tail=self._data_dir.torn_tail is not None,
+            ),
+            environment=RouterEnvironment(
+                node_id=self.config.node,
+                random=self._environment.random,
+                timing=self.config.timing,
+                host=self._host,
+                outbox=outbox,
+                connectivity=self.connectivity,
+                peers=admission.addresses,
+                members=admission.known_members,
+                voters=admission.known_voters,
+                data_nodes=admission.known_data_nodes,
+                incarnations=admission.known_incarnations,
+                zone_of=admission.known_zone,
+                is_leaving=admission.is_leaving,
+                exclusion_reason=admission.exclusion_reason,
+                cluster_frontend=lambda: self.cluster_frontend,
+                fail=self._runtime.fail,
+            ),
+            frontend_config=self.frontend_config,
+        )
+
     def _build_group_manager(
         self,
-        seeds: list[HostedService],
-        find_service: ServiceFinder | None,
+        metadata: GroupMetadata,
+        frame_decoder: PeerFrameDecoder,
         protocols: Mapping[str, ConsensusProtocol],
         outbox: Outbox,
     ) -> GroupManager:
+        epochs = EpochStarter(
+            runtime=self._runtime,
+            data_dir=self._data_dir,
+            metadata=metadata,
+            driver=self._driver,
+            snapshotter=self.snapshotter,
+            snapshot_transfers=self.snapshot_transfers,
+        )
         return GroupManager(
-            self,
-            self._groups,
-            seeds,
-            find_service,
-            protocols,
-            self._environment,
-            self._data_dir,
-            self._admission,
-            self._host,
-            self._driver,
-            outbox,
-            self._scheduler,
-            self._fail,
+            config=self.config,
+            runtime=self._runtime,
+            environment=self._environment,
+            data_dir=self._data_dir,
+            members=self.members,
+            admission=self._admission,
+            groups=self._groups,
+            protocols=protocols,
+            catalog=self._catalog,
+            metadata=metadata,
+            router_set=self._router_set,
+            epochs=epochs,
+            host=self._host,
+            driver=self._driver,
+            outbox=outbox,
+            frame_decoder=frame_decoder,
+            snapshot_transfers=self.snapshot_transfers,
+            memory=self.memory,
+            quotas=self.quotas,
+            frontend_config=self.frontend_config,
         )
 
     def _build_placement_controller(self) -> PlacementController:
@@ -421,6 +487,8 @@ class Node:
             self._driver.sync_policy,
             self._admission,
             self._group_manager,
+            self._catalog,
+            self._router_set,
             self._backup_schedule,
             self._security,
             self._monitor,
@@ -431,7 +499,7 @@ class Node:
         return MessageDispatcher(
             self,
             self._groups,
-            self._group_manager.routers,
+            self._router_set.routers,
             self._driver,
             self.disk_space,
             self._quiescence,
@@ -484,7 +552,7 @@ class Node:
             cluster=ClusterApi(self, hosted.service.name, self._security.authorizer),
             metrics=self._monitor.metrics,
             request_metrics=self._monitor.metrics.requests[hosted.service.name],
-            scheduler=self._scheduler,
+            scheduler=self._runtime.scheduler,
             memory=self.memory.child(hosted.service.name),
             quota=self.quotas.quota_of(hosted.service.name),
             connections=connections,
@@ -517,7 +585,7 @@ class Node:
         """
         if self._environment.owns_loop:
             self._loop.set_exception_handler(self._handle_loop_exception)
-        self._admission.tick(self._now_ms())
+        self._admission.tick(self._runtime.now_ms())
         is_member = self._admission.state is JoinState.MEMBER
         if is_member:
             await self._start_groups()
@@ -599,8 +667,7 @@ class Node:
                 await asyncio.wait([save_task])
         if self.handshake.tls is not None:
             self.handshake.tls.credentials.change_callbacks.pop(self._links.reconnect_all, None)
-        for task in list(self._tasks):
-            task.cancel()
+        self._runtime.cancel_tasks()
         await self._links.stop()
         await self._listener.stop()
         self.status_stream.stop()
@@ -654,12 +721,12 @@ class Node:
             self.disk_space.tick(now_ms)
             self.snapshotter.tick(now_ms, groups)
             self.snapshot_transfers.tick(now_ms)
-            for local_log in self._group_manager.local_logs.values():
+            for local_log in self._router_set.local_logs.values():
                 local_log.tick(now_ms)
             for group, successor in self.disk_space.due_transfers(now_ms):
                 self.spawn(self._transfer_for_full_disk(group, successor), "leader-transfer")
         except Exception as error:
-            self._fail(error)
+            self._runtime.fail(error)
 
     async def _transfer_for_full_disk(self, group: ReplicatedGroup, successor: int) -> None:
         await self.leader_transfer.transfer(group, "full", "the disk is full", successor)
@@ -674,12 +741,6 @@ class Node:
         elif self._monitor.stall_detector.is_probe_due():
             self.spawn(self._monitor.probe_disk(self._environment.disk), "disk-probe")
 
-    def _fail(self, error: BaseException) -> None:
-        """Halt the node immediately. After a bug or a disk failure, it must not acknowledge anything else."""
-        self._driver.halt()
-        if not self.failed.done():
-            self.failed.set_result(error)
-
     def _handle_loop_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log an uncaught exception, then close the affected connection or stop the node.
 
@@ -691,7 +752,7 @@ class Node:
         if transport is not None:
             transport.abort()
         elif "handle" in context and error is not None and not isinstance(error, ContainedError):
-            self._fail(error)
+            self._runtime.fail(error)
 
     async def prepare_for_pause(self, pause_s: float) -> None:
         """Transfer leadership if blocking the event loop for this long could cause an election."""
@@ -745,7 +806,7 @@ class Node:
         See `GroupHost.on_diverged`.
         """
         if schedule_quarantine(self._environment.disk, self._identity.protocol, reason):
-            self._fail(CorruptDataError(reason))
+            self._runtime.fail(CorruptDataError(reason))
 
     # --- PeerEventHandler ------------------------------------------------------------------------------
 
@@ -755,7 +816,7 @@ class Node:
             for group_id, message in items:
                 self._dispatcher.dispatch(peer, incarnation, group_id, message)
         except Exception as error:
-            self._fail(error)
+            self._runtime.fail(error)
 
     def on_batch_end(self, peer: int) -> None:
         self._driver.flush_now()
@@ -795,7 +856,7 @@ class Node:
                 if (not is_renewal or group.leadership.role is Role.LEADER) and group.has_replica_on(peer):
                     self._driver.step(group_id, PeerDisconnected(peer))
         except Exception as error:
-            self._fail(error)
+            self._runtime.fail(error)
         self._notify_routers()
 
     def _on_connectivity_changed(self) -> None:
@@ -831,16 +892,7 @@ class Node:
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Run a background task. If it raises an exception, the node fails."""
-        task = self._loop.create_task(coroutine, name=name)
-        self._tasks[task] = None
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.pop(task, None)
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
-            self._fail(error)
+        return self._runtime.spawn(coroutine, name)
 
     # --- admin -------------------------------------------------------------------------------
 
@@ -850,11 +902,11 @@ class Node:
 
     def local_logs(self) -> list[HostedLocalLog]:
         """See `AdministeredNode`."""
-        return [*self._group_manager.local_logs.values()]
+        return [*self._router_set.local_logs.values()]
 
     def routers(self) -> list[HostedRouter]:
         """Return the routers of the sharded services."""
-        return [*self._group_manager.routers.values()]
+        return [*self._router_set.routers.values()]
 
     def served(self) -> list[HostedService]:
         """Return the services whose clients this node serves."""

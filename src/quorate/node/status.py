@@ -28,7 +28,9 @@ from quorate.node.backup.schedule import BackupSchedule
 from quorate.node.config.config import NodeConfig, listener_protections, redacted_settings
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.data_dir import DataDirectory
-from quorate.node.group_manager import GroupManager
+from quorate.node.groups.catalog import ServiceCatalog
+from quorate.node.groups.manager import GroupManager
+from quorate.node.groups.router_set import RouterSet
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
@@ -83,6 +85,8 @@ class StatusReporter:
         sync_policy: SyncPolicy,
         admission: PeerAdmission,
         group_manager: GroupManager,
+        catalog: ServiceCatalog,
+        router_set: RouterSet,
         backup_schedule: BackupSchedule,
         security: SecurityContext,
         monitor: NodeMonitor,
@@ -95,6 +99,8 @@ class StatusReporter:
         self._sync_policy = sync_policy
         self._admission = admission
         self._group_manager = group_manager
+        self._catalog = catalog
+        self._router_set = router_set
         self._backup_schedule = backup_schedule
         self._security = security
         self._monitor = monitor
@@ -108,7 +114,7 @@ class StatusReporter:
 
     def status(self) -> NodeStatus:
         """Return the current status document."""
-        routers = tuple(router.describe() for router in self._group_manager.routers.values())
+        routers = tuple(router.describe() for router in self._router_set.routers.values())
         status = self._measure(self._node.groups(), routers, with_stats=True)
         return replace(status, conditions=find_conditions(status))
 
@@ -206,7 +212,7 @@ class StatusReporter:
             groups=groups,
             routers=routers,
             loading_services=tuple(manager.loading_services()),
-            service_problems=manager.problems(),
+            service_problems=self._catalog.problems(),
             quotas=node.quotas.describe({part.service for parts in (groups, routers) for part in parts}),
             memory_limit_bytes=self._environment.memory_limit_bytes,
             client_memory_bytes=node.memory.limit_bytes,

@@ -7,7 +7,8 @@ from typing import Final
 from tests.mutation.mutant import Change, Mutant
 
 _DIRECTORY: Final = "quorate.services.membership.directory"
-_GROUP_MANAGER: Final = "quorate.node.group_manager"
+_GROUP_MANAGER: Final = "quorate.node.groups.manager"
+_GROUP_METADATA: Final = "quorate.node.groups.metadata"
 _GROUP_REGISTRY: Final = "quorate.services.membership.group_registry"
 
 MUTANTS: Final = (
@@ -31,8 +32,8 @@ MUTANTS: Final = (
                 _GROUP_MANAGER,
                 "initial = record.initial_configuration\n",
                 """initial = record.initial_configuration
-        if initial.voters and record.group in self._node.members.directory.groups:
-            initial = self._node.members.group_configuration(record.group)
+        if initial.voters and record.group in self._members.directory.groups:
+            initial = self._members.group_configuration(record.group)
 """,
             ),
         ),
@@ -47,19 +48,19 @@ MUTANTS: Final = (
     Mutant(
         "deleted_replica_keeps_log",
         "A dropped group releases its storage: its records stay in the WAL",
-        (Change(_GROUP_MANAGER, "(group_id, [DiscardGroup()])", "(group_id, [])"),),
+        (Change(_GROUP_METADATA, "(group_id, [DiscardGroup()])", "(group_id, [])"),),
         check="liveness",
     ),
     Mutant(
         "deleted_replica_keeps_snapshots",
         "A dropped group releases its storage: its snapshots stay on the disk",
-        (Change(_GROUP_MANAGER, "self._data_dir.snapshots.remove_all(group_id)", "pass"),),
+        (Change(_GROUP_METADATA, "self._data_dir.snapshots.remove_all(group_id)", "pass"),),
         check="liveness",
     ),
     Mutant(
         "old_directory_followed_after_restart",
         "A deleted replica never returns: a restarted node acts on directory versions that it has already acted on",
-        (Change(_GROUP_MANAGER, " or directory.version < self._version", ""),),
+        (Change(_GROUP_MANAGER, " or directory.version < self._metadata.version", ""),),
         check=("durability", "term monotonicity", "node failed"),
     ),
     Mutant(

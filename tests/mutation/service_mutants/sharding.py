@@ -11,7 +11,7 @@ from tests.mutation.campaign import SHARDED_OBJECTS
 from tests.mutation.mutant import Change, Check, Mutant
 
 _DIRECTORY: Final = "quorate.services.membership.directory"
-_EPOCH: Final = "quorate.node.sharding.epoch"
+_EPOCH: Final = "quorate.node.groups.epoch"
 _EXECUTOR: Final = "quorate.services.objects.transactions.executor"
 _FORWARDER: Final = "quorate.services.objects.routing.leader_forwarder"
 _LISTING: Final = "quorate.services.objects.routing.listing"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from quorate.lab.simulation.faults.groups import choose_late_service
 from quorate.lab.simulation.runner.run import run
 from quorate.lab.simulation.runtime.plan import Injection, Plan
-from quorate.node.group_manager import GroupManager
+from quorate.node.groups.manager import GroupManager
 from quorate.storage.snapshots import SnapshotStore
 
 pytestmark = pytest.mark.integration

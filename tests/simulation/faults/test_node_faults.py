@@ -180,7 +180,7 @@ def test_node_with_failing_disk_exits_and_is_restarted() -> None:
 def test_unexplained_node_failure_is_a_violation() -> None:
     harness = FaultHarness()
     follower = harness.follower()
-    harness.cluster.nodes[follower]._fail(OSError("nothing is wrong with the disk"))
+    harness.cluster.nodes[follower]._runtime.fail(OSError("nothing is wrong with the disk"))
     harness.advance(0.1)
     assert [violation.check for violation in harness.violations] == ["node failed"]
 
@@ -189,7 +189,7 @@ def test_running_node_failing_on_full_disk_is_a_violation() -> None:
     harness = FaultHarness()
     follower = harness.follower()
     harness.inject("full-disk", str(follower))
-    harness.cluster.nodes[follower]._fail(OSError("no space left"))
+    harness.cluster.nodes[follower]._runtime.fail(OSError("no space left"))
     harness.advance(0.1)
     assert [violation.check for violation in harness.violations] == ["node failed"]
 
@@ -200,7 +200,7 @@ def test_failed_sync_does_not_excuse_failure_after_restart() -> None:
     harness.inject("failing-disk", str(follower), for_s=0.0)
     harness.inject("crash", str(follower), for_s=1.0)
     harness.advance(3)
-    harness.cluster.nodes[follower]._fail(OSError("the disk is sound again"))
+    harness.cluster.nodes[follower]._runtime.fail(OSError("the disk is sound again"))
     harness.advance(0.1)
     assert [violation.check for violation in harness.violations] == ["node failed"]
 

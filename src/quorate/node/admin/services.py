@@ -32,7 +32,8 @@ from quorate.node.admin.operations import CHANGE_WAIT_TIMEOUT_S, wait_until_caug
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.config.address import parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.group_manager import GroupManager
+from quorate.node.groups.catalog import ServiceCatalog
+from quorate.node.groups.manager import GroupManager
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import LedShard, ServiceQuery, ServiceReport
 from quorate.services.common.shard_map import ShardId
@@ -77,12 +78,14 @@ class ServiceOperations:
         links: PeerTransport,
         schedule_flush: Callable[[], None],
         group_manager: GroupManager,
+        catalog: ServiceCatalog,
         random: RandomSource,
     ) -> None:
         self._node = node
         self._links = links
         self._schedule_flush = schedule_flush
         self._group_manager = group_manager
+        self._catalog = catalog
         self.queries: Final = AwaitedRequests[ServiceReport](random, self._is_connected)
         self._next_search_ms = 0
 
@@ -297,7 +300,7 @@ class ServiceOperations:
             self.queries.on_response(peer, message.query_id, message)
 
     async def _build_report(self, query: ServiceQuery) -> ServiceReport:
-        problem = await self._group_manager.hosting_problem(query.check) if query.check else None
+        problem = await self._catalog.hosting_problem(query.check) if query.check else None
         node = self._node
         routers = [router for router in node.routers() if router.shard_map().version]
         serving = [g.group_id for g in node.groups() if g.opened.is_set() and g.leadership.leader is not None]
@@ -307,7 +310,7 @@ class ServiceOperations:
             {group.service_name: group.group_id for group in node.groups()}
             | {router.service_name: router.group_id for router in routers},
             [*dict.fromkeys([*serving, *(router.group_id for router in routers if router.is_open)])],
-            self._group_manager.problems() | ({query.check: problem} if problem else {}),
+            self._catalog.problems() | ({query.check: problem} if problem else {}),
             tuple(
                 LedShard(group.group_id, group.leadership.term, self._shard_stats(group, group.shard))
                 for group in node.groups()

@@ -78,14 +78,14 @@ class LeaderTransfer:
             return "this node is not the leader of the group"
         if group.is_transferring:
             return "a leadership transfer is already in progress"
-        group.is_transferring = True
+        group.begin_transfer()
         try:
             wait_ms = (
                 self._max_election_timeout_ms if timeout_ms is None else min(timeout_ms, self._max_election_timeout_ms)
             )
             error = await self._pause_and_transfer(group, reason, target, wait_ms)
         finally:
-            group.is_transferring = False
+            group.end_transfer()
         if error is None:
             self._on_transferred(group, trigger)
         return error
@@ -108,7 +108,6 @@ class LeaderTransfer:
         term = group.leadership.term
         start_ms = host.now_ms()
         peers = [peer for peer, link in links.links.items() if link.is_connected and group.has_replica_on(peer)]
-        group.paused_peers.clear()
         group.proposals.pause()
         for peer in peers:
             host.send(group.group_id, peer, PauseForwarding(term))

@@ -19,7 +19,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
-from quorate.common.runtime.memory import WRITES, MemoryBudget
+from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.token_bucket import TokenBucket
 from quorate.consensus.api.replica import NodeId, Replica
 from quorate.node.replication.group_host import GroupHost
@@ -107,6 +107,7 @@ class AdmissionController:
         on_rejected: Callable[[Sequence[Waiter], RejectReason], None],
         may_admit_large: Callable[[], bool],
         now_ms: Callable[[], int],
+        budget: MemoryBudget,
     ) -> None:
         """Create a controller.
 
@@ -134,8 +135,8 @@ class AdmissionController:
         self._deferred: dict[Hashable, dict[Callable[[], None], None]] = {}
         """The callbacks of `defer_if_backlogged`, by flow."""
         self._scan_budget = TokenBucket(SCAN_BURST, 1000 * SCANNED_PER_MS)
-        self.budget = MemoryBudget().for_use(WRITES)
-        """Limits `queued_bytes`. The node substitutes the listener's budget before any command is submitted."""
+        self.budget = budget
+        """Limits `queued_bytes`."""
         self.queued_bytes = 0
         self.queued_cost = 0
 

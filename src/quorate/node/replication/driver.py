@@ -189,7 +189,7 @@ class Driver:
         self._tick_timer_ms = 0
 
     def add_group(self, group: ReplicatedGroup) -> None:
-        """Start driving a group, whose frontend must be attached."""
+        """Start driving a group."""
         assert group.group_id not in self._groups, group.group_id
         self._groups[group.group_id] = group
         self._quiescence.add_group(group)

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from dataclasses import dataclass
 
+from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.records import Entry, RecoveredState
@@ -59,7 +60,7 @@ from quorate.services.api import (
     Store,
     Waiter,
 )
-from quorate.services.membership.directory import ReplicaSet
+from quorate.services.membership.directory import GroupRecord, ReplicaSet
 from quorate.storage.snapshots import SnapshotInfo
 
 _log = logging.getLogger(__name__)
@@ -111,41 +112,56 @@ class _LogCacheTracker:
         return index
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupLimits:
+    """The limits of a group that its consensus protocol does not know."""
+
+    leader_wait_timeout_ms: int
+    max_log_bytes: int
+    """A snapshot is due once the applied entries of the service's shards would need this much memory."""
+    write_budget: MemoryBudget
+    """Limits the commands that wait for admission."""
+
+
 class ReplicatedGroup:
     """One consensus group on one node, which applies committed entries to a service's store and serves its reads.
 
-    It implements `quorate.services.api.Group` for the frontend.
+    It implements `quorate.services.api.Group` for the frontend. Other code may read its attributes but must not
+    modify them.
     """
 
     def __init__(
         self,
-        group_id: int,
-        service_name: str,
+        *,
+        record: GroupRecord,
+        shard: int | None,
         protocol: ConsensusProtocol,
         config: ReplicaConfig,
+        limits: GroupLimits,
         recovered: RecoveredState,
         store: Store,
+        snapshot: tuple[SnapshotInfo, SnapshotHeader] | None,
         host: GroupHost,
         environment: NodeEnvironment,
-        leader_wait_timeout_ms: int,
+        create_frontend: Callable[[ReplicatedGroup], Frontend],
     ) -> None:
         """Build the replica from `recovered`, the group's state in the WAL.
 
-        `store` must hold the snapshot that precedes it.
+        `store` must hold `snapshot`, which precedes that state.
         """
-        self.group_id = group_id
-        self.service_name = service_name
+        group_id = self.group_id = record.group
+        service_name = self.service_name = record.service
         self.protocol = protocol
         self.node_id = config.node_id
         self.random: RandomSource = environment.random
         boot_id = environment.random.getrandbits(63)
         self.replica = protocol.build(config, recovered, environment.random, host.now_ms())
         self.store = store
-        self.shard: int | None = None
+        self.shard = shard
         """The ID of the shard that the group replicates, or None if its service cannot be sharded."""
         self.shard_count = 1
         """The number of the service's shards. Each gets that part of the writes, and keeps that part of the log."""
-        self.replica_set: ReplicaSet | None = None
+        self.replica_set = record.replica_set
         """The group's explicit replica set as far as this node knows, or None if all members hold a replica."""
         self.leadership = Leadership(Role.FOLLOWER, None, 0)
         self.applied_index = 0
@@ -159,8 +175,7 @@ class ReplicatedGroup:
         """The peers that have confirmed that they paused forwarding for the current leadership transfer."""
         self.bytes_since_snapshot = 0
         """The size of the entries that have been applied since the state in the last snapshot."""
-        self.max_log_bytes = sys.maxsize
-        """A snapshot is due once the applied entries of the service's shards would need this much memory."""
+        self.max_log_bytes = limits.max_log_bytes
         self._log_cache = _LogCacheTracker(config.max_log_cache_bytes)
         self.snapshot_index = 0
         self.snapshot_bytes = 0
@@ -184,11 +199,12 @@ class ReplicatedGroup:
             config.node_id,
             boot_id,
             host,
-            leader_wait_timeout_ms,
+            limits.leader_wait_timeout_ms,
             config.max_uncommitted_bytes,
             self._may_admit_large,
             store.is_cleanup if isinstance(store, ShrinkableStore) else lambda _: False,
             self._is_snapshot_behind,
+            limits.write_budget,
         )
         self._apply_lag = ApplyLagGate(group_id, config.node_id, self.replica, host)
         self._apply_limits = environment.apply_limits
@@ -206,7 +222,6 @@ class ReplicatedGroup:
         self._stopped = False
         self._awaited_format = 0
         """The current entry is applied only once the data directory has this format; 0 if it does not wait."""
-        self._frontend: Frontend | None = None
         self.opened = asyncio.Event()
         """Set once the frontend serves clients."""
         self._has_applied_read_index = False
@@ -216,6 +231,11 @@ class ReplicatedGroup:
         self._in_flight_reads: dict[int, list[Callable[[bool], None]]] = {}
         self._confirmed_reads: list[tuple[int, list[Callable[[bool], None]]]] = []
         self._reads = ReadConsistencyGate(host.clock, self.read_index, self.session_token)
+        frontend = create_frontend(self)
+        self.frontend: Frontend = frontend
+        self.proposals.attach(FrontendCallbacks(frontend.on_rejected, frontend.on_outcome_unknown))
+        if snapshot is not None:
+            self.on_snapshot_loaded(*snapshot)
 
     @property
     def is_one_of_shards(self) -> bool:
@@ -232,19 +252,14 @@ class ReplicatedGroup:
         replica_set = self.replica_set
         return replica_set is None or node in replica_set.replica_ids or node in self.replica.configuration().members
 
-    @property
-    def frontend(self) -> Frontend:
-        assert self._frontend is not None, "the frontend must be attached before the node starts"
-        return self._frontend
-
-    def attach(self, frontend: Frontend) -> None:
-        self._frontend = frontend
-        self.proposals.attach(FrontendCallbacks(frontend.on_rejected, frontend.on_outcome_unknown))
-
     async def open(self, timeout_ms: int) -> None:
         """Open the frontend to clients once this node has caught up."""
         await self.catch_up(timeout_ms)
         await self.frontend.open()
+        self.mark_opened()
+
+    def mark_opened(self) -> None:
+        """Record that the frontend serves clients."""
         self.opened.set()
 
     async def catch_up(self, timeout_ms: int) -> None:
@@ -416,6 +431,28 @@ class ReplicatedGroup:
                 _log.error("group %d: cannot decode a service message from node %d: %s", self.group_id, sender, error)
         else:
             raise AssertionError(f"unexpected message for a group: {message!r}")
+
+    def set_replica_set(self, replica_set: ReplicaSet | None) -> None:
+        self.replica_set = replica_set
+
+    def set_share(self, shard_count: int, max_uncommitted_bytes: int) -> None:
+        """Set this shard's part of its service's limits, after the number of shards has changed."""
+        self.shard_count = shard_count
+        self.proposals.set_uncommitted_limit(max_uncommitted_bytes)
+
+    def sleep(self) -> None:
+        self.is_asleep = True
+
+    def wake(self) -> None:
+        self.is_asleep = False
+
+    def begin_transfer(self) -> None:
+        """Mark a leadership transfer as in progress until `end_transfer`. No peer has paused forwarding for it yet."""
+        self.is_transferring = True
+        self.paused_peers.clear()
+
+    def end_transfer(self) -> None:
+        self.is_transferring = False
 
     def check_apply_lag(self) -> None:
         """Schedule a flush if commands are queued, because a node has applied more and a large one may now go."""

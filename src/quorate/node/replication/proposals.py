@@ -29,6 +29,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from quorate.common.runtime.memory import MemoryBudget
 from quorate.consensus.api.replica import Leadership, NodeId, Propose, Rejection, Role
 from quorate.net.peer.connection import Direction
 from quorate.node.replication.admission import COMMAND_OVERHEAD_BYTES, AdmissionController, Charge
@@ -127,6 +128,7 @@ class ProposalQueue:
         may_admit_large: Callable[[], bool],
         is_cleanup: Callable[[bytes], bool],
         is_snapshot_behind: Callable[[], bool],
+        budget: MemoryBudget,
     ) -> None:
         """`is_cleanup` selects the commands that a full disk still accepts (see `ShrinkableStore`).
 
@@ -134,7 +136,9 @@ class ProposalQueue:
         """
         self._is_snapshot_behind = is_snapshot_behind
         self._is_cleanup = is_cleanup
-        self.admission = AdmissionController(self._on_admitted, self._on_not_admitted, may_admit_large, host.now_ms)
+        self.admission = AdmissionController(
+            self._on_admitted, self._on_not_admitted, may_admit_large, host.now_ms, budget
+        )
         self._group_id = group_id
         self._node_id = node_id
         self._boot_id = boot_id

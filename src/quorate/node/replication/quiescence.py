@@ -157,7 +157,7 @@ class Quiescence:
             self._send(group.group_id, leader, WakeUp())
 
     def _sleep(self, group: ReplicatedGroup, now_ms: int) -> None:
-        group.is_asleep = True
+        group.sleep()
         del self.awake[group.group_id], self._activity[group.group_id]
         self._sleeping[group.group_id] = group, now_ms
 
@@ -205,7 +205,7 @@ class Quiescence:
         if group_id not in self._sleeping:
             return
         group, _ = self._sleeping.pop(group_id)
-        group.is_asleep = False
+        group.wake()
         self.add_group(group)
         host = self._host()
         # If a heartbeat is older than this, this node has stalled, and newer ones may be waiting in its sockets.

@@ -136,7 +136,7 @@ class HostedRouter:
         await group.frontend.open()
         self.stop_waiting_for(group.group_id)
         await self._opened.wait()
-        group.opened.set()
+        group.mark_opened()
 
     def stop_waiting_for(self, group_id: int) -> None:
         """Let the listener open without this replica, which has caught up or was deleted."""

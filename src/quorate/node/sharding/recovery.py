@@ -7,7 +7,7 @@ The approach is that of TiKV's online unsafe recovery:
 2. The leader of the cluster group asks the members for the state of their replicas. A member responds only once it has
    applied the fence, so no lost node can change its log afterwards.
 3. A shard whose survivors can elect a leader is left alone. For any other, all survivors must respond, and the one with
-   the most up-to-date log becomes the only voter of a new *epoch* (see `epoch`). Replicas of different epochs ignore
+   the most up-to-date log becomes the only voter of a new *epoch* (see `groups.epoch`). Different epochs ignore
    each other. The other survivors keep their data until the new voter has committed a configuration.
 4. When every shard has a leader and no lost voter, the service reconciles slot ownership and prepared transactions.
    The recovered shards serve from then on, and `controller` adds replicas to them.

@@ -2,7 +2,7 @@
 
 The cluster store has this information, but after a restart it is behind until the cluster group has a leader again.
 Shards must keep serving without that group, so each node saves the newest topology that it has seen in its own WAL (see
-`group_manager`), and ignores older ones while the store catches up.
+`groups.metadata`), and ignores older ones while the store catches up.
 """
 
 from __future__ import annotations

@@ -232,7 +232,7 @@ def break_link_beside_failing_node(count: int) -> ZonedCluster:
     cluster = ZonedCluster(count)
     cluster.prefer(1)
     cluster.simulation.run(cluster.machine(1), cluster.nodes[1].shard_operations.set_leader_zone(""))
-    cluster.nodes[2]._group_manager._problems[1] = "zookeeper", "its port is in use"
+    cluster.nodes[2]._catalog.report_problem(1, "zookeeper", "its port is in use")
     cluster.pass_time(5)
     cluster.partition(0, 1)
     return cluster
@@ -266,7 +266,7 @@ def test_leadership_does_not_bounce_off_a_better_connected_node_whose_service_fa
 def test_leadership_enters_the_core_through_a_node_whose_service_fails() -> None:
     cluster = ZonedCluster(5)
     cluster.prefer(0)
-    cluster.nodes[2]._group_manager._problems[1] = "zookeeper", "its port is in use"
+    cluster.nodes[2]._catalog.report_problem(1, "zookeeper", "its port is in use")
     cluster.pass_time(7)
     for link in [(1, 2), *product((0, 1), (3, 4))]:
         cluster.partition(*link)

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
+from quorate.common.runtime.memory import WRITES, MemoryBudget
 from quorate.node.replication.admission import (
     BACKLOG_BYTES,
     LARGE_COMMAND_BYTES,
@@ -44,7 +45,11 @@ class Model:
         self.now_ms = 0
         self.followers_lag = False
         self.controller = AdmissionController(
-            self._admit, self._reject, lambda: not self.followers_lag, lambda: self.now_ms
+            self._admit,
+            self._reject,
+            lambda: not self.followers_lag,
+            lambda: self.now_ms,
+            MemoryBudget().for_use(WRITES),
         )
         self.waiting: defaultdict[int, list[Write]] = defaultdict(list)
         """The writes that the controller has not returned yet. Returning a write twice fails to remove it."""
@@ -167,7 +172,9 @@ def test_small_commands_of_many_flows_are_admitted_as_one_batch_without_callback
         raise AssertionError("the fast path must not look at individual commands")
 
     admitted: list[Sequence[bytes]] = []
-    controller = AdmissionController(lambda batch, *_: admitted.append(batch), print, unexpected, lambda: 0)
+    controller = AdmissionController(
+        lambda batch, *_: admitted.append(batch), print, unexpected, lambda: 0, MemoryBudget().for_use(WRITES)
+    )
     commands = [bytes(100)] * 1_000
     assert controller.submit(commands, range(1_000), None, Flows(unexpected, unexpected), None)
     assert len(admitted) == 1 and admitted[0] is commands

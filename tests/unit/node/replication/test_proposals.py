@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from quorate.common.runtime.format_version import NEWEST
+from quorate.common.runtime.memory import WRITES, MemoryBudget
 from quorate.consensus.api.replica import Effects, Event, Leadership, Message, Propose, Rejection, Role
 from quorate.net.peer.connection import Direction
 from quorate.node.replication.admission import BACKLOG_BYTES, WINDOW
@@ -60,6 +61,7 @@ class QueueHarness:
             may_admit_large=lambda: True,
             is_cleanup=is_deletion,
             is_snapshot_behind=lambda: False,
+            budget=MemoryBudget().for_use(WRITES),
         )
         self.proposals.attach(FrontendCallbacks(self._on_rejected, self._on_lost))
 
@@ -505,6 +507,7 @@ def test_large_write_is_not_starved_by_other_writes(origin: int) -> None:
         may_admit_large=lambda: True,
         is_cleanup=is_deletion,
         is_snapshot_behind=lambda: False,
+        budget=MemoryBudget().for_use(WRITES),
     )
     harness.proposals.attach(FrontendCallbacks(harness._on_rejected, harness._on_lost))
     for iteration in range(200):

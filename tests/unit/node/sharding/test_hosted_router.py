@@ -246,7 +246,9 @@ def test_status_and_metrics_summarize_shards_and_name_those_without_a_leader() -
     status = cluster.call(1, cluster.nodes[1].status)
     assert readyz(status)[0] and health(status)[1]["leaderless"] == ["journal/1"]
     node = cluster.nodes[1]
-    metrics = PrometheusExporter(lambda: status, node._monitor.metrics, node._scheduler, node.memory, False).render()
+    metrics = PrometheusExporter(
+        lambda: status, node._monitor.metrics, node._runtime.scheduler, node.memory, False
+    ).render()
     assert {
         'quorate_has_leader{service="journal",shard="1"} 0.0',
         'quorate_has_leader{service="journal",shard="2"} 1.0',
