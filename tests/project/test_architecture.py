@@ -111,6 +111,7 @@ ALLOWED_MUTABLE_STATE = {
 
 MAX_PACKAGE_MODULES = 15
 MAX_FUNCTION_LINES = 80
+"""Constructors are exempt, because splitting one hides the order in which it builds its parts."""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -230,10 +231,21 @@ def find_style_violations(module: Module) -> Iterator[str]:
     for node in module.statements:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             size = line_count(node) - sum(line_count(step) for step in node.body if is_docstring(step))
-            if size > MAX_FUNCTION_LINES:
+            if size > MAX_FUNCTION_LINES and node.name != "__init__":
                 yield f"{module.name}:{node.lineno} {node.name} has {size} lines, more than {MAX_FUNCTION_LINES}"
         if isinstance(node, ast.ExceptHandler):
             yield from find_broad_except(module, node)
+
+
+def find_writes_to_groups(module: Module) -> Iterator[str]:
+    """Find assignments to the state of a `ReplicatedGroup` from outside. The node names such a variable `group`."""
+    for node in module.nodes:
+        if (
+            isinstance(node, ast.Attribute)
+            and isinstance(node.ctx, ast.Store)
+            and ast.unparse(node).startswith("group.")
+        ):
+            yield f"{module.name}:{node.lineno} assigns {ast.unparse(node)}: call a method of the group instead"
 
 
 def line_count(node: ast.stmt) -> int:
@@ -307,6 +319,11 @@ def test_pure_packages_are_pure() -> None:
 
 def test_no_module_has_global_mutable_state() -> None:
     check_rule(find_mutable_state, MODULES)
+
+
+def test_only_a_group_changes_its_own_state() -> None:
+    node_modules = {name: module for name, module in MODULES.items() if name.startswith("quorate.node.")}
+    check_rule(find_writes_to_groups, node_modules)
 
 
 @pytest.mark.parametrize("directory", ["src", "tests", "bench"])
@@ -437,6 +454,11 @@ def test_constants_are_not_reported_as_mutable_state(text: str) -> None:
 )
 def test_style_violation_is_detected(text: str) -> None:
     assert list(find_style_violations(Module("m", text)))
+
+
+@pytest.mark.parametrize("text", ["group.is_asleep = True", "group.proposals.admission.queued_bytes += 1"])
+def test_write_to_a_group_is_detected(text: str) -> None:
+    assert list(find_writes_to_groups(Module("m", text)))
 
 
 def test_findings_fail_the_test() -> None:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Callable, Collection, Coroutine, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import Any
 
 from quorate.consensus.api.records import RecoveredState
 from quorate.node.config.config import NodeConfig
@@ -33,12 +31,6 @@ from quorate.storage.wal.recovery import TornTail
 
 _log = logging.getLogger(__name__)
 
-FORMAT_RETRY_MS = 5_000
-
-_FORMAT_UPGRADED_MESSAGE = (
-    "the data directory now uses format %d: releases of Quorate that do not support it will reject the directory"
-)
-
 
 @dataclass(slots=True)
 class DataDirectory:
@@ -60,38 +52,12 @@ class DataDirectory:
     """Whether `enable_writes` has run. A member first loads all of its data, so that a directory that cannot be loaded
     is left unmodified.
     """
-    is_saving_format: bool = False
-    """Whether `upgrade_format_async` is waiting for the disk, so that `identity.format` may not be durable yet."""
-    _durable_format: int = 0
 
     def latest_members(self, members: ClusterStore) -> ClusterStore:
         """Return a copy of the cluster group's snapshot with all recovered entries applied, committed or not."""
         latest_members = ClusterStore.deserialize(members.serialize(), members.cluster_format)
         apply_entries(latest_members, self.recovered.get(CLUSTER_GROUP, RecoveredState()).entries)
         return latest_members
-
-    def format(self) -> int:
-        """Return the format that is durably recorded in the identity file."""
-        return self._durable_format if self.is_saving_format else self.identity.format
-
-    async def upgrade_format_async(self, version: int) -> None:
-        """Like `upgrade_format`, but without blocking the event loop. Run one call at a time. Raises `OSError`.
-
-        All nodes change their format at about the same moment, so on slow disks a blocking write would cost the leader
-        its quorum.
-        """
-        self._durable_format, self.is_saving_format = self.identity.format, True
-        try:
-            await self.identity.upgrade_format_async(version)
-        finally:
-            self.is_saving_format = False
-        _log.info(_FORMAT_UPGRADED_MESSAGE, version)
-
-    def upgrade_format(self, version: int) -> None:
-        """Record that data in this format is about to be written, or has just been written. Blocks. Raises OSError."""
-        if version > self.identity.format:
-            self.identity.upgrade_format(version)
-            _log.info(_FORMAT_UPGRADED_MESSAGE, version)
 
     def enable_writes(self) -> None:
         """Make the directory writable. Idempotent. Raises `DiskFullError`, `WalSyncError` or `OSError`."""
@@ -215,43 +181,3 @@ def _resolve_protocols(
             f'protocol = "{format_protocols(stored)}"'
         )
     return configured | stored
-
-
-class FormatRecorder:
-    """Records a newer format in the data directory in the background, and calls `on_attempted` after each attempt."""
-
-    def __init__(
-        self,
-        data_dir: DataDirectory,
-        now_ms: Callable[[], int],
-        spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]],
-        on_attempted: Callable[[], None],
-    ) -> None:
-        self._data_dir = data_dir
-        self._now_ms = now_ms
-        self._spawn = spawn
-        self._on_attempted = on_attempted
-        self._requested = self._retry_ms = 0
-        self._is_stopped = False
-        self.task: asyncio.Task[None] | None = None
-        """The latest write, which must finish before the data directory is closed."""
-
-    def request(self, version: int) -> None:
-        """See `GroupHost.request_format`. `PeerTracker.tick` calls this periodically, which retries a failed write."""
-        self._requested = max(self._requested, version)
-        if self._requested <= self._data_dir.format() or self._is_stopped or self._now_ms() < self._retry_ms:
-            return
-        if self.task is None or self.task.done():
-            self.task = self._spawn(self._save(), "save-format")
-
-    async def _save(self) -> None:
-        try:
-            await self._data_dir.upgrade_format_async(self._requested)
-        except OSError as error:
-            self._retry_ms = self._now_ms() + FORMAT_RETRY_MS
-            _log.warning("cannot record format %d in the data directory, will retry: %s", self._requested, error)
-        self._on_attempted()
-
-    def stop(self) -> None:
-        """Start no further write."""
-        self._is_stopped = True

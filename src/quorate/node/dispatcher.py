@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Coroutine
-from typing import Any, Protocol
-
 from quorate.consensus.api.replica import (
     Message,
     Receive,
@@ -14,7 +10,6 @@ from quorate.node.admin.services import ServiceOperations
 from quorate.node.admin.status_stream import StatusStream
 from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.backup.participant import BackupParticipant
-from quorate.node.config.config import NodeConfig
 from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_admission import PeerAdmission
@@ -45,6 +40,7 @@ from quorate.node.replication.messages import (
     WakeUp,
 )
 from quorate.node.replication.quiescence import Quiescence
+from quorate.node.runtime import NodeRuntime
 from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.storage.disk_space import DiskSpace
@@ -52,28 +48,21 @@ from quorate.node.storage.snapshot_transfers import SnapshotTransfers
 from quorate.services.membership.directory import replica_identity
 
 
-class ReceivingNode(Protocol):
-    """The parts of a node that its `MessageDispatcher` uses."""
-
-    config: NodeConfig
-    is_stopping: bool
-    connectivity: Connectivity
-    leader_placement: LeaderPlacement
-    peer_status: PeerTracker
-    status_stream: StatusStream
-    backup_coordinator: BackupCoordinator
-    leader_transfer: LeaderTransfer
-    snapshot_transfers: SnapshotTransfers
-
-    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
-
-
 class MessageDispatcher:
     """Delivers peer messages, and drops those that are stale or that a full or stopping node must not process."""
 
     def __init__(
         self,
-        node: ReceivingNode,
+        *,
+        node_id: int,
+        runtime: NodeRuntime,
+        peer_status: PeerTracker,
+        snapshot_transfers: SnapshotTransfers,
+        leader_transfer: LeaderTransfer,
+        leader_placement: LeaderPlacement,
+        status_stream: StatusStream,
+        backup_coordinator: BackupCoordinator,
+        connectivity: Connectivity,
         groups: dict[int, ReplicatedGroup],
         routers: dict[int, HostedRouter],
         driver: Driver,
@@ -84,8 +73,15 @@ class MessageDispatcher:
         placement: PlacementController,
         backup_participant: BackupParticipant,
     ) -> None:
-        self._node = node
-        self._one_way_peers = node.connectivity.one_way
+        self._node_id = node_id
+        self._runtime = runtime
+        self._peer_status = peer_status
+        self._snapshot_transfers = snapshot_transfers
+        self._leader_transfer = leader_transfer
+        self._leader_placement = leader_placement
+        self._status_stream = status_stream
+        self._backup_coordinator = backup_coordinator
+        self._one_way_peers = connectivity.one_way
         self._groups = groups
         self._routers = routers
         self._driver = driver
@@ -105,7 +101,7 @@ class MessageDispatcher:
         if group is not None and (group.replica_set is not None or type(message) is OpenedEnvelope):
             envelope = message if type(message) is OpenedEnvelope else OpenedEnvelope(0, 0, message)
             if group.replica_set is None or not group.replica_set.is_current(
-                peer, envelope.sender_replica, self._node.config.node, envelope.recipient_replica
+                peer, envelope.sender_replica, self._node_id, envelope.recipient_replica
             ):
                 return
             incarnation, message = replica_identity(incarnation, envelope.sender_replica), envelope.message
@@ -119,7 +115,7 @@ class MessageDispatcher:
             # Drop the message, as the network might. Small messages are still processed, so that votes and heartbeats
             # survive a full disk.
             group.on_disk_full()
-        elif self._node.is_stopping and message.is_leadership_transfer():
+        elif self._runtime.is_stopping and message.is_leadership_transfer():
             return  # the leader knows that this node is stopping and picks another successor
         else:
             self._driver.step(group_id, Receive(peer, message, incarnation))
@@ -135,22 +131,22 @@ class MessageDispatcher:
         elif isinstance(message, BootstrapPeers):
             self._admission.on_bootstrap_peers(peer, incarnation, message.incarnations)
         elif isinstance(message, Stopping):
-            self._node.peer_status.on_peer_stopping(peer)
+            self._peer_status.on_peer_stopping(peer)
         elif isinstance(message, AppliedIndexes):
-            self._node.peer_status.on_applied_indexes(peer, incarnation, message)
+            self._peer_status.on_applied_indexes(peer, incarnation, message)
         elif isinstance(message, StatusRequest | StatusResponse):
-            self._node.status_stream.on_message(peer, message)
+            self._status_stream.on_message(peer, message)
         elif isinstance(message, ServiceQuery | ServiceReport):
-            self._node.spawn(self._service_operations.on_message(peer, message), "service-query")
+            self._runtime.spawn(self._service_operations.on_message(peer, message), "service-query")
         elif isinstance(message, ShardReport):
             self._placement.on_report(peer, message)
         elif isinstance(message, BalanceLeader):
-            self._node.leader_placement.on_request(message)
+            self._leader_placement.on_request(message)
         elif isinstance(message, BackupRequest):
             if self._admission.is_member(peer):
                 self._backup_participant.on_request(peer, message)
         elif isinstance(message, BackupResponse):
-            self._node.backup_coordinator.on_response(peer, message)
+            self._backup_coordinator.on_response(peer, message)
         elif group is None:
             return
         elif isinstance(message, Sleep):
@@ -159,12 +155,12 @@ class MessageDispatcher:
             self._quiescence.keep_awake(group.group_id)
         elif isinstance(message, SnapshotRequest):
             if group.replica.configuration().has_member(peer, incarnation):
-                self._node.spawn(self._node.snapshot_transfers.on_request(group, peer, message), f"snapshot-to-{peer}")
+                self._runtime.spawn(self._snapshot_transfers.on_request(group, peer, message), f"snapshot-to-{peer}")
         elif isinstance(message, TransferRequest):
-            self._node.spawn(self._handle_transfer_request(group, message.target), "leader-transfer")
+            self._runtime.spawn(self._handle_transfer_request(group, message.target), "leader-transfer")
         else:
             group.receive(peer, incarnation, message)
 
     async def _handle_transfer_request(self, group: ReplicatedGroup, target: int) -> None:
         if target in group.replica.configuration().voters:
-            await self._node.leader_transfer.transfer(group, "request", "a transfer was requested", target)
+            await self._leader_transfer.transfer(group, "request", "a transfer was requested", target)

@@ -50,7 +50,7 @@ class NodeMonitor:
         self._was_disk_hung = False
 
     def on_leadership_change(self, name: str, before: Leadership, after: Leadership) -> None:
-        """Record a change in a group's leadership (see `GroupHost.on_leadership_change`)."""
+        """Record a change in this node's view of the leadership of the group with this `ReplicatedGroup.name`."""
         self.metrics.on_leadership_changed(name, before, after)
         self.event_log.on_leadership_changed(name, self._node, after)
         if after.role is Role.LEADER and before.role is not Role.LEADER:

@@ -1,5 +1,8 @@
 """The `Node` class, which assembles a node's components and starts and stops them in the right order.
 
+`Node.__init__` builds the components in four stages: storage, peers, replication and administration. Each component
+receives the ones before it. It reaches a later one only through an event handler of `Node`, after `Node.start`.
+
 A node that does not belong to a cluster yet has no groups and only performs peer handshakes. It starts its groups once
 it has met the other initial members or an existing member has admitted it (see `membership.peer_admission`).
 
@@ -23,14 +26,13 @@ from quorate.consensus.api.replica import (
     Message,
     PeerDisconnected,
     Role,
-    SendSnapshot,
 )
 from quorate.consensus.registry import PROTOCOLS
 from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake import Handshake, LocalIdentity
 from quorate.net.peer.listener import PeerListener
 from quorate.net.peer.shared_secret_auth import SharedSecret
-from quorate.net.peer.snapshot_transfer import SnapshotTransferHandler
+from quorate.net.peer.snapshot_transfer import SnapshotOffer, SnapshotTransferHandler
 from quorate.net.peer.transport import PeerTransport
 from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.errors import ContainedError
@@ -51,8 +53,9 @@ from quorate.node.backup.schedule import BackupSchedule
 from quorate.node.config.address import NO_ADDRESS, format_addresses
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
-from quorate.node.data_dir import DataDirectory, FormatRecorder, open_data_dir, schedule_quarantine
+from quorate.node.data_dir import open_data_dir, schedule_quarantine
 from quorate.node.dispatcher import MessageDispatcher
+from quorate.node.format_recorder import FormatRecorder
 from quorate.node.groups.catalog import HostedService, ServiceCatalog, ServiceFinder
 from quorate.node.groups.epoch import EpochStarter
 from quorate.node.groups.manager import GroupManager
@@ -64,7 +67,7 @@ from quorate.node.host.memory_limit import client_memory_bytes
 from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_admission import JoinState, PeerAdmission
-from quorate.node.membership.peer_status import PeerTracker
+from quorate.node.membership.peer_status import PeerTracker, find_unrelated_peers
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.diagnostics import DiagnosticsReporter
@@ -73,6 +76,7 @@ from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import (
     BackupRequest,
     BackupResponse,
@@ -83,7 +87,6 @@ from quorate.node.replication.messages import (
     TransferRequest,
 )
 from quorate.node.replication.outbox import Outbox
-from quorate.node.replication.quiescence import Quiescence
 from quorate.node.runtime import NodeRuntime
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.cluster_listeners import ClusterListeners
@@ -150,97 +153,359 @@ class Node:
         find_service: ServiceFinder | None = None,
     ) -> None:
         self.config = config
+        self._environment = environment
+        self._loop = asyncio.get_running_loop()
+        started_s = self._loop.time()
         runtime = self._runtime = NodeRuntime(environment)
         self.failed = runtime.failed
-        self._environment = environment
         security = self._security = security or SecurityContext(Authorizer(config))
-        self._loop = asyncio.get_running_loop()
-        self._started_s = self._loop.time()
-        cluster = Service(CLUSTER_SERVICE, lambda: self.members, self._create_cluster_frontend)
-        seeds = [*services, HostedService(CLUSTER_GROUP, cluster)]
-        seed_names = [hosted.service.name for hosted in seeds]
-        self._monitor = NodeMonitor(config, seed_names, self._runtime.now_ms, environment.wall_ms)
-        self.memory = MemoryBudget(client_memory_bytes(config, environment.memory_limit_bytes))
-        self._tick_handle: asyncio.TimerHandle | None = None
-        self._save_members_task: asyncio.Task[None] | None = None
-        self._serving = self.is_stopping = False
-        self._next_link_update_ms = 0
-        data_dir = self._data_dir = open_data_dir(environment.disk, config, seed_names, self._random_hex)
-        self._identity, self._wal, self._snapshots = data_dir.identity, data_dir.wal, data_dir.snapshots
-        self.members = ClusterStore()
+        memory = self.memory = MemoryBudget(client_memory_bytes(config, environment.memory_limit_bytes))
+        members = self.members = ClusterStore()
         """The cluster's membership, as far as this node has applied it."""
-        self._admission = self._build_peer_admission(services, has_fixed_services=find_service is None)
-        secret_auth = SharedSecret(security.secret, environment.random) if security.secret is not None else None
-        handshake = self.handshake = Handshake(self._admission, secret_auth, security.tls.get("peer"))
-        self._links = PeerTransport(handshake, self, MAX_PEER_FRAME_BYTES, environment.random)
-        self.cluster_listeners = ClusterListeners(
-            config, self.members, self._admission, self._links, lambda: [each.service.name for each in self.served()]
+        cluster = HostedService(CLUSTER_GROUP, Service(CLUSTER_SERVICE, lambda: members, self._create_cluster_frontend))
+        catalog = self._catalog = ServiceCatalog(
+            [*services, cluster], find_service, has_real_ports=environment.process_id != 0
         )
-        self.connectivity: Connectivity = self._build_connectivity()
-        outbox = Outbox(self._links, environment.clock)
-        self._quiescence = self._build_quiescence()
-        driver = self._driver = self._build_driver(outbox)
-        runtime.halt_on_failure(driver.halt)
-        self._groups: dict[int, ReplicatedGroup] = {}
-        self.quotas = QuotaTracker(config, environment.memory_limit_bytes, self._groups)
-        self.disk_space = self._build_disk_space()
-        self.format_recorder = FormatRecorder(data_dir, self._runtime.now_ms, self.spawn, driver.schedule)
-        self._host = _NodeGroupHost(self, data_dir, driver, outbox, self.disk_space, self._monitor, environment)
+        monitor = self._monitor = NodeMonitor(config, [*catalog.seeds], runtime.now_ms, runtime.wall_ms)
+        self.event_log, self.loop_lag = monitor.event_log, monitor.loop_lag
+        # These stay empty until the node belongs to a cluster. `GroupManager` and `RouterSet` then fill them.
+        groups: dict[int, ReplicatedGroup] = {}
+        local_logs: dict[int, HostedLocalLog] = {}
+        self._groups = groups
         self.cluster_frontend: ClusterFrontend | None = None
         """Accepts membership changes. None until this node belongs to a cluster."""
         self._reconciler: MembershipReconciler | None = None
-        self.leader_transfer = LeaderTransfer(
-            self._host, self._links, self._on_leadership_transferred, config.timing.longest_election_timeout_ms
-        )
-        self.snapshotter = self._build_snapshotter()
-        self.snapshot_transfers = self._build_snapshot_transfers(outbox)
-        self.backup_coordinator = self._build_backup_coordinator(outbox)
-        self._backup_schedule = self._build_backup_schedule()
+        self._tick_handle: asyncio.TimerHandle | None = None
+        self._save_members_task: asyncio.Task[None] | None = None
         self._backup_task: asyncio.Task[None] | None = None
-        catalog = self._catalog = ServiceCatalog(seeds, find_service, has_real_ports=environment.process_id != 0)
-        frame_decoder = PeerFrameDecoder(protocols.values(), self._host.payload_codec)
-        metadata = GroupMetadata(data_dir, driver)
-        self._router_set = self._build_router_set(metadata, outbox)
-        manager = self._group_manager = self._build_group_manager(metadata, frame_decoder, protocols, outbox)
-        transfers = SnapshotTransferHandler(
-            self._snapshots, self._service_of, self.snapshot_transfers.on_snapshot_received, self._admission.is_member
-        )
-        peer_input = InputScheduler(self._runtime.scheduler, self.memory.child("peer"))
-        self._listener = PeerListener(handshake, self, transfers, frame_decoder.read, MAX_PEER_FRAME_BYTES, peer_input)
-        event_log = self.event_log = self._monitor.event_log
-        self.loop_lag = self._monitor.loop_lag
-        self.peer_status: PeerTracker = self._build_peer_tracker()
-        reporter = self._reporter = self._build_status_reporter()
-        if environment.connections is not None:
-            environment.connections.reserved = lambda: extra_peer_fds(len(self._links.links) + 1)
-        self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
-        self._service_operations = ServiceOperations(
-            self, self._links, driver.schedule, manager, catalog, environment.random
-        )
-        self.leader_placement = LeaderPlacement(self, self._groups, self._host, self.disk_space, catalog.problems)
-        self._placement = self._build_placement_controller()
-        self._recovery = RecoveryCoordinator(
-            self, self._placement.health, self._service_operations.collect_replica_reports
-        )
-        self._dispatcher = self._build_dispatcher()
-        self.admin_router = self._build_admin_router()
-        self._admin = AdminListener(self.admin_router, self._runtime.scheduler, self.memory.child("admin"))
+        self._serving = False
+        self._next_link_update_ms = 0
 
-    def _build_peer_admission(self, services: list[HostedService], *, has_fixed_services: bool) -> PeerAdmission:
-        return PeerAdmission(
-            self.config,
-            self._identity,
-            self.members,
-            [hosted.service.name for hosted in services],
-            __version__,
-            has_quarantined_member(self._environment.disk),
-            self._runtime.now_ms,
-            self._on_became_member,
-            self._runtime.fail,
-            lambda: self.cluster_frontend.leadership.leader if self.cluster_frontend is not None else None,
-            has_fixed_services=has_fixed_services,
-            is_disk_hung=self._monitor.stall_detector.is_disk_hung,
+        # Stage 1: storage.
+        data_dir = self._data_dir = open_data_dir(environment.disk, config, catalog.seeds.keys(), self._random_hex)
+        identity, wal, snapshots = data_dir.identity, data_dir.wal, data_dir.snapshots
+        self._identity, self._wal, self._snapshots = identity, wal, snapshots
+        quotas = self.quotas = QuotaTracker(config, environment.memory_limit_bytes, groups)
+
+        # Stage 2: peers.
+        admission = self._admission = PeerAdmission(
+            config=config,
+            identity=identity,
+            store=members,
+            services=[hosted.service.name for hosted in services],
+            release=__version__,
+            joining=has_quarantined_member(environment.disk),
+            now_ms=runtime.now_ms,
+            on_member=self._on_became_member,
+            on_removed=runtime.fail,
+            cluster_leader=self._cluster_leader,
+            has_fixed_services=catalog.has_fixed_services,
+            is_disk_hung=monitor.stall_detector.is_disk_hung,
         )
+        secret_auth = SharedSecret(security.secret, environment.random) if security.secret is not None else None
+        handshake = self.handshake = Handshake(admission, secret_auth, security.tls.get("peer"))
+        links = self._links = PeerTransport(
+            handshake=handshake, events=self, max_frame_bytes=MAX_PEER_FRAME_BYTES, random=environment.random
+        )
+        if environment.connections is not None:
+            environment.connections.reserved = lambda: extra_peer_fds(len(links.links) + 1)
+        payload_codec = PayloadCodec()
+        frame_decoder = PeerFrameDecoder(protocols.values(), payload_codec)
+        listener = self._listener = PeerListener(
+            handshake=handshake,
+            events=self,
+            transfers=SnapshotTransferHandler(
+                snapshots=snapshots,
+                service_of=self._service_of,
+                on_received=self._on_snapshot_received,
+                is_member=admission.is_member,
+            ),
+            decode_items=frame_decoder.read,
+            max_frame_bytes=MAX_PEER_FRAME_BYTES,
+            input_scheduler=InputScheduler(runtime.scheduler, memory.child("peer")),
+        )
+        connectivity = self.connectivity = Connectivity(
+            node_id=config.node,
+            timing=config.timing,
+            links=links,
+            last_received_s=listener.last_received_s,
+            on_change=self._notify_routers,
+            on_one_way=self._on_one_way_link,
+        )
+        outbox = self._outbox = Outbox(links, runtime.clock)
+
+        # Stage 3: replication.
+        driver = self._driver = Driver(
+            runtime=runtime,
+            wal=wal,
+            outbox=outbox,
+            stall_detector=monitor.stall_detector,
+            timing=config.timing,
+            links=links,
+            connectivity=connectivity,
+            unrelated_peers=partial(find_unrelated_peers, config.node, members, groups),
+        )
+        quiescence = self._quiescence = driver.quiescence
+        formats = self.format_recorder = FormatRecorder(
+            identity=identity, runtime=runtime, on_attempted=driver.schedule
+        )
+        disk_space = self.disk_space = DiskSpace(
+            disk=environment.disk,
+            wal=wal,
+            snapshots=snapshots,
+            links=links,
+            groups=groups,
+            estimate_local_snapshots=lambda: [log.estimate_snapshot() for log in local_logs.values()],
+            schedule=driver.schedule,
+        )
+        snapshotter = self.snapshotter = Snapshotter(
+            groups=groups,
+            snapshots=snapshots,
+            wal=wal,
+            space=disk_space,
+            driver=driver,
+            scheduler=runtime.scheduler,
+            clock=runtime.clock,
+            threshold_bytes=config.storage.snapshot_threshold_bytes,
+        )
+        snapshot_transfers = self.snapshot_transfers = SnapshotTransfers(
+            groups=groups,
+            snapshotter=snapshotter,
+            snapshots=snapshots,
+            wal=wal,
+            space=disk_space,
+            driver=driver,
+            outbox=outbox,
+            links=links,
+            handshake=handshake,
+            metrics=monitor.metrics,
+            scheduler=runtime.scheduler,
+            on_failure=runtime.fail,
+        )
+        peer_status = self.peer_status = PeerTracker(
+            driver=driver,
+            outbox=outbox,
+            formats=formats,
+            space=disk_space,
+            admission=admission,
+            store=members,
+            links=links,
+            listener=listener,
+            groups=groups,
+            awake_groups=quiescence.awake,
+            quotas=quotas,
+            on_stopping=monitor.event_log.on_peer_stopping,
+        )
+        leader_transfer = self.leader_transfer = LeaderTransfer(
+            runtime=runtime,
+            groups=groups,
+            driver=driver,
+            outbox=outbox,
+            links=links,
+            on_transferred=self._on_leadership_transferred,
+            max_election_timeout_ms=config.timing.longest_election_timeout_ms,
+        )
+        metadata = GroupMetadata(data_dir, driver)
+        router_set = self._router_set = RouterSet(
+            runtime=runtime,
+            catalog=catalog,
+            metadata=metadata,
+            local_logs=local_logs,
+            storage=LocalStorage(
+                wal=wal,
+                snapshots=snapshots,
+                driver=driver,
+                space=disk_space,
+                runtime=runtime,
+                snapshot_threshold_bytes=config.storage.snapshot_threshold_bytes,
+                had_torn_tail=data_dir.torn_tail is not None,
+            ),
+            environment=RouterEnvironment(
+                node_id=config.node,
+                random=environment.random,
+                timing=config.timing,
+                runtime=runtime,
+                driver=driver,
+                outbox=outbox,
+                connectivity=connectivity,
+                peers=admission.addresses,
+                members=admission.known_members,
+                voters=admission.known_voters,
+                data_nodes=admission.known_data_nodes,
+                incarnations=admission.known_incarnations,
+                zone_of=admission.known_zone,
+                is_leaving=admission.is_leaving,
+                exclusion_reason=admission.exclusion_reason,
+                cluster_frontend=self._get_cluster_frontend,
+            ),
+            frontend_config=self._create_frontend_config,
+        )
+        manager = self._group_manager = GroupManager(
+            config=config,
+            runtime=runtime,
+            environment=environment,
+            data_dir=data_dir,
+            members=members,
+            admission=admission,
+            groups=groups,
+            protocols=protocols,
+            catalog=catalog,
+            metadata=metadata,
+            router_set=router_set,
+            epochs=EpochStarter(
+                runtime=runtime,
+                data_dir=data_dir,
+                metadata=metadata,
+                driver=driver,
+                snapshotter=snapshotter,
+                snapshot_transfers=snapshot_transfers,
+            ),
+            host=GroupHost(
+                runtime=runtime,
+                driver=driver,
+                outbox=outbox,
+                payload_codec=payload_codec,
+                formats=formats,
+                space=disk_space,
+                snapshots=snapshot_transfers,
+                peers=peer_status,
+                leader_transfer=leader_transfer,
+                monitor=monitor,
+                on_diverged=self._on_diverged,
+            ),
+            driver=driver,
+            outbox=outbox,
+            frame_decoder=frame_decoder,
+            snapshot_transfers=snapshot_transfers,
+            memory=memory,
+            quotas=quotas,
+            frontend_config=self._create_frontend_config,
+        )
+
+        # Stage 4: administration. Only the operations of the admin API see the whole node (see `AdministeredNode`).
+        self.cluster_listeners = ClusterListeners(
+            config=config,
+            store=members,
+            admission=admission,
+            links=links,
+            served=lambda: [hosted.service.name for hosted in manager.served()],
+        )
+        leader_placement = self.leader_placement = LeaderPlacement(
+            node_id=config.node,
+            runtime=runtime,
+            store=members,
+            connectivity=connectivity,
+            leader_transfer=leader_transfer,
+            routers=router_set.routers,
+            driver=driver,
+            outbox=outbox,
+            groups=groups,
+            disks=disk_space,
+            service_problems=catalog.problems,
+        )
+        placement = self._placement = PlacementController(
+            config=config,
+            store=members,
+            cluster_frontend=self._get_cluster_frontend,
+            leader_placement=leader_placement,
+            peer_status=peer_status,
+            quotas=quotas,
+            driver=driver,
+            outbox=outbox,
+            groups=groups,
+            disks=disk_space,
+            live_peers=quiescence.live_peers,
+        )
+        service_operations = self._service_operations = ServiceOperations(
+            node=self,
+            links=links,
+            schedule_flush=driver.schedule,
+            group_manager=manager,
+            catalog=catalog,
+            random=environment.random,
+        )
+        self._recovery = RecoveryCoordinator(
+            runtime=runtime,
+            store=members,
+            cluster_frontend=self._get_cluster_frontend,
+            routers=router_set.routers,
+            health=placement.health,
+            collect_reports=service_operations.collect_replica_reports,
+        )
+        self.shard_operations = ShardOperations(
+            frontend=self._get_cluster_frontend,
+            health=placement.health,
+            collect_reports=service_operations.collect_replica_reports,
+        )
+        """The operations that reshard the cluster and move replicas."""
+        backup_coordinator = self.backup_coordinator = BackupCoordinator(
+            members=members,
+            random=environment.random,
+            send=self._send_for_backup,
+            is_reachable=lambda node: node == config.node or outbox.is_connected(node),
+        )
+        operations = self.operations = AdminOperations(self)
+        """The administrative operations, which the admin listener and the client ports share."""
+        backup_schedule = self._backup_schedule = BackupSchedule(
+            config=config,
+            cluster_id=lambda: identity.cluster_id,
+            is_leader=lambda: self._serving and groups[CLUSTER_GROUP].is_ready_leader(),
+            open_backup=partial(operations.backup, None),
+            wall_ms=runtime.wall_ms,
+            random=environment.random,
+        )
+        reporter = self._reporter = StatusReporter(
+            config=config,
+            runtime=runtime,
+            members=members,
+            peer_status=peer_status,
+            connectivity=connectivity,
+            memory=memory,
+            quotas=quotas,
+            disk_space=disk_space,
+            environment=environment,
+            data_dir=data_dir,
+            sync_policy=driver.sync_policy,
+            admission=admission,
+            group_manager=manager,
+            catalog=catalog,
+            router_set=router_set,
+            backup_schedule=backup_schedule,
+            security=security,
+            monitor=monitor,
+            started_s=started_s,
+        )
+        status_stream = self.status_stream = StatusStream(
+            node=config.node,
+            local_status=reporter.console_status,
+            event_log=monitor.event_log,
+            links=links,
+            schedule_flush=driver.schedule,
+        )
+        self._dispatcher = MessageDispatcher(
+            node_id=config.node,
+            runtime=runtime,
+            peer_status=peer_status,
+            snapshot_transfers=snapshot_transfers,
+            leader_transfer=leader_transfer,
+            leader_placement=leader_placement,
+            status_stream=status_stream,
+            backup_coordinator=backup_coordinator,
+            connectivity=connectivity,
+            groups=groups,
+            routers=router_set.routers,
+            driver=driver,
+            disk_space=disk_space,
+            quiescence=quiescence,
+            admission=admission,
+            service_operations=service_operations,
+            placement=placement,
+            backup_participant=BackupParticipant(
+                groups=groups, snapshotter=snapshotter, spawn=runtime.spawn, send=self._send_for_backup
+            ),
+        )
+        self.admin_router = self._build_admin_router()
+        self._admin = AdminListener(self.admin_router, runtime.scheduler, memory.child("admin"))
 
     def _build_admin_router(self) -> AdminRouter:
         authorizer, audit = self._security.authorizer, self._security.audit
@@ -282,21 +547,6 @@ class Node:
         }
         return AdminRouter(routes, authorizer, audit, console, connections)
 
-    @property
-    def operations(self) -> AdminOperations:
-        """The administrative operations, which the admin listener and the client ports share."""
-        return AdminOperations(self)
-
-    @property
-    def shard_operations(self) -> ShardOperations:
-        """The operations that reshard the cluster and move replicas."""
-        collect_reports = self._service_operations.collect_replica_reports
-        return ShardOperations(lambda: self.cluster_frontend, self._placement.health, collect_reports)
-
-    def _on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
-        self._monitor.on_leadership_transferred(group, trigger)
-        self.leader_placement.on_leadership_transferred(group, trigger)
-
     def _service_of(self, group_id: int) -> str | None:
         group = self._groups.get(group_id)
         return None if group is None else group.service_name
@@ -304,227 +554,30 @@ class Node:
     def _random_hex(self) -> str:
         return f"{self._environment.random.getrandbits(128):032x}"
 
-    # --- construction ------------------------------------------------------------------------
+    def _cluster_leader(self) -> int | None:
+        return self.cluster_frontend.leadership.leader if self.cluster_frontend is not None else None
 
-    def _build_connectivity(self) -> Connectivity:
-        return Connectivity(
-            self.config.node,
-            self.config.timing,
-            self._links,
-            lambda peer: self._listener.last_received_s(peer),
-            self._on_connectivity_changed,
-            self._on_one_way_link,
-        )
+    def _get_cluster_frontend(self) -> ClusterFrontend | None:
+        return self.cluster_frontend
 
-    def _build_quiescence(self) -> Quiescence:
-        return Quiescence(
-            self.config.timing,
-            self._links,
-            self.connectivity,
-            lambda: self._host,
-            lambda: self.peer_status.unrelated_peers(),
-        )
-
-    def _build_driver(self, outbox: Outbox) -> Driver:
-        stall_detector, clock = self._monitor.stall_detector, self._environment.clock
-        return Driver(
-            self._wal, outbox, self._quiescence, stall_detector, clock, self._send_snapshot, self._runtime.fail
-        )
-
-    def _build_peer_tracker(self) -> PeerTracker:
-        return PeerTracker(
-            self._admission,
-            self.members,
-            self._links,
-            self._listener,
-            self._groups,
-            self._quiescence.awake,
-            self._host,
-            self.quotas,
-            self.event_log.on_peer_stopping,
-        )
-
-    def _build_disk_space(self) -> DiskSpace:
-        return DiskSpace(
-            disk=self._environment.disk,
-            wal=self._wal,
-            snapshots=self._snapshots,
-            links=self._links,
-            groups=self._groups,
-            estimate_local_snapshots=lambda: [log.estimate_snapshot() for log in self.local_logs()],
-            schedule=self._driver.schedule,
-        )
-
-    def _build_snapshotter(self) -> Snapshotter:
-        return Snapshotter(
-            groups=self._groups,
-            snapshots=self._snapshots,
-            wal=self._wal,
-            space=self.disk_space,
-            driver=self._driver,
-            scheduler=self._runtime.scheduler,
-            clock=self._environment.clock,
-            threshold_bytes=self.config.storage.snapshot_threshold_bytes,
-        )
-
-    def _build_snapshot_transfers(self, outbox: Outbox) -> SnapshotTransfers:
-        return SnapshotTransfers(
-            groups=self._groups,
-            snapshotter=self.snapshotter,
-            snapshots=self._snapshots,
-            wal=self._wal,
-            space=self.disk_space,
-            driver=self._driver,
-            outbox=outbox,
-            links=self._links,
-            handshake=self.handshake,
-            metrics=self._monitor.metrics,
-            scheduler=self._runtime.scheduler,
-            on_failure=self._runtime.fail,
-        )
-
-    def _build_backup_coordinator(self, outbox: Outbox) -> BackupCoordinator:
-        return BackupCoordinator(
-            self.members,
-            self._environment.random,
-            self._send_for_backup,
-            lambda node: node == self.config.node or outbox.is_connected(node),
-        )
-
-    def _build_backup_schedule(self) -> BackupSchedule:
-        return BackupSchedule(
-            self.config,
-            lambda: self._identity.cluster_id,
-            lambda: self._serving and self._groups[CLUSTER_GROUP].is_ready_leader(),
-            lambda: self.operations.backup(None),
-            self.wall_ms,
-            self._environment.random,
-        )
-
-    def _build_router_set(self, metadata: GroupMetadata, outbox: Outbox) -> RouterSet:
-        admission = self._admission
-        return RouterSet(
-            runtime=self._runtime,
-            catalog=self._catalog,
-            metadata=metadata,
-            storage=LocalStorage(
-                wal=self._wal,
-                snapshots=self._snapshots,
-                driver=self._driver,
-                host=self._host,
-                scheduler=self._runtime.scheduler,
-                snapshot_threshold_bytes=self.config.storage.snapshot_threshold_bytes,
-                had_torn_tail=self._data_dir.torn_tail is not None,
-            ),
-            environment=RouterEnvironment(
-                node_id=self.config.node,
-                random=self._environment.random,
-                timing=self.config.timing,
-                host=self._host,
-                outbox=outbox,
-                connectivity=self.connectivity,
-                peers=admission.addresses,
-                members=admission.known_members,
-                voters=admission.known_voters,
-                data_nodes=admission.known_data_nodes,
-                incarnations=admission.known_incarnations,
-                zone_of=admission.known_zone,
-                is_leaving=admission.is_leaving,
-                exclusion_reason=admission.exclusion_reason,
-                cluster_frontend=lambda: self.cluster_frontend,
-                fail=self._runtime.fail,
-            ),
-            frontend_config=self.frontend_config,
-        )
-
-    def _build_group_manager(
-        self,
-        metadata: GroupMetadata,
-        frame_decoder: PeerFrameDecoder,
-        protocols: Mapping[str, ConsensusProtocol],
-        outbox: Outbox,
-    ) -> GroupManager:
-        epochs = EpochStarter(
-            runtime=self._runtime,
-            data_dir=self._data_dir,
-            metadata=metadata,
-            driver=self._driver,
-            snapshotter=self.snapshotter,
-            snapshot_transfers=self.snapshot_transfers,
-        )
-        return GroupManager(
-            config=self.config,
-            runtime=self._runtime,
-            environment=self._environment,
-            data_dir=self._data_dir,
-            members=self.members,
-            admission=self._admission,
-            groups=self._groups,
-            protocols=protocols,
-            catalog=self._catalog,
-            metadata=metadata,
-            router_set=self._router_set,
-            epochs=epochs,
-            host=self._host,
-            driver=self._driver,
-            outbox=outbox,
-            frame_decoder=frame_decoder,
-            snapshot_transfers=self.snapshot_transfers,
-            memory=self.memory,
-            quotas=self.quotas,
-            frontend_config=self.frontend_config,
-        )
-
-    def _build_placement_controller(self) -> PlacementController:
-        live_peers = self._quiescence.live_peers
-        return PlacementController(self, self._groups, self._host, self.disk_space, live_peers)
-
-    def _build_status_reporter(self) -> StatusReporter:
-        return StatusReporter(
-            self,
-            self._environment,
-            self._data_dir,
-            self._driver.sync_policy,
-            self._admission,
-            self._group_manager,
-            self._catalog,
-            self._router_set,
-            self._backup_schedule,
-            self._security,
-            self._monitor,
-            self._started_s,
-        )
-
-    def _build_dispatcher(self) -> MessageDispatcher:
-        return MessageDispatcher(
-            self,
-            self._groups,
-            self._router_set.routers,
-            self._driver,
-            self.disk_space,
-            self._quiescence,
-            self._admission,
-            self._service_operations,
-            self._placement,
-            BackupParticipant(self._groups, self.snapshotter, self.spawn, self._send_for_backup),
-        )
+    # --- components that need a cluster ------------------------------------------------------
 
     def _build_reconciler(self) -> MembershipReconciler:
         assert self.cluster_frontend is not None
         return MembershipReconciler(
-            self.config,
-            self._identity,
-            self._admission,
-            self.members,
-            self.cluster_frontend,
-            self._groups,
-            self._quiescence,
-            self._group_manager.saved_records(),
-            self._host,
-            self._listener.incarnation_of,
-            lambda: self.peer_status.newest_membership_version,
-            self.peer_status.runs_groups,
-            self._monitor.metrics,
+            driver=self._driver,
+            config=self.config,
+            identity=self._identity,
+            admission=self._admission,
+            store=self.members,
+            frontend=self.cluster_frontend,
+            groups=self._groups,
+            quiescence=self._quiescence,
+            founding_records=self._group_manager.saved_records(),
+            connected_incarnation=self._listener.incarnation_of,
+            newest_membership_version=lambda: self.peer_status.newest_membership_version,
+            runs_groups=self.peer_status.runs_groups,
+            metrics=self._monitor.metrics,
         )
 
     def _create_cluster_frontend(self, store: ClusterStore, group: Group, config: FrontendConfig) -> ClusterFrontend:
@@ -532,7 +585,7 @@ class Node:
         frontend.change_listeners.append(self._on_members_changed)
         return frontend
 
-    def frontend_config(self, hosted: HostedService) -> FrontendConfig:
+    def _create_frontend_config(self, hosted: HostedService) -> FrontendConfig:
         config, budget = self.config, self._environment.connections
         connections = budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare()
         if self._security.audit is not None and hosted.host:
@@ -609,7 +662,7 @@ class Node:
             self.loop_lag.start()
         self._tick()
         if self.config.backup.destination:
-            self._backup_task = self.spawn(self._backup_schedule.run(), "backup-schedule")
+            self._backup_task = self._runtime.spawn(self._backup_schedule.run(), "backup-schedule")
         if self._admission.state is JoinState.MEMBER and not is_member:
             # The node became a member while the listeners were opening.
             await self._start_after_join()
@@ -626,7 +679,7 @@ class Node:
         if self._tick_handle is not None:
             # A new member has nothing to load, so the task creates the groups in its first step, before any message can
             # arrive.
-            self.spawn(self._start_after_join(), "start-groups")
+            self._runtime.spawn(self._start_after_join(), "start-groups")
 
     async def _start_after_join(self) -> None:
         if self._groups:
@@ -644,7 +697,7 @@ class Node:
         if self._serving and not self.failed.done():
             for hosted in self.routers():
                 await hosted.router.finish_side_effects()
-        self.is_stopping = True
+        self._runtime.begin_stop()
         self.format_recorder.stop()
         if self._backup_task is not None:
             self._backup_task.cancel()
@@ -724,7 +777,7 @@ class Node:
             for local_log in self._router_set.local_logs.values():
                 local_log.tick(now_ms)
             for group, successor in self.disk_space.due_transfers(now_ms):
-                self.spawn(self._transfer_for_full_disk(group, successor), "leader-transfer")
+                self._runtime.spawn(self._transfer_for_full_disk(group, successor), "leader-transfer")
         except Exception as error:
             self._runtime.fail(error)
 
@@ -735,11 +788,11 @@ class Node:
         advice = self._monitor.tick(now_ms, [group for group in ticked_groups if group.is_ready_leader()])
         if advice is not None:
             led_groups = [group for group in self._groups.values() if group.is_ready_leader()]
-            self.spawn(self._monitor.transfer_all(advice, led_groups, self.leader_transfer), "leader-transfer")
+            self._runtime.spawn(self._monitor.transfer_all(advice, led_groups, self.leader_transfer), "leader-transfer")
         if self._monitor.stall_detector.is_disk_hung():
             self.peer_status.disconnect_all()
         elif self._monitor.stall_detector.is_probe_due():
-            self.spawn(self._monitor.probe_disk(self._environment.disk), "disk-probe")
+            self._runtime.spawn(self._monitor.probe_disk(self._environment.disk), "disk-probe")
 
     def _handle_loop_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log an uncaught exception, then close the affected connection or stop the node.
@@ -756,7 +809,7 @@ class Node:
 
     async def prepare_for_pause(self, pause_s: float) -> None:
         """Transfer leadership if blocking the event loop for this long could cause an election."""
-        if pause_s * 1000 >= self._monitor.stall_detector.dangerous_ms and not self.is_stopping:
+        if pause_s * 1000 >= self._monitor.stall_detector.dangerous_ms and not self._runtime.is_stopping:
             await self._transfer_leaderships("gc", "a long garbage collection is due")
 
     # --- membership --------------------------------------------------------------------------
@@ -767,7 +820,7 @@ class Node:
         self.peer_status.fence(self.members.sharding.lost_incarnations)
         self._quiescence.wake_all()
         if self._save_members_task is None or self._save_members_task.done():
-            self._save_members_task = self.spawn(self._admission.save_members(), "save-members")
+            self._save_members_task = self._runtime.spawn(self._admission.save_members(), "save-members")
         voters = tuple(self.members.voters)
         self._monitor.event_log.on_members_changed(
             {node: member.voter for node, member in self.members.members.items()}
@@ -785,30 +838,24 @@ class Node:
                 self._admission.recovered_members = None
                 self._notify_routers()
 
-    def start_leader_transfer(self, group_id: int, reason: str) -> None:
-        """Start a leadership transfer that a service has requested (see `GroupHost.transfer_leadership`)."""
-
-        async def transfer() -> None:
-            if (group := self._groups.get(group_id)) is not None:
-                await self.leader_transfer.transfer(group, "code", reason)
-
-        self.spawn(transfer(), "leader-transfer")
-
     def request_leader_transfer(self, group: ReplicatedGroup, leader: int, target: int) -> bool:
         """Ask `leader` to transfer the group's leadership to `target`. Return False if `leader` is not connected."""
-        sent = self._host.send(group.group_id, leader, TransferRequest(target))
+        sent = self._outbox.send(group.group_id, leader, TransferRequest(target))
         self._driver.schedule()
         return sent
 
-    def quarantine_data(self, reason: str) -> None:
-        """Fail the node and schedule a quarantine, if possible, because its data diverges.
+    # --- events from replication -------------------------------------------------------------
 
-        See `GroupHost.on_diverged`.
-        """
+    def _on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
+        self._monitor.on_leadership_transferred(group, trigger)
+        self.leader_placement.on_leadership_transferred(group, trigger)
+
+    def _on_diverged(self, reason: str) -> None:
+        """Fail the node and schedule a quarantine, if possible, because its data differs from that of a quorum."""
         if schedule_quarantine(self._environment.disk, self._identity.protocol, reason):
             self._runtime.fail(CorruptDataError(reason))
 
-    # --- PeerEventHandler ------------------------------------------------------------------------------
+    # --- events from peers (see `PeerEventHandler`) ------------------------------------------
 
     def on_messages(self, peer: int, items: list[tuple[int, Message]]) -> None:
         incarnation = self._listener.incarnation_of(peer) or ""
@@ -859,8 +906,8 @@ class Node:
             self._runtime.fail(error)
         self._notify_routers()
 
-    def _on_connectivity_changed(self) -> None:
-        self._notify_routers()
+    async def _on_snapshot_received(self, peer: int, offer: SnapshotOffer) -> None:
+        await self.snapshot_transfers.on_snapshot_received(peer, offer)
 
     def _on_one_way_link(self, peer: int) -> None:
         for group_id, group in self._groups.items():
@@ -879,16 +926,13 @@ class Node:
 
     # --- tasks -------------------------------------------------------------------------------
 
-    def _send_snapshot(self, group_id: int, effect: SendSnapshot) -> None:
-        self.spawn(self.snapshot_transfers.send(group_id, effect), f"snapshot-to-{effect.to}")
-
     def _send_for_backup(self, node: int, message: BackupRequest | BackupResponse) -> bool:
         """Send a message to a member, which may be this node. Return False if it is not connected."""
         if node == self.config.node:
             self._loop.call_soon(self._dispatcher.dispatch_node_message, node, "", None, message)
             return True
         self._driver.schedule()
-        return self._host.send(CLUSTER_GROUP, node, message)
+        return self._outbox.send(CLUSTER_GROUP, node, message)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Run a background task. If it raises an exception, the node fails."""
@@ -898,7 +942,7 @@ class Node:
 
     def groups(self) -> list[ReplicatedGroup]:
         """Return the consensus groups by ID, with the cluster group last. A non-member has none."""
-        return sorted(self._groups.values(), key=lambda group: (group.group_id == CLUSTER_GROUP, group.group_id))
+        return self._group_manager.sorted_groups()
 
     def local_logs(self) -> list[HostedLocalLog]:
         """See `AdministeredNode`."""
@@ -953,42 +997,3 @@ class Node:
     def status(self) -> NodeStatus:
         """Return the status document that `GET /status` serves (see docs/reference/admin-api.md)."""
         return self._reporter.status()
-
-
-class _NodeGroupHost:
-    """Implements `GroupHost`, the interface through which groups use their node, by delegating to its components."""
-
-    def __init__(
-        self,
-        node: Node,
-        data_dir: DataDirectory,
-        driver: Driver,
-        outbox: Outbox,
-        disk_space: DiskSpace,
-        monitor: NodeMonitor,
-        environment: NodeEnvironment,
-    ) -> None:
-        self.payload_codec = PayloadCodec()
-        self.now_ms = driver.now_ms
-        self.wall_ms = environment.wall_ms
-        self.clock = environment.clock
-        self.step = driver.step
-        self.mark_ready = driver.mark_ready
-        self.schedule = driver.schedule
-        self.schedule_in = driver.schedule_in
-        self.expedite_commit_notifications = outbox.expedite_commit_notifications
-        self.when_durable = driver.when_durable
-        self.send = outbox.send
-        self.send_applied_indexes = lambda to: node.peer_status.send_applied_indexes(to)
-        self.have_applied = lambda group_id, index, nodes: node.peer_status.have_applied(
-            group_id, index, {*nodes} - disk_space.full_peers()
-        )
-        self.reported_index = lambda group_id, peer: node.peer_status.reported_index(group_id, peer)
-        self.install_snapshot = lambda group_id, index: node.snapshot_transfers.install(group_id, index)
-        self.on_leadership_change = monitor.on_leadership_change
-        self.transfer_leadership = node.start_leader_transfer
-        self.on_diverged = node.quarantine_data
-        self.format = data_dir.format
-        self.request_format = node.format_recorder.request
-        self.record_format = data_dir.upgrade_format
-        self.space_limits = disk_space.limits

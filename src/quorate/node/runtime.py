@@ -21,6 +21,8 @@ class NodeRuntime:
         self.scheduler = Scheduler(environment.clock, self._loop.call_soon, self._loop.call_later)
         self.failed: asyncio.Future[BaseException] = self._loop.create_future()
         """Completes with the first error that was passed to `fail`."""
+        self.is_stopping = False
+        """Whether a graceful shutdown has begun."""
         self._halt_callbacks: list[Callable[[], None]] = []
         self._tasks: dict[asyncio.Task[None], None] = {}
 
@@ -40,6 +42,9 @@ class NodeRuntime:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self.fail(error)
+
+    def begin_stop(self) -> None:
+        self.is_stopping = True
 
     def cancel_tasks(self) -> None:
         for task in list(self._tasks):

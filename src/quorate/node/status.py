@@ -7,7 +7,7 @@ import dataclasses
 import time
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
@@ -39,6 +39,7 @@ from quorate.node.monitoring.conditions import find_conditions
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.runtime import NodeRuntime
 from quorate.node.security.context import SecurityContext
 from quorate.node.storage.disk_space import DiskSpace
 from quorate.node.storage.space_policy import SpaceState
@@ -58,28 +59,20 @@ class _Readiness(NamedTuple):
     leaderships: list[Leadership]
 
 
-class ReportedNode(Protocol):
-    """The parts of a node that its `StatusReporter` reads."""
-
-    config: NodeConfig
-    members: ClusterStore
-    peer_status: PeerTracker
-    connectivity: Connectivity
-    memory: MemoryBudget
-    quotas: QuotaTracker
-    disk_space: DiskSpace
-    failed: asyncio.Future[BaseException]
-    is_stopping: bool
-
-    def groups(self) -> list[ReplicatedGroup]: ...
-
-
 class StatusReporter:
     """Builds the status document for the admin API, the metrics and the web console."""
 
     def __init__(
         self,
-        node: ReportedNode,
+        *,
+        config: NodeConfig,
+        runtime: NodeRuntime,
+        members: ClusterStore,
+        peer_status: PeerTracker,
+        connectivity: Connectivity,
+        memory: MemoryBudget,
+        quotas: QuotaTracker,
+        disk_space: DiskSpace,
         environment: NodeEnvironment,
         data_dir: DataDirectory,
         sync_policy: SyncPolicy,
@@ -92,8 +85,14 @@ class StatusReporter:
         monitor: NodeMonitor,
         started_s: float,
     ) -> None:
-        """`started_s` is the event loop's time when the node was created."""
-        self._node = node
+        self._config = config
+        self._runtime = runtime
+        self._members = members
+        self._peer_status = peer_status
+        self._connectivity = connectivity
+        self._memory = memory
+        self._quotas = quotas
+        self._disk_space = disk_space
         self._environment = environment
         self._data_dir = data_dir
         self._sync_policy = sync_policy
@@ -104,23 +103,24 @@ class StatusReporter:
         self._backup_schedule = backup_schedule
         self._security = security
         self._monitor = monitor
-        self._started_s = started_s
         self._loop = asyncio.get_running_loop()
+        self._started_s = started_s
+        """The event loop's time when the node was created."""
         self._readiness: dict[str, _Readiness] = {}
 
     @cached_property
     def _settings(self) -> dict[str, Any]:
-        return redacted_settings(self._node.config)
+        return redacted_settings(self._config)
 
     def status(self) -> NodeStatus:
         """Return the current status document."""
         routers = tuple(router.describe() for router in self._router_set.routers.values())
-        status = self._measure(self._node.groups(), routers, with_stats=True)
+        status = self._measure(self._group_manager.sorted_groups(), routers, with_stats=True)
         return replace(status, conditions=find_conditions(status))
 
     def unready_reason(self, service: str) -> str | None:
         """See `FrontendConfig.unready_reason`. This skips the other services, which may have hundreds of shards."""
-        groups = [group for group in self._node.groups() if group.service_name == service]
+        groups = [group for group in self._group_manager.sorted_groups() if group.service_name == service]
         leaderships, now_s = [group.leadership for group in groups], self._loop.time()
         last = self._readiness.get(service)
         if last is not None and now_s < last.expires_s and last.leaderships == leaderships:
@@ -144,18 +144,18 @@ class StatusReporter:
             yield described
 
     def _groups_awaiting_slots(self) -> set[int]:
-        if (shard_map := self._node.members.shard_map) is None or not shard_map.target:
+        if (shard_map := self._members.shard_map) is None or not shard_map.target:
             return set()
         shards = {slots.shard for slots in shard_map.target} - {slots.shard for slots in shard_map.ranges}
         return {group for shard, group in shard_map.groups.items() if shard in shards}
 
     def _find_leader(self, group: ReplicatedGroup, status: GroupStatus) -> int | None:
         """Return another node that leads the group according to a reachable peer, which still reaches that node."""
-        connectivity = self._node.connectivity
+        connectivity = self._connectivity
         # Reports lag behind elections. A replica that has caught up would follow a reachable node if that still led.
         deposed = connectivity.reachable if status.has_applied_read_index else ()
         for peer in sorted(connectivity.reachable):
-            leader = self._node.peer_status.reported_leader(group.group_id, peer)
+            leader = self._peer_status.reported_leader(group.group_id, peer)
             outdated = (None, group.node_id, *(connectivity.unreachable_from(peer) or ()))
             if leader not in outdated and leader not in deposed and group.has_replica_on(peer):
                 return leader
@@ -163,9 +163,9 @@ class StatusReporter:
 
     def _is_unheard(self, node: int) -> bool:
         """Return whether another node is running, but this node does not know which leaders it follows."""
-        connectivity = self._node.connectivity
+        connectivity = self._connectivity
         if connectivity.reaches(node):
-            return node != self._node.config.node and not self._node.peer_status.has_reported_leaders(node)
+            return node != self._config.node and not self._peer_status.has_reported_leaders(node)
         reports = (connectivity.unreachable_from(peer) or () for peer in connectivity.reachable)
         return any(node not in unreachable for unreachable in reports) and node in self._admission.addresses()
 
@@ -173,8 +173,8 @@ class StatusReporter:
         self, replicas: Sequence[ReplicatedGroup], routers: tuple[RouterStatus, ...], *, with_stats: bool
     ) -> NodeStatus:
         """Return a status document that has no conditions yet."""
-        node, admission, manager = self._node, self._admission, self._group_manager
-        config, store, directory = node.config, node.members, node.members.directory
+        admission, manager = self._admission, self._group_manager
+        config, store, directory = self._config, self._members, self._members.directory
         identity, wal, tls = self._data_dir.identity, self._data_dir.wal, self._security.tls
         described = self._describe_groups(replicas, with_stats=with_stats)
         groups = tuple(_with_router_stats(group, routers) for group in described)
@@ -184,7 +184,7 @@ class StatusReporter:
             services = config.services
         protections = listener_protections(dataclasses.replace(config, services=services))
         # A node without groups only performs handshakes, and gets no heartbeats.
-        connected = {config.node, *node.connectivity.reachable} if groups else node.peer_status.connected_nodes()
+        connected = {config.node, *self._connectivity.reachable} if groups else self._peer_status.connected_nodes()
         return NodeStatus(
             version=__version__,
             cluster=config.cluster,
@@ -199,8 +199,8 @@ class StatusReporter:
             format=identity.format,
             readable_formats=(format_version.OLDEST, format_version.NEWEST),
             membership=MembershipStatus(store.version, pending_groups, store.cluster_id),
-            failure=str(node.failed.result()) if node.failed.done() else None,
-            stopping=node.is_stopping,
+            failure=str(self._runtime.failed.result()) if self._runtime.failed.done() else None,
+            stopping=self._runtime.is_stopping,
             pid=self._environment.process_id,
             uptime_s=round(self._loop.time() - self._started_s, 3),
             role=groups[0].role if groups else admission.state.value,
@@ -213,15 +213,15 @@ class StatusReporter:
             routers=routers,
             loading_services=tuple(manager.loading_services()),
             service_problems=self._catalog.problems(),
-            quotas=node.quotas.describe({part.service for parts in (groups, routers) for part in parts}),
+            quotas=self._quotas.describe({part.service for parts in (groups, routers) for part in parts}),
             memory_limit_bytes=self._environment.memory_limit_bytes,
-            client_memory_bytes=node.memory.limit_bytes,
+            client_memory_bytes=self._memory.limit_bytes,
             wal_bytes=wal.size_bytes(),
             wal_segments=len(wal.segments()),
-            disk_available_bytes=node.disk_space.available_bytes(),
-            disk_needed_bytes=node.disk_space.needed_bytes(),
-            disk_low=node.disk_space.state() is not SpaceState.NORMAL,
-            disk_full=node.disk_space.is_full(),
+            disk_available_bytes=self._disk_space.available_bytes(),
+            disk_needed_bytes=self._disk_space.needed_bytes(),
+            disk_low=self._disk_space.state() is not SpaceState.NORMAL,
+            disk_full=self._disk_space.is_full(),
             disk_hung=self._monitor.stall_detector.is_disk_hung(),
             wal_fsync_ms=round(self._sync_policy.estimate_ms, 3),
             wal_fsync_in_thread=self._sync_policy.use_thread,
@@ -250,7 +250,9 @@ class StatusReporter:
     def console_status(self) -> ConsoleStatus:
         """Return the status for the web console. This consumes the write latencies that the groups have recorded."""
         fsyncs = self._monitor.metrics.wal_fsync
-        latencies_ms = sorted(ms for group in self._node.groups() for ms in group.proposals.take_latencies_ms())
+        latencies_ms = sorted(
+            ms for group in self._group_manager.sorted_groups() for ms in group.proposals.take_latencies_ms()
+        )
         count = len(latencies_ms)
         return ConsoleStatus(
             **asdict(self.status()),

@@ -84,8 +84,8 @@ MUTANTS: Final = (
             ),
             Change(
                 _PROPOSALS,
-                "self._pause = _TransferPause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))\n",
-                """self._pause = _TransferPause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))
+                "self._pause = _TransferPause(self._driver.now_ms() + MAX_PAUSE_MS, (sender, request.term))\n",
+                """self._pause = _TransferPause(self._driver.now_ms() + MAX_PAUSE_MS, (sender, request.term))
             self._held_until = True
 """,
             ),

@@ -30,7 +30,7 @@ MUTANTS: Final = (
     Mutant(
         "silent_link_reported_as_connected",
         "A broken link is reported: an open connection counts as working",
-        (Change("quorate.node.status", "*node.connectivity.reachable}", "*node.peer_status.connected_nodes()}"),),
+        (Change("quorate.node.status", "*self._connectivity.reachable}", "*self._peer_status.connected_nodes()}"),),
         check=f"{_TESTS}::test_both_ends_report_a_link_that_drops_packets_in_one_direction",
     ),
     Mutant(

@@ -99,7 +99,7 @@ MUTANTS: Final = (
             Change(
                 _GROUP,
                 "results = self.store.apply(commands[start : start + max_commands], time_ms)",
-                "results = self.store.apply(commands[start : start + max_commands], self._host.wall_ms())",
+                "results = self.store.apply(commands[start : start + max_commands], self._runtime.wall_ms())",
             ),
         ),
         check="state machine agreement",

@@ -34,11 +34,7 @@ class AdministeredNode(Protocol):
     leader_transfer: LeaderTransfer
     snapshotter: Snapshotter
     backup_coordinator: BackupCoordinator
-
-    @property
-    def shard_operations(self) -> ShardOperations:
-        """The operations that reshard the cluster and move replicas."""
-        ...
+    shard_operations: ShardOperations
 
     def groups(self) -> list[ReplicatedGroup]:
         """Return the node's consensus groups.  The list is empty until the node has joined a cluster."""

@@ -228,6 +228,10 @@ class GroupManager:
 
     # --- queries -----------------------------------------------------------------------------
 
+    def sorted_groups(self) -> list[ReplicatedGroup]:
+        """Return the running groups by ID, with the cluster group last."""
+        return sorted(self._groups.values(), key=lambda group: (group.group_id == CLUSTER_GROUP, group.group_id))
+
     def saved_records(self) -> list[GroupRecord]:
         """Return the records of this node's replicas, including that of the cluster group, by group ID."""
         return [self._cluster_record, *self._metadata.sorted_records()]

@@ -28,10 +28,12 @@ class RouterSet:
         runtime: NodeRuntime,
         catalog: ServiceCatalog,
         metadata: GroupMetadata,
+        local_logs: dict[int, HostedLocalLog],
         storage: LocalStorage,
         environment: RouterEnvironment,
         frontend_config: Callable[[HostedService], FrontendConfig],
     ) -> None:
+        """`local_logs` is kept filled with the running local logs."""
         self._runtime = runtime
         self._catalog = catalog
         self._metadata = metadata
@@ -40,7 +42,7 @@ class RouterSet:
         self._frontend_config = frontend_config
         self.routers: dict[int, HostedRouter] = {}
         """The routers of the sharded services, by the group ID of the first shard."""
-        self.local_logs: dict[int, HostedLocalLog] = {}
+        self.local_logs = local_logs
         """The local logs of the routers, and of the services that cannot run here, by their own group IDs."""
         self._open_tasks: dict[int, asyncio.Task[None]] = {}
 

@@ -17,21 +17,21 @@ leaders stop moving for short breaks. Each move restarts the timeouts of leases,
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from quorate.consensus.api.replica import NodeId
-from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.leaders.core import best_core, find_cores
 from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.replication.connectivity import Connectivity
+from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, BalanceLeader, ShardReport
+from quorate.node.replication.outbox import Outbox
+from quorate.node.runtime import NodeRuntime
 from quorate.node.storage.disk_space import DiskSpace
 from quorate.services.membership.commands import NodeLabels
 from quorate.services.membership.leader_balance import plan_transfers
@@ -68,19 +68,6 @@ class _HostedRouter(Protocol):
     def service_name(self) -> str: ...
 
 
-class PlacedNode(Protocol):
-    """The parts of a node that its `LeaderPlacement` uses."""
-
-    config: NodeConfig
-    members: ClusterStore
-    connectivity: Connectivity
-    leader_transfer: LeaderTransfer
-
-    def routers(self) -> Sequence[_HostedRouter]: ...
-
-    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
-
-
 @dataclass(slots=True)
 class _Hold:
     """A period without leadership transfers, which is twice as long each time if it is soon needed again."""
@@ -109,18 +96,28 @@ class LeaderPlacement:
 
     def __init__(
         self,
-        node: PlacedNode,
+        *,
+        node_id: NodeId,
+        runtime: NodeRuntime,
+        store: ClusterStore,
+        connectivity: Connectivity,
+        leader_transfer: LeaderTransfer,
+        routers: Mapping[int, _HostedRouter],
+        driver: Driver,
+        outbox: Outbox,
         groups: Mapping[int, ReplicatedGroup],
-        host: GroupHost,
         disks: DiskSpace,
         service_problems: Callable[[], Mapping[str, str]],
     ) -> None:
-        self._node = node
-        self._node_id = node.config.node
-        self._store = node.members
-        self._connectivity = node.connectivity
+        self._node_id = node_id
+        self._runtime = runtime
+        self._store = store
+        self._connectivity = connectivity
+        self._leader_transfer = leader_transfer
+        self._routers = routers
+        self._driver = driver
+        self._outbox = outbox
         self._groups = groups
-        self._host = host
         self._disks = disks
         self._service_problems = service_problems
         self._ranked_versions: tuple[int, ...] = ()
@@ -146,7 +143,7 @@ class LeaderPlacement:
 
     def tick(self, now_ms: int) -> None:
         """Announce this node's best core and, if it has a broken link, pass its leaderships to better nodes."""
-        without_code = [hosted.service_name for hosted in self._node.routers() if hosted.router.gives_up_leadership()]
+        without_code = [hosted.service_name for hosted in self._routers.values() if hosted.router.gives_up_leadership()]
         self._connectivity.failing_services = (*self._service_problems(), *without_code)
         self._update_ranks()
         if not any(peer in self._store.members for peer in self._connectivity.broken_links(now_ms)):
@@ -225,16 +222,16 @@ class LeaderPlacement:
             now_ms >= max(self._abdicated_until_ms, self._fault_hold.until_ms, self._link_hold.until_ms)
             and not self._connectivity.missing_links()
             and not self._disks.is_full()
-            and all(hosted.router.can_lead() for hosted in self._node.routers())
+            and all(hosted.router.can_lead() for hosted in self._routers.values())
             and not any(group.service_name in problems for group in filter(self._is_balanced, self._groups.values()))
         )
 
     def on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
         """Note that this node has given up a leadership, so that balancing does not hand it straight back."""
         if trigger in _FAULT_TRIGGERS and self._is_balanced(group):
-            self._fault_hold.start(self._host.now_ms())
+            self._fault_hold.start(self._driver.now_ms())
         elif trigger == "request" and self._is_balanced(group):
-            self._abdicated_until_ms = self._host.now_ms() + ABDICATION_MS
+            self._abdicated_until_ms = self._driver.now_ms() + ABDICATION_MS
 
     def _is_balanced(self, group: ReplicatedGroup) -> bool:
         return group.replica_set is not None or bool(self._store.sharding.leader_zone)
@@ -259,8 +256,8 @@ class LeaderPlacement:
                 request = BalanceLeader(group, reports[leader].terms[group], target)
                 if leader == self._node_id:
                     self.on_request(request)
-                elif self._host.send(CLUSTER_GROUP, leader, request):
-                    self._host.schedule()
+                elif self._outbox.send(CLUSTER_GROUP, leader, request):
+                    self._driver.schedule()
 
     def _plan(self, leaders: Mapping[int, NodeId], willing: Collection[NodeId], now_ms: int) -> dict[int, NodeId]:
         """Return the next leaders by group. Only shards are spread, because the other groups differ in their load."""
@@ -312,6 +309,6 @@ class LeaderPlacement:
     def _transfer(self, group: ReplicatedGroup, target: NodeId, trigger: str, reason: str) -> None:
         async def transfer() -> None:
             if self._groups.get(group.group_id) is group:
-                await self._node.leader_transfer.transfer(group, trigger, reason, target)
+                await self._leader_transfer.transfer(group, trigger, reason, target)
 
-        self._node.spawn(transfer(), "leader-transfer")
+        self._runtime.spawn(transfer(), "leader-transfer")

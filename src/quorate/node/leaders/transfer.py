@@ -20,13 +20,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from quorate.consensus.api.replica import NodeId, Role, TransferLeadership
 from quorate.net.peer.transport import PeerTransport
+from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import PauseForwarding, ResumeForwarding
+from quorate.node.replication.outbox import Outbox
+from quorate.node.runtime import NodeRuntime
 
 _log = logging.getLogger(__name__)
 
@@ -42,16 +44,32 @@ class LeaderTransfer:
 
     def __init__(
         self,
-        host: GroupHost,
+        *,
+        runtime: NodeRuntime,
+        groups: Mapping[int, ReplicatedGroup],
+        driver: Driver,
+        outbox: Outbox,
         links: PeerTransport,
         on_transferred: Callable[[ReplicatedGroup, str], None],
         max_election_timeout_ms: int,
     ) -> None:
         """`on_transferred(group, trigger)` is called after each successful transfer."""
-        self._host = host
+        self._runtime = runtime
+        self._groups = groups
+        self._driver = driver
+        self._outbox = outbox
         self._links = links
         self._on_transferred = on_transferred
         self._max_election_timeout_ms = max_election_timeout_ms
+
+    def start_for_service(self, group_id: int, reason: str) -> None:
+        """Start transferring a group's leadership to any available node, because its service has asked for that."""
+
+        async def transfer() -> None:
+            if (group := self._groups.get(group_id)) is not None:
+                await self.transfer(group, "code", reason)
+
+        self._runtime.spawn(transfer(), "leader-transfer")
 
     async def transfer(
         self,
@@ -92,11 +110,11 @@ class LeaderTransfer:
 
     async def give_up(self, group: ReplicatedGroup, trigger: str, reason: str, timeout_ms: int) -> None:
         """Like `transfer`, but first wait briefly if another transfer is running or the leader is not ready yet."""
-        deadline_ms = self._host.now_ms() + timeout_ms
+        deadline_ms = self._driver.now_ms() + timeout_ms
         while (  # noqa: ASYNC110 - the transfer itself polls too
             (group.is_transferring or (group.leadership.role is Role.LEADER and not group.leadership.ready))
             and _available_voters(group, self._links)
-            and self._host.now_ms() < deadline_ms
+            and self._driver.now_ms() < deadline_ms
         ):
             await asyncio.sleep(POLL_INTERVAL_S)
         await self.transfer(group, trigger, reason, timeout_ms=timeout_ms)
@@ -104,15 +122,15 @@ class LeaderTransfer:
     async def _pause_and_transfer(
         self, group: ReplicatedGroup, reason: str, target: NodeId | None, wait_ms: int
     ) -> str | None:
-        host, links = self._host, self._links
+        links = self._links
         term = group.leadership.term
-        start_ms = host.now_ms()
+        start_ms = self._driver.now_ms()
         peers = [peer for peer, link in links.links.items() if link.is_connected and group.has_replica_on(peer)]
         group.proposals.pause()
         for peer in peers:
-            host.send(group.group_id, peer, PauseForwarding(term))
-        host.schedule()
-        while host.now_ms() < start_ms + PAUSE_TIMEOUT_MS and group.leadership.term == term:
+            self._outbox.send(group.group_id, peer, PauseForwarding(term))
+        self._driver.schedule()
+        while self._driver.now_ms() < start_ms + PAUSE_TIMEOUT_MS and group.leadership.term == term:
             if group.proposals.is_idle() and all(
                 peer in group.paused_peers or not _is_available(links, peer) for peer in peers
             ):
@@ -127,7 +145,7 @@ class LeaderTransfer:
                 group.group_id,
                 group.name,
                 group.leadership.leader,
-                host.now_ms() - start_ms,
+                self._driver.now_ms() - start_ms,
                 reason,
             )
             return None
@@ -135,8 +153,8 @@ class LeaderTransfer:
         _log.log(level, "group %d (%s): leadership was not transferred: %s", group.group_id, group.name, error)
         group.proposals.resume()
         for peer in peers:
-            host.send(group.group_id, peer, ResumeForwarding(term))
-        host.schedule()
+            self._outbox.send(group.group_id, peer, ResumeForwarding(term))
+        self._driver.schedule()
         return error
 
     async def _run_transfer(self, group: ReplicatedGroup, target: NodeId | None, term: int, wait_ms: int) -> str | None:
@@ -144,10 +162,10 @@ class LeaderTransfer:
 
         Return None on success, or the reason for the failure.
         """
-        host, links = self._host, self._links
+        links = self._links
         successor: NodeId | None = None
-        deadline_ms = host.now_ms() + wait_ms + TRANSFER_MARGIN_MS
-        while host.now_ms() < deadline_ms:
+        deadline_ms = self._driver.now_ms() + wait_ms + TRANSFER_MARGIN_MS
+        while self._driver.now_ms() < deadline_ms:
             leadership = group.leadership
             if leadership.term != term and leadership.leader not in (None, group.node_id):
                 return None
@@ -160,7 +178,7 @@ class LeaderTransfer:
                 unavailable = tuple(voter for voter in group.replica.configuration().voters if voter not in available)
                 if target in unavailable and target != group.node_id:
                     return f"node {target} is stopping or disconnected"
-                effects = host.step(group.group_id, TransferLeadership(target, avoid=unavailable))
+                effects = self._driver.step(group.group_id, TransferLeadership(target, avoid=unavailable))
                 if effects.rejected is not None:
                     return effects.rejected.value
                 successor = group.replica.status().transfer_target

@@ -9,11 +9,14 @@ from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.listener import PeerListener
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.format_recorder import FormatRecorder
 from quorate.node.membership.peer_admission import PeerAdmission, parse_endpoint
 from quorate.node.quotas import QuotaTracker
+from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, AppliedIndexes, BootstrapPeers, ChecksumRequest
+from quorate.node.replication.outbox import Outbox
+from quorate.node.storage.disk_space import DiskSpace
 from quorate.services.membership.directory import replica_identity
 from quorate.services.membership.store import ClusterStore
 
@@ -23,17 +26,25 @@ class PeerTracker:
 
     def __init__(
         self,
+        *,
+        driver: Driver,
+        outbox: Outbox,
+        formats: FormatRecorder,
+        space: DiskSpace,
         admission: PeerAdmission,
         store: ClusterStore,
         links: PeerTransport,
         listener: PeerListener,
         groups: Mapping[int, ReplicatedGroup],
         awake_groups: Mapping[int, ReplicatedGroup],
-        host: GroupHost,
         quotas: QuotaTracker,
         on_stopping: Callable[[NodeId], None],
     ) -> None:
         """`on_stopping` is called with the ID of each peer that announces its shutdown."""
+        self._driver = driver
+        self._outbox = outbox
+        self._formats = formats
+        self._space = space
         self._on_stopping = on_stopping
         self._admission = admission
         self._store = store
@@ -41,7 +52,6 @@ class PeerTracker:
         self._listener = listener
         self._groups = groups
         self._awake_groups = awake_groups
-        self._host = host
         self._quotas = quotas
         self._applied_indexes: dict[NodeId, dict[int, int]] = {}
         """The last reported applied index of each connected peer, by group ID."""
@@ -92,7 +102,7 @@ class PeerTracker:
         if incarnations is not None:
             for link in self._links.links.values():
                 link.enqueue((CLUSTER_GROUP, BootstrapPeers(incarnations)))
-            self._host.schedule()
+            self._driver.schedule()
 
     # --- peer progress -----------------------------------------------------------------------
 
@@ -101,18 +111,8 @@ class PeerTracker:
         return [self._admission.node, *(peer for peer, link in self._links.links.items() if link.is_connected)]
 
     def unrelated_peers(self) -> set[NodeId]:
-        """Return the members that share no shard with this node, unless both are core nodes.
-
-        They exchange few periodic messages, so that a node's traffic depends on its shards, not on the cluster's size.
-        """
-        members = self._store.members
-        unrelated = {node for node, member in members.items() if member.is_data_node}
-        if self._admission.node in unrelated:
-            unrelated = {*members} - {self._admission.node}
-        for group in self._groups.values() if unrelated else ():
-            if group.replica_set is not None:
-                unrelated.difference_update(group.replica_set.replica_ids, group.replica.configuration().members)
-        return unrelated
+        """See `find_unrelated_peers`."""
+        return find_unrelated_peers(self._admission.node, self._store, self._groups)
 
     def lags(self) -> dict[NodeId, int]:
         """Return the lag in entries of this node and each connected peer, in the group where it is furthest behind."""
@@ -152,8 +152,8 @@ class PeerTracker:
         self.newest_membership_version = max(self.newest_membership_version, report.membership_version)
         if report.quotas is not None:
             self._quotas.on_report(peer, report.quotas)
-        if report.format > self._host.format() and peer in (self._admission.other_members() or ()):
-            self._host.request_format(min(report.format, self._admission.local_identity().formats[1]))
+        if report.format > self._formats.format() and peer in (self._admission.other_members() or ()):
+            self._formats.request(min(report.format, self._admission.local_identity().formats[1]))
         for group_id in report.applied:
             group = self._groups.get(group_id)
             if group is None:
@@ -167,12 +167,12 @@ class PeerTracker:
             group.check_apply_lag()
 
     def have_applied(self, group_id: int, index: int, nodes: Collection[NodeId]) -> bool:
-        """See `GroupHost.have_applied`."""
-        applied_by_node = self._applied_indexes
-        return all(applied_by_node[node].get(group_id, 0) >= index for node in nodes if node in applied_by_node)
+        """Return whether all connected `nodes`, except those with a full disk, report that they applied `index`."""
+        awaited = ({*nodes} - self._space.full_peers()) & self._applied_indexes.keys()
+        return all(self._applied_indexes[node].get(group_id, 0) >= index for node in awaited)
 
     def reported_index(self, group_id: int, peer: NodeId) -> int:
-        """See `GroupHost.reported_index`."""
+        """Return the applied index that a peer has last reported, or 0 if it is not connected."""
         return self._applied_indexes.get(peer, {}).get(group_id, 0)
 
     def has_reported_leaders(self, peer: NodeId) -> bool:
@@ -183,8 +183,8 @@ class PeerTracker:
         return self._leaders.get(peer, {}).get(group_id)
 
     def send_applied_indexes(self, to: NodeId) -> None:
-        """See `GroupHost.send_applied_indexes`."""
-        self._host.send(
+        """Send this node's applied index of each group to a peer, as part of the current flush."""
+        self._outbox.send(
             CLUSTER_GROUP,
             to,
             AppliedIndexes(_applied_indexes(self._awake_groups), membership_version=self._admission.membership_version),
@@ -200,7 +200,7 @@ class PeerTracker:
         """Periodically send this node's applied indexes, checksums and quotas to the peers that they concern."""
         if now_ms >= self._next_report_ms:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
-            self._host.request_format(self._find_common_format())
+            self._formats.request(self._find_common_format())
             requests = self._start_corruption_checks(now_ms)
             latest_checksums = {
                 group_id: group.corruption_checker.local_checksum() for group_id, group in self._awake_groups.items()
@@ -211,7 +211,7 @@ class PeerTracker:
             applied, quotas = _applied_indexes(self._awake_groups), self._quotas.report()
             leaders = {group_id: group.leadership.leader for group_id, group in self._awake_groups.items()}
             message = AppliedIndexes(
-                applied, requests, checksums, membership_version, self._host.format(), quotas, leaders
+                applied, requests, checksums, membership_version, self._formats.format(), quotas, leaders
             )
             # A new connection or membership wakes the cluster group.
             concerns_all = CLUSTER_GROUP in applied or message.format != self._reported_format
@@ -220,7 +220,7 @@ class PeerTracker:
             for peer, link in self._links.links.items():
                 if peer not in skipped:
                     link.enqueue((CLUSTER_GROUP, message))
-            self._host.schedule()
+            self._driver.schedule()
 
     def _start_corruption_checks(self, now_ms: int) -> dict[int, ChecksumRequest]:
         """Start the corruption checks that are due on this node, and return the requests to send to the peers."""
@@ -244,6 +244,21 @@ class PeerTracker:
         links = [self._links.links.get(node) for node in others]
         newest_formats = [link.peer_formats[1] if link is not None and link.is_connected else OLDEST for link in links]
         return min([self._admission.local_identity().formats[1], *newest_formats])
+
+
+def find_unrelated_peers(node_id: NodeId, store: ClusterStore, groups: Mapping[int, ReplicatedGroup]) -> set[NodeId]:
+    """Return the members that share no shard with `node_id`, unless both are core nodes.
+
+    They exchange few periodic messages, so that a node's traffic depends on its shards, not on the cluster's size.
+    """
+    members = store.members
+    unrelated = {node for node, member in members.items() if member.is_data_node}
+    if node_id in unrelated:
+        unrelated = {*members} - {node_id}
+    for group in groups.values() if unrelated else ():
+        if group.replica_set is not None:
+            unrelated.difference_update(group.replica_set.replica_ids, group.replica.configuration().members)
+    return unrelated
 
 
 def _applied_indexes(groups: Mapping[int, ReplicatedGroup]) -> dict[int, int]:

@@ -19,8 +19,8 @@ from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.membership.peer_admission import JoinRequest, PeerAdmission
 from quorate.node.monitoring.metrics import NodeMetrics
+from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.quiescence import Quiescence
 from quorate.services.membership.commands import (
     AnyCommand,
@@ -65,6 +65,8 @@ class MembershipReconciler:
 
     def __init__(
         self,
+        *,
+        driver: Driver,
         config: NodeConfig,
         identity: Identity,
         admission: PeerAdmission,
@@ -73,12 +75,12 @@ class MembershipReconciler:
         groups: Mapping[int, ReplicatedGroup],
         quiescence: Quiescence,
         founding_records: Sequence[GroupRecord],
-        host: GroupHost,
         connected_incarnation: Callable[[NodeId], str | None],
         newest_membership_version: Callable[[], int],
         runs_groups: Callable[[NodeId, Collection[int]], bool],
         metrics: NodeMetrics,
     ) -> None:
+        self._driver = driver
         self._config = config
         self._identity = identity
         self._admission = admission
@@ -87,7 +89,6 @@ class MembershipReconciler:
         self._groups = groups
         self._quiescence = quiescence
         self._founding_records = sorted(founding_records, key=lambda record: record.group)
-        self._host = host
         self._connected_incarnation = connected_incarnation
         """Returns the incarnation with which a peer is connected, or None if it is not connected."""
         self._newest_membership_version = newest_membership_version
@@ -102,7 +103,7 @@ class MembershipReconciler:
         self._last_rejection: str | None = None
         """The cluster group's last rejection, which is kept to avoid logging it repeatedly."""
         self._logged_rejections: dict[int, tuple[int, str]] = {}
-        self._up_to_date_ms = host.now_ms()
+        self._up_to_date_ms = self._driver.now_ms()
         """The last time at which this node had the newest membership, or had a leader to receive it from."""
 
     def tick(self, now_ms: int) -> None:
@@ -140,7 +141,7 @@ class MembershipReconciler:
                 self._submit(report, now_ms)
         elif replica.configuration().version <= target_version:
             self._quiescence.keep_awake(group.group_id)
-            effects = self._host.step(group.group_id, ChangeMembers(store.group_configuration(group.group_id)))
+            effects = self._driver.step(group.group_id, ChangeMembers(store.group_configuration(group.group_id)))
             self._log_rejection(group, target_version, effects.rejected)
 
     def _log_rejection(self, group: ReplicatedGroup, version: int, rejection: Rejection | None) -> None:

@@ -22,7 +22,7 @@ from typing import Final
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.token_bucket import TokenBucket
 from quorate.consensus.api.replica import NodeId, Replica
-from quorate.node.replication.group_host import GroupHost
+from quorate.node.replication.group_host import GroupDriver, PeerProgress
 from quorate.node.replication.messages import Batch
 from quorate.services.api import Cost, CostFunction, Flows, RejectReason, Waiter
 
@@ -353,11 +353,14 @@ class ApplyLagGate:
     of it. Each node that applies a large command therefore notifies the node where the command originated.
     """
 
-    def __init__(self, group_id: int, node_id: NodeId, replica: Replica, host: GroupHost) -> None:
+    def __init__(
+        self, group_id: int, node_id: NodeId, replica: Replica, driver: GroupDriver, peers: PeerProgress
+    ) -> None:
         self._group_id = group_id
         self._node_id = node_id
         self._replica = replica
-        self._host = host
+        self._driver = driver
+        self._peers = peers
         self._awaited_index = 0
         """The index of the last entry with a large command from this node, or 0 if there is nothing to wait for."""
         self._deadline_ms = 0
@@ -370,19 +373,19 @@ class ApplyLagGate:
         origins = [batch.origin for batch in batches if max(map(len, batch.commands), default=0) >= LARGE_COMMAND_BYTES]
         if self._node_id in origins:
             self._awaited_index = index
-            self._deadline_ms = self._host.now_ms() + MAX_APPLY_WAIT_MS
+            self._deadline_ms = self._driver.now_ms() + MAX_APPLY_WAIT_MS
         return [origin for origin in origins if origin != self._node_id]
 
     def notify_applied(self, origins: Sequence[NodeId]) -> None:
         """Notify the nodes that submitted large commands that their entry has been applied here."""
         for origin in origins:
-            self._host.send_applied_indexes(origin)
+            self._peers.send_applied_indexes(origin)
 
     def is_open(self, applied_index: int) -> bool:
         """Return whether this node has applied its last large command, and all connected voters have or timed out."""
         if 0 < self._awaited_index <= applied_index:
             voters = self._replica.configuration().voters
-            timed_out = self._host.now_ms() >= self._deadline_ms
-            if timed_out or self._host.have_applied(self._group_id, self._awaited_index, voters):
+            timed_out = self._driver.now_ms() >= self._deadline_ms
+            if timed_out or self._peers.have_applied(self._group_id, self._awaited_index, voters):
                 self._awaited_index = 0
         return not self._awaited_index

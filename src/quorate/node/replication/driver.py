@@ -32,15 +32,19 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
-from quorate.consensus.api.replica import Effects, Event, Persisted, Send, SendSnapshot, Tick
+from quorate.consensus.api.replica import Effects, Event, NodeId, Persisted, Send, Tick
+from quorate.net.peer.transport import PeerTransport
+from quorate.node.config.config import TimingConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.stall_detector import StallDetector
+from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.outbox import IMMEDIATE, LATER, Outbox
 from quorate.node.replication.quiescence import Quiescence
+from quorate.node.runtime import NodeRuntime
 from quorate.storage.disk.api import DiskFullError
 from quorate.storage.wal.format import AppliedThrough, WalRecord
 from quorate.storage.wal.log import WriteAheadLog
@@ -125,31 +129,40 @@ class _ProposalRounds:
 class Driver:
     """A node's main loop, which writes the WAL, sends messages and applies entries for all its consensus replicas.
 
-    A disk failure or a bug stops the node through `on_failure`.
+    A disk failure or a bug fails the node. Any failure of the node halts the driver.
     """
 
     def __init__(
         self,
+        *,
+        runtime: NodeRuntime,
         wal: WriteAheadLog,
         outbox: Outbox,
-        quiescence: Quiescence,
         stall_detector: StallDetector,
-        clock: Callable[[], float],
-        send_snapshot: Callable[[int, SendSnapshot], None],
-        on_failure: Callable[[BaseException], None],
+        timing: TimingConfig,
+        links: PeerTransport,
+        connectivity: Connectivity,
+        unrelated_peers: Callable[[], Collection[NodeId]],
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._wal = wal
         self._outbox = outbox
-        self._quiescence = quiescence
+        self.quiescence = Quiescence(
+            driver=self,
+            outbox=outbox,
+            timing=timing,
+            links=links,
+            connectivity=connectivity,
+            unrelated_peers=unrelated_peers,
+        )
+        """Decides which groups sleep. It is part of the driver, because each calls the other."""
         self.sync_policy = SyncPolicy()
         self._stall_detector = stall_detector
-        self._clock = clock
+        self._clock = runtime.clock
         """Returns seconds, for durations within one event loop iteration, during which the loop's own clock may not
         advance.
         """
-        self._send_snapshot = send_snapshot
-        self._on_failure = on_failure
+        self._runtime = runtime
         self._groups: dict[int, ReplicatedGroup] = {}
         self._ready: dict[int, ReplicatedGroup] = {}
         """The groups that the next flush visits."""
@@ -187,12 +200,13 @@ class Driver:
         self._flush_timer_ms = 0
         self._tick_timer: asyncio.TimerHandle | None = None
         self._tick_timer_ms = 0
+        runtime.halt_on_failure(self.halt)
 
     def add_group(self, group: ReplicatedGroup) -> None:
         """Start driving a group."""
         assert group.group_id not in self._groups, group.group_id
         self._groups[group.group_id] = group
-        self._quiescence.add_group(group)
+        self.quiescence.add_group(group)
         self.mark_ready(group.group_id)
 
     def remove_group(self, group_id: int) -> None:
@@ -201,7 +215,7 @@ class Driver:
         Its records are still written, but the messages and tickets that wait for them are dropped, so that they cannot
         be attributed to a later replica of the same group. `when_durable` callbacks still run.
         """
-        self._quiescence.remove_group(group_id)
+        self.quiescence.remove_group(group_id)
         del self._groups[group_id]
         self._ready.pop(group_id, None)
         self._deadlines_ms.pop(group_id, None)
@@ -214,7 +228,7 @@ class Driver:
         """Stop executing effects immediately and permanently."""
         self._halted = True
         self._outbox.close()
-        self._quiescence.stop()
+        self.quiescence.stop()
 
     def is_halted(self) -> bool:
         return self._halted
@@ -248,9 +262,10 @@ class Driver:
         self._next_block.durable_callbacks.append(callback)
         self.schedule()
 
-    # --- GroupHost ---------------------------------------------------------------------------
+    # --- GroupDriver -------------------------------------------------------------------------
 
     def now_ms(self) -> int:
+        """Return the event loop's time in whole milliseconds."""
         return int(self._loop.time() * 1000)
 
     def step(self, group_id: int, event: Event) -> Effects:
@@ -269,7 +284,7 @@ class Driver:
 
     def _step(self, group_id: int, event: Event) -> Effects:
         group = self._groups.get(group_id)
-        if group is None or (group.is_asleep and not self._quiescence.wake_for(group, event)):
+        if group is None or (group.is_asleep and not self.quiescence.wake_for(group, event)):
             return Effects()
         self._ready[group_id] = group
         now_ms = self.now_ms()
@@ -283,8 +298,6 @@ class Driver:
             block.messages.append((group_id, send))
         for send in effects.messages:
             outbox.put(group_id, send, now_ms)
-        for request in effects.snapshots:
-            self._send_snapshot(group_id, request)
         if effects.committed:
             self._rounds.on_commit(group_id)
         group.handle_effects(effects)
@@ -298,7 +311,7 @@ class Driver:
         if group is not None:
             self._ready[group_id] = group
             if group.is_asleep:
-                self._quiescence.keep_awake(group_id)
+                self.quiescence.keep_awake(group_id)
         self.schedule()
 
     def schedule(self) -> None:
@@ -507,7 +520,7 @@ class Driver:
     def _fail(self, error: BaseException) -> None:
         if not self._halted:
             self.halt()
-            self._on_failure(error)
+            self._runtime.fail(error)
 
     # --- applied indexes ---------------------------------------------------------------------
 

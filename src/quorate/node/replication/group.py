@@ -112,7 +112,7 @@ class _LogCacheTracker:
         return index
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class GroupLimits:
     """The limits of a group that its consensus protocol does not know."""
 
@@ -155,7 +155,7 @@ class ReplicatedGroup:
         self.node_id = config.node_id
         self.random: RandomSource = environment.random
         boot_id = environment.random.getrandbits(63)
-        self.replica = protocol.build(config, recovered, environment.random, host.now_ms())
+        self.replica = protocol.build(config, recovered, environment.random, host.driver.now_ms())
         self.store = store
         self.shard = shard
         """The ID of the shard that the group replicates, or None if its service cannot be sharded."""
@@ -193,6 +193,10 @@ class ReplicatedGroup:
         """The index at which `corruption_checker` must compute a checksum of the store."""
         self._pin: Pin | None = None
         self._host = host
+        self._runtime = host.runtime
+        self._driver = host.driver
+        self._outbox = host.outbox
+        self._formats = host.formats
         self._codec = host.payload_codec
         self.proposals = ProposalQueue(
             group_id,
@@ -206,7 +210,7 @@ class ReplicatedGroup:
             self._is_snapshot_behind,
             limits.write_budget,
         )
-        self._apply_lag = ApplyLagGate(group_id, config.node_id, self.replica, host)
+        self._apply_lag = ApplyLagGate(group_id, config.node_id, self.replica, host.driver, host.peers)
         self._apply_limits = environment.apply_limits
         self._unapplied_entries: deque[Entry] = deque()
         self._current_entry: Iterator[None] | None = None
@@ -230,7 +234,7 @@ class ReplicatedGroup:
         self._queued_reads: list[Callable[[bool], None]] = []
         self._in_flight_reads: dict[int, list[Callable[[bool], None]]] = {}
         self._confirmed_reads: list[tuple[int, list[Callable[[bool], None]]]] = []
-        self._reads = ReadConsistencyGate(host.clock, self.read_index, self.session_token)
+        self._reads = ReadConsistencyGate(host.runtime.clock, self.read_index, self.session_token)
         frontend = create_frontend(self)
         self.frontend: Frontend = frontend
         self.proposals.attach(FrontendCallbacks(frontend.on_rejected, frontend.on_outcome_unknown))
@@ -293,7 +297,7 @@ class ReplicatedGroup:
         flows: Flows = SINGLE_FLOW,
         cost: CostFunction | None = None,
     ) -> bool:
-        self._host.mark_ready(self.group_id)
+        self._driver.mark_ready(self.group_id)
         return self.proposals.admission.submit(commands, waiters, term, flows, cost)
 
     def defer_if_backlogged(self, flow: Hashable, resume: Callable[[], None]) -> bool:
@@ -301,7 +305,7 @@ class ReplicatedGroup:
 
     def read_index(self, callback: Callable[[bool], None]) -> None:
         self._queued_reads.append(callback)
-        self._host.mark_ready(self.group_id)
+        self._driver.mark_ready(self.group_id)
 
     def read(self, options: ReadOptions, callback: Callable[[ReadInfo | None], None]) -> None:
         self._reads.read(options, self.applied_index, callback)
@@ -310,30 +314,30 @@ class ReplicatedGroup:
         return self.applied_index + self._holds_partial_entry()
 
     def format(self) -> int:
-        return self._host.format()
+        return self._formats.format()
 
     def has_space_for(self, size_bytes: int) -> bool:
-        return size_bytes <= self._host.space_limits(self.group_id).write_bytes
+        return size_bytes <= self._host.space.limits(self.group_id).write_bytes
 
     def transfer_leadership(self, reason: str) -> None:
-        self._host.transfer_leadership(self.group_id, reason)
+        self._host.leader_transfer.start_for_service(self.group_id, reason)
 
     def expedite_commit_notifications(self) -> None:
         if self.leadership.role is Role.LEADER:
-            self._host.expedite_commit_notifications()
+            self._outbox.expedite_commit_notifications()
 
     def send_message(self, node: NodeId, message: bytes) -> None:
-        if self._host.send(self.group_id, node, ServiceMessage(message)):
-            self._host.schedule()
+        if self._outbox.send(self.group_id, node, ServiceMessage(message)):
+            self._driver.schedule()
 
     def quorum_contact_ms(self) -> int | None:
         return self.replica.quorum_contact_ms()
 
     def now_ms(self) -> int:
-        return self._host.now_ms()
+        return self._driver.now_ms()
 
     def wall_ms(self) -> int:
-        return self._host.wall_ms()
+        return self._runtime.wall_ms()
 
     def describe(self, *, with_stats: bool = True) -> GroupStatus:
         """Return this group's part of the node status. The cost of the statistics grows with the number of clients."""
@@ -411,7 +415,7 @@ class ReplicatedGroup:
         if isinstance(message, Forward):
             if self.replica.configuration().has_member(sender, incarnation):
                 self.proposals.on_forward(sender, message, self.leadership)
-                self._host.mark_ready(self.group_id)
+                self._driver.mark_ready(self.group_id)
             else:
                 # A non-member that was admitted only to update the membership (see `peer_admission`) must not write.
                 self.proposals.reject_forward(sender, message)
@@ -457,7 +461,7 @@ class ReplicatedGroup:
     def check_apply_lag(self) -> None:
         """Schedule a flush if commands are queued, because a node has applied more and a large one may now go."""
         if self.proposals.admission.needs_flush():
-            self._host.schedule()
+            self._driver.schedule()
 
     def _may_admit_large(self) -> bool:
         return self._apply_lag.is_open(self.applied_index)
@@ -467,7 +471,7 @@ class ReplicatedGroup:
 
         If it is already past that index, none is computed.
         """
-        self.corruption_checker.start_check(request, self._host.now_ms())
+        self.corruption_checker.start_check(request, self._driver.now_ms())
         self._checksum_index = request.index
         if not self._holds_partial_entry() and self.applied_index == request.index:
             self.corruption_checker.compute_checksum()
@@ -489,15 +493,17 @@ class ReplicatedGroup:
             read_id = self._next_read_id
             self._next_read_id += 1
             self._in_flight_reads[read_id] = callbacks
-            self._host.step(self.group_id, ReadIndex(read_id))
+            self._driver.step(self.group_id, ReadIndex(read_id))
 
     def handle_effects(self, effects: Effects) -> None:
-        """Handle this group's effects: snapshot installation, committed entries, reads and leadership changes."""
+        """Handle this group's effects: snapshots, committed entries, reads and leadership changes."""
+        for request in effects.snapshots:
+            self._runtime.spawn(self._host.snapshots.send(self.group_id, request), f"snapshot-to-{request.to}")
         if effects.install is not None:
             self._installing_index = effects.install.index
             self._unapplied_entries.clear()
             self._abandon_entry()
-            self._host.install_snapshot(self.group_id, effects.install.index)
+            self._host.snapshots.install(self.group_id, effects.install.index)
         if effects.committed:
             self._unapplied_entries.extend(effects.committed)
         for confirmed in effects.reads_confirmed:
@@ -513,7 +519,7 @@ class ReplicatedGroup:
         """Apply committed entries for about `APPLY_BUDGET_S`. Return True if more remain."""
         if self._installing_index or self._stopped or self._awaits_format():
             return False
-        clock = self._host.clock
+        clock = self._runtime.clock
         if self._unapplied_entries or self._current_entry is not None:
             start_s = clock()
             while self._continue_entry(start_s + self._apply_limits.time_budget_s) and self._unapplied_entries:
@@ -525,14 +531,14 @@ class ReplicatedGroup:
         return bool(self._unapplied_entries) or self._current_entry is not None
 
     def on_snapshot_loaded(self, info: SnapshotInfo, header: SnapshotHeader) -> None:
-        """Record that the store now holds this snapshot, either at startup or after `GroupHost.install_snapshot`."""
+        """Record that the store now holds this snapshot, either at startup or after `SnapshotTransfers.install`."""
         self.applied_index = self.snapshot_index = info.index
         self.applied_term = info.term
         self._entry_abandoned = False
         self.bytes_since_snapshot = 0
         self.snapshot_bytes = info.size_bytes
         self.time_ms = header.time_ms
-        self._host.record_format(header.format)
+        self._formats.record(header.format)
         if info.index < self._installing_index:
             # On a slow disk, a newer snapshot can arrive before the WAL has durably recorded this one. The entries
             # committed since then follow the newer snapshot, so keep waiting for it.
@@ -542,7 +548,7 @@ class ReplicatedGroup:
             # The entries that the snapshot covers may have contained this node's batches, whose results are now lost.
             self.proposals.abandon_in_flight()
             self.frontend.on_restored()
-            self._host.schedule()
+            self._driver.schedule()
 
     def on_disk_full(self) -> None:
         """Report an unknown outcome for forwarded commands, because this node can no longer receive their entries."""
@@ -594,9 +600,9 @@ class ReplicatedGroup:
         if not self._log_cache.is_over_limit(self.shard_count):
             return
         peers = [node for node in self.replica.configuration().members if node != self.node_id]
-        max_index = min([self.applied_index, *[self._host.reported_index(self.group_id, peer) for peer in peers]])
+        max_index = min([self.applied_index, *[self._host.peers.reported_index(self.group_id, peer) for peer in peers]])
         if index := self._log_cache.take_evictable_index(max_index, self.shard_count):
-            self._host.step(self.group_id, EvictEntries(index))
+            self._driver.step(self.group_id, EvictEntries(index))
 
     def on_peer_lost(self, peer: NodeId, direction: Direction) -> None:
         self.proposals.on_peer_lost(peer, direction, self.leadership)
@@ -645,7 +651,7 @@ class ReplicatedGroup:
             self.proposals.on_leadership_change(leadership)
             if leadership.leader is None and self._confirmed_reads:
                 self._fail_reads_beyond(self.replica.status().commit_index)
-        self._host.on_leadership_change(self.name, previous, leadership)
+        self._host.monitor.on_leadership_change(self.name, previous, leadership)
         self.frontend.on_leadership_change(leadership)
         self._request_first_read_index()
 
@@ -659,7 +665,7 @@ class ReplicatedGroup:
     def _continue_entry(self, deadline_s: float) -> bool:
         """Continue applying the current entry, if any. Return False if part of it is left for a later iteration."""
         if self._current_entry is not None:
-            clock = self._host.clock
+            clock = self._runtime.clock
             for _ in self._current_entry:
                 if clock() >= deadline_s or self._awaits_format():
                     return False
@@ -667,7 +673,7 @@ class ReplicatedGroup:
         return True
 
     def _awaits_format(self) -> bool:
-        if self._awaited_format and self._awaited_format <= self._host.format():
+        if self._awaited_format and self._awaited_format <= self._formats.format():
             self._awaited_format = 0
         return self._awaited_format > 0
 
@@ -678,9 +684,9 @@ class ReplicatedGroup:
         if entry.payload and entry.payload[:1] != CONFIG_PREFIX:
             payload = self._codec.decode(entry.payload)
             if payload.format > self.store.cluster_format:
-                if payload.format > self._host.format():
+                if payload.format > self._formats.format():
                     self._awaited_format = payload.format
-                    self._host.request_format(payload.format)
+                    self._formats.request(payload.format)
                     yield
                 self.store.cluster_format = payload.format
             self.time_ms = time_ms = max(self.time_ms, payload.time_ms)

@@ -61,7 +61,11 @@ class Outbox:
             self.urgency = THIS_FLUSH
 
     def send(self, group_id: int, to: NodeId, message: Message) -> bool:
-        """Queue a node-level message, or return False if the peer is not connected. See `GroupHost.send`."""
+        """Queue a node-level message for the next flush, which the caller must schedule.
+
+        Returns:
+            False if the peer is not connected, in which case the message is dropped.
+        """
         return self.send_to_node(group_id, to, self._address(group_id, to, message))
 
     def send_to_node(self, group_id: int, to: NodeId, message: Message) -> bool:

@@ -137,12 +137,16 @@ class ProposalQueue:
         self._is_snapshot_behind = is_snapshot_behind
         self._is_cleanup = is_cleanup
         self.admission = AdmissionController(
-            self._on_admitted, self._on_not_admitted, may_admit_large, host.now_ms, budget
+            self._on_admitted, self._on_not_admitted, may_admit_large, host.driver.now_ms, budget
         )
         self._group_id = group_id
         self._node_id = node_id
         self._boot_id = boot_id
-        self._host = host
+        self._runtime = host.runtime
+        self._driver = host.driver
+        self._outbox = host.outbox
+        self._formats = host.formats
+        self._space = host.space
         self._leader_wait_timeout_ms = leader_wait_timeout_ms
         self._max_uncommitted_bytes = max_uncommitted_bytes
         self._propose_limit_bytes = max_uncommitted_bytes
@@ -231,7 +235,7 @@ class ProposalQueue:
         # The frontend is notified last, because it may submit commands that have not been checked.
         rejected: list[Waiter] = []
         # This applies to followers too: a node that cannot store a write's entry could never respond to it.
-        if (self._pending or self._forwarded) and (limits := self._host.space_limits(self._group_id)) != NO_LIMITS:
+        if (self._pending or self._forwarded) and (limits := self._space.limits(self._group_id)) != NO_LIMITS:
             in_flight_bytes = uncommitted_bytes() if leadership.role is Role.LEADER else self._in_flight_bytes
             self._keep_what_fits(limits, in_flight_bytes, rejected)
         self._send(leadership, uncommitted_bytes)
@@ -255,7 +259,7 @@ class ProposalQueue:
                 if in_flight_bytes and (self._should_linger() or self._should_delay(0, in_flight_bytes)):
                     break
                 if self._is_snapshot_behind():
-                    self._host.schedule_in(SNAPSHOT_WAIT_MS)
+                    self._driver.schedule_in(SNAPSHOT_WAIT_MS)
                     break
                 if not self._propose_one(in_flight_bytes):
                     break
@@ -264,7 +268,7 @@ class ProposalQueue:
         if has_leader or not self._pending:
             self._leaderless_since_ms = None
         elif self._leaderless_since_ms is None:
-            self._leaderless_since_ms = self._host.now_ms()
+            self._leaderless_since_ms = self._driver.now_ms()
 
     def _should_linger(self) -> bool:
         """Return whether the next entry should wait for the one in flight, whose commit triggers another flush.
@@ -277,10 +281,10 @@ class ProposalQueue:
         commands = sum(len(pending.commands) for pending in self._pending)
         if commands + sum(len(batch.commands) for _, batch in self._forwarded) >= MAX_ENTRY_COMMANDS:
             return False
-        remaining_ms = self._last_sent_ms + LINGER_MS - self._host.now_ms()
+        remaining_ms = self._last_sent_ms + LINGER_MS - self._driver.now_ms()
         if remaining_ms <= 0:
             return False
-        self._host.schedule_in(remaining_ms)
+        self._driver.schedule_in(remaining_ms)
         return True
 
     def _propose_one(self, uncommitted_bytes: int) -> bool:
@@ -303,8 +307,8 @@ class ProposalQueue:
                 batches += self._take_local_batches(budget_bytes, budget_commands)
         if not batches:
             return False
-        payload = self._codec.encode(Payload(self._host.wall_ms(), batches, self._host.format()))
-        rejection = self._host.step(self._group_id, Propose(payload)).rejected
+        payload = self._codec.encode(Payload(self._runtime.wall_ms(), batches, self._formats.format()))
+        rejection = self._driver.step(self._group_id, Propose(payload)).rejected
         if rejection is None:
             self._propose_limit_bytes = self._max_uncommitted_bytes
             self._record_sent(_count_commands(batches), len(payload))
@@ -356,7 +360,7 @@ class ProposalQueue:
     def _record_sent(self, commands: int, size_bytes: int) -> None:
         """Record the size and time of an entry or batch that was just proposed or forwarded."""
         self._last_sent_commands, self._last_sent_bytes = commands, size_bytes
-        self._last_sent_ms = self._host.now_ms()
+        self._last_sent_ms = self._driver.now_ms()
         if commands == 1 and size_bytes >= LARGE_BATCH_BYTES:
             self._next_large_ms = self._last_sent_ms + size_bytes // PACING_BYTES_PER_MS
 
@@ -368,10 +372,10 @@ class ProposalQueue:
             until_ms = self._last_sent_ms + self._last_sent_bytes // PACING_BYTES_PER_MS
         else:
             return False
-        remaining_ms = until_ms - self._host.now_ms()
+        remaining_ms = until_ms - self._driver.now_ms()
         if not in_flight_bytes or remaining_ms <= 0:
             return False
-        self._host.schedule_in(remaining_ms)
+        self._driver.schedule_in(remaining_ms)
         return True
 
     def _take_local_batches(self, budget_bytes: int, budget_commands: int) -> list[Batch]:
@@ -410,7 +414,7 @@ class ProposalQueue:
         self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term, charges)
         self._in_flight_bytes += weight_bytes
         if self._latencies_ms is not None and self._sampled_sequence not in self._in_flight:
-            self._sampled_sequence, self._sample_start_s = self._sequence, self._host.clock()
+            self._sampled_sequence, self._sample_start_s = self._sequence, self._runtime.clock()
         return Batch(self._node_id, self._boot_id, self._sequence, commands)
 
     def _forward_all(self, leader: NodeId, term: int) -> bool:
@@ -418,7 +422,7 @@ class ProposalQueue:
         while self._pending and not self._should_delay(self._pending[0].weight_bytes, self._in_flight_bytes):
             before_bytes = self._in_flight_bytes
             batch = self._take_local_batch(LARGE_BATCH_BYTES, MAX_ENTRY_COMMANDS)
-            if not self._host.send(self._group_id, leader, Forward(term, batch)):
+            if not self._outbox.send(self._group_id, leader, Forward(term, batch)):
                 self._requeue(batch)
                 return False
             self._record_sent(len(batch.commands), self._in_flight_bytes - before_bytes)
@@ -467,7 +471,7 @@ class ProposalQueue:
             if keeps(batch.commands):
                 self._forwarded.append(item)
             else:
-                self._host.send(self._group_id, sender, ForwardRejected(batch.boot_id, batch.sequence, True))
+                self._outbox.send(self._group_id, sender, ForwardRejected(batch.boot_id, batch.sequence, True))
         pending, self._pending = self._pending, deque()
         for submission in pending:
             commands: list[bytes] = []
@@ -490,14 +494,14 @@ class ProposalQueue:
         batch = forward.batch
         if leadership.role is Role.LEADER and leadership.term == forward.term:
             self._forwarded.append((sender, batch))
-            self._host.schedule()
+            self._driver.schedule()
         else:
             self.reject_forward(sender, forward)
 
     def reject_forward(self, sender: NodeId, forward: Forward) -> None:
         batch = forward.batch
-        self._host.send(self._group_id, sender, ForwardRejected(batch.boot_id, batch.sequence, False))
-        self._host.schedule()
+        self._outbox.send(self._group_id, sender, ForwardRejected(batch.boot_id, batch.sequence, False))
+        self._driver.schedule()
 
     # --- freezing for a backup ---------------------------------------------------------------
 
@@ -507,18 +511,18 @@ class ProposalQueue:
 
     def unfreeze(self) -> None:
         self._is_frozen = False
-        self._host.schedule()
+        self._driver.schedule()
 
     # --- pausing for a leadership transfer ---------------------------------------------------
 
     def pause(self) -> None:
         """Hold back this node's new commands until `resume` is called or the leader changes."""
-        self._pause = _TransferPause(self._host.now_ms() + MAX_PAUSE_MS, None)
+        self._pause = _TransferPause(self._driver.now_ms() + MAX_PAUSE_MS, None)
 
     def on_pause_forwarding(self, sender: NodeId, request: PauseForwarding, leadership: Leadership) -> None:
         """Pause at the leader's request, and confirm once none of this node's batches is in flight."""
         if (leadership.leader, leadership.term) == (sender, request.term):
-            self._pause = _TransferPause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))
+            self._pause = _TransferPause(self._driver.now_ms() + MAX_PAUSE_MS, (sender, request.term))
             self._confirm_pause_if_drained()
 
     def on_resume_forwarding(self, sender: NodeId, request: ResumeForwarding) -> None:
@@ -531,7 +535,7 @@ class ProposalQueue:
         # A batch that was rejected because of the transfer must be retried at the next flush, not after the next
         # commit.
         self._propose_limit_bytes = self._max_uncommitted_bytes
-        self._host.schedule()
+        self._driver.schedule()
 
     def has_queued(self) -> bool:
         """Return whether `flush` has commands to propose or forward, or a wait for a leader to end."""
@@ -548,8 +552,8 @@ class ProposalQueue:
     def _confirm_pause_if_drained(self) -> None:
         if self._pause is not None and self._pause.requested_by is not None and not self._in_flight:
             leader, term = self._pause.requested_by
-            if self._host.send(self._group_id, leader, ForwardingPaused(term)):
-                self._host.schedule()
+            if self._outbox.send(self._group_id, leader, ForwardingPaused(term)):
+                self._driver.schedule()
 
     def on_forward_rejected(self, rejection: ForwardRejected) -> None:
         """Fail a forwarded batch that the leader did not append."""
@@ -577,10 +581,10 @@ class ProposalQueue:
         self._in_flight_bytes -= in_flight.weight_bytes
         self._release(in_flight.charges)
         if self._latencies_ms is not None and batch.sequence == self._sampled_sequence:
-            self._latencies_ms.append((self._host.clock() - self._sample_start_s) * 1000)
+            self._latencies_ms.append((self._runtime.clock() - self._sample_start_s) * 1000)
         self._confirm_pause_if_drained()
         if self._pending:
-            self._host.schedule()
+            self._driver.schedule()
         return in_flight.waiters
 
     def on_leadership_change(self, leadership: Leadership) -> None:
@@ -589,7 +593,7 @@ class ProposalQueue:
         self.abandon_in_flight()
         if leadership.role is not Role.LEADER:
             self._forwarded.clear()
-        self._host.schedule()
+        self._driver.schedule()
 
     def on_peer_lost(self, peer: NodeId, direction: Direction, leadership: Leadership) -> None:
         """Handle a closed connection to `peer`, which ends the ordering guarantee for the batches forwarded on it."""
@@ -627,10 +631,10 @@ class ProposalQueue:
         elif self._forwarded or self._pending:
             # Retry periodically, because no event signals that the replica has abandoned a leadership transfer.
             self._propose_limit_bytes = self._max_uncommitted_bytes
-            self._host.schedule()
+            self._driver.schedule()
         if self.admission.needs_flush():
             self.admission.drop_withdrawn()
-            self._host.schedule()  # No event signals that a scan or a large command has waited long enough.
+            self._driver.schedule()  # No event signals that a scan or a large command has waited long enough.
         since_ms = self._leaderless_since_ms
         if since_ms is not None and now_ms - since_ms > self._leader_wait_timeout_ms:
             self._leaderless_since_ms = None
@@ -639,7 +643,7 @@ class ProposalQueue:
     def _release(self, charges: Sequence[Charge]) -> None:
         self.admission.release(charges)
         if self.admission.needs_flush():
-            self._host.schedule()
+            self._driver.schedule()
 
 
 def _weight_bytes(commands: Sequence[bytes]) -> int:

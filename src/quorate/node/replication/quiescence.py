@@ -34,8 +34,9 @@ from quorate.node.config.config import TimingConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.group_host import GroupHost
+from quorate.node.replication.group_host import GroupDriver
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, SLOW_HEARTBEAT_FACTOR, NodeHeartbeat, Sleep, WakeUp
+from quorate.node.replication.outbox import Outbox
 
 IDLE_MS: Final = 3 * REPORT_INTERVAL_MS
 """A leader puts its group to sleep after this time without activity. A follower requires half of it, which is still
@@ -50,18 +51,20 @@ class Quiescence:
 
     def __init__(
         self,
+        *,
+        driver: GroupDriver,
+        outbox: Outbox,
         timing: TimingConfig,
         links: PeerTransport,
         connectivity: Connectivity,
-        host: Callable[[], GroupHost],
         unrelated_peers: Callable[[], Collection[NodeId]],
     ) -> None:
-        """`host` is a function because the host delegates to the driver, which needs this object."""
+        self._driver = driver
+        self._outbox = outbox
         self._loop = asyncio.get_running_loop()
         self._timing = timing
         self._links = links
         self._connectivity = connectivity
-        self._host = host
         self._unrelated_peers = unrelated_peers
         self._slow_heartbeats: dict[NodeId, tuple[NodeHeartbeat, int]] = {}
         """The last heartbeat to each peer that was told to expect slow ones, and the time of the next."""
@@ -145,7 +148,7 @@ class Quiescence:
     def on_sleep(self, leader: NodeId, group: ReplicatedGroup, request: Sleep) -> None:
         """Follow the leader into sleep, or wake it again."""
         self._wake(group.group_id)
-        now_ms, leadership = self._host().now_ms(), group.leadership
+        now_ms, leadership = self._driver.now_ms(), group.leadership
         if (
             (leadership.leader, leadership.term) == (leader, request.term)
             and leader in self._heard_ms
@@ -169,7 +172,7 @@ class Quiescence:
         Responses to the leader's last heartbeats are dropped. Otherwise it could never sleep with distant followers.
         """
         if isinstance(event, Receive) and group.leadership.role is Role.LEADER and event.message.is_acknowledgement():
-            slept_ms = self._host().now_ms() - self._sleeping[group.group_id][1]
+            slept_ms = self._driver.now_ms() - self._sleeping[group.group_id][1]
             if slept_ms < self._timing.election_timeout_ms:
                 return False
         self._wake(group.group_id)
@@ -179,7 +182,7 @@ class Quiescence:
         """Wake a group if it sleeps, and restart its idle period."""
         self._wake(group_id)
         if group_id in self.awake:
-            self._activity[group_id] = self.awake[group_id].activity_count(), self._host().now_ms()
+            self._activity[group_id] = self.awake[group_id].activity_count(), self._driver.now_ms()
 
     def wake_all(self) -> None:
         """Wake all groups and restart their idle periods, so that each appears in another `AppliedIndexes` report."""
@@ -207,10 +210,9 @@ class Quiescence:
         group, _ = self._sleeping.pop(group_id)
         group.wake()
         self.add_group(group)
-        host = self._host()
         # If a heartbeat is older than this, this node has stalled, and newer ones may be waiting in its sockets.
-        oldest_ms = host.now_ms() - self._silence_ms
-        host.step(group_id, Wake({peer: max(heard_ms, oldest_ms) for peer, heard_ms in self._heard_ms.items()}))
+        oldest_ms = self._driver.now_ms() - self._silence_ms
+        self._driver.step(group_id, Wake({peer: max(heard_ms, oldest_ms) for peer, heard_ms in self._heard_ms.items()}))
         leader = group.leadership.leader
         if leader is not None and leader != group.node_id:
             self._send(group_id, leader, WakeUp())
@@ -224,7 +226,7 @@ class Quiescence:
     def on_heartbeat(self, peer: NodeId, heartbeat: NodeHeartbeat) -> None:
         if peer not in self._heard_ms:
             self._wake_sleeping(peer)
-        now_ms = self._heard_ms[peer] = self._host().now_ms()
+        now_ms = self._heard_ms[peer] = self._driver.now_ms()
         self._silent_at_ms[peer] = now_ms + self._silence_ms * (SLOW_HEARTBEAT_FACTOR if heartbeat.is_slow else 1)
         self._connectivity.on_heartbeat(peer, heartbeat)
 
@@ -237,11 +239,11 @@ class Quiescence:
         self._heard_ms.pop(peer, None)
         self._silent_at_ms.pop(peer, None)
         self._slow_heartbeats.pop(peer, None)
-        self._peer_lost_ms = self._host().now_ms()
+        self._peer_lost_ms = self._driver.now_ms()
 
     def _on_timer(self, due_ms: int) -> None:
         """Send the node heartbeats if they are due, and detect silent peers."""
-        now_ms = max(self._host().now_ms(), due_ms)  # The loop's clock is rounded down.
+        now_ms = max(self._driver.now_ms(), due_ms)  # The loop's clock is rounded down.
         deadlines_ms = self._silent_at_ms.values()
         if any(deadline_ms <= now_ms for deadline_ms in deadlines_ms):
             # Read the sockets first, because it may be this node that has stalled.
@@ -275,6 +277,5 @@ class Quiescence:
                 self._forget_peer(peer)
 
     def _send(self, group_id: int, peer: NodeId, message: NodeHeartbeat | Sleep | WakeUp) -> None:
-        host = self._host()
-        if host.send(group_id, peer, message):
-            host.schedule()
+        if self._outbox.send(group_id, peer, message):
+            self._driver.schedule()

@@ -15,7 +15,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Final, Protocol
+from typing import Final
 
 from quorate.consensus.api.replica import NodeId, Role
 from quorate.node.config.config import NodeConfig
@@ -23,9 +23,10 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.quotas import QuotaTracker
+from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, ShardReport
+from quorate.node.replication.outbox import Outbox
 from quorate.node.sharding.decisions import NodeHealth, next_automatic_command
 from quorate.node.storage.disk_space import DiskSpace
 from quorate.services.membership.commands import MarkBalanced, PlaceShard
@@ -42,33 +43,34 @@ REPEAT_REPORT_MS: Final = 5_000
 """An unchanged report is sent to an unrelated peer only this often, in case that peer has discarded it."""
 
 
-class ControlledNode(Protocol):
-    """The parts of a node that its `PlacementController` uses."""
-
-    config: NodeConfig
-    members: ClusterStore
-    cluster_frontend: ClusterFrontend | None
-    leader_placement: LeaderPlacement
-    peer_status: PeerTracker
-    quotas: QuotaTracker
-
-
 class PlacementController:
     """Tracks the health of the members and, on the cluster group's leader, moves replicas."""
 
     def __init__(
         self,
-        node: ControlledNode,
+        *,
+        config: NodeConfig,
+        store: ClusterStore,
+        cluster_frontend: Callable[[], ClusterFrontend | None],
+        leader_placement: LeaderPlacement,
+        peer_status: PeerTracker,
+        quotas: QuotaTracker,
+        driver: Driver,
+        outbox: Outbox,
         groups: Mapping[int, ReplicatedGroup],
-        host: GroupHost,
         disks: DiskSpace,
         live_peers: Callable[[], list[NodeId]],
     ) -> None:
-        self._node = node
-        self._node_id = node.config.node
-        self._store = node.members
+        self._config = config
+        self._store = store
+        self._cluster_frontend = cluster_frontend
+        self._leader_placement = leader_placement
+        self._peer_status = peer_status
+        self._quotas = quotas
+        self._driver = driver
+        self._outbox = outbox
+        self._node_id = config.node
         self._groups = groups
-        self._host = host
         self._disks = disks
         self._live_peers = live_peers
         self._last_step_ms = self._next_report_ms = 0
@@ -84,7 +86,7 @@ class PlacementController:
         """The inputs for which there was nothing to do, so that a large cluster does not plan at every step."""
 
     def tick(self, now_ms: int) -> None:
-        state, frontend = self._store.sharding, self._node.cluster_frontend
+        state, frontend = self._store.sharding, self._cluster_frontend()
         is_needed = state.shard_map is not None or state.leader_zone
         if not is_needed or frontend is None or now_ms < self._last_step_ms + STEP_INTERVAL_MS:
             return
@@ -97,7 +99,7 @@ class PlacementController:
             self._send_report(now_ms)
         if frontend.leadership.role is Role.LEADER and frontend.leadership.ready:
             self._move_replicas(frontend)
-            self._node.leader_placement.balance(self._reports, self._live_since_ms, now_ms)
+            self._leader_placement.balance(self._reports, self._live_since_ms, now_ms)
 
     # --- health ------------------------------------------------------------------------------
 
@@ -107,7 +109,7 @@ class PlacementController:
         full_disks = self._disks.full_peers().union([self._node_id] if self._disks.is_full() else [])
         full_disks |= {node for node, report in self._reports.items() if report.lacks_snapshot_space}
         full = full_disks.union(node for node, report in self._reports.items() if report.is_full)
-        delay_ms = 1000 * self._node.config.placement.rebuild_delay_s
+        delay_ms = 1000 * self._config.placement.rebuild_delay_s
         downtimes_ms = {node: downtime_ms for node, downtime_ms in self._downtime_ms.items() if node not in live}
         lost = frozenset(node for node, downtime_ms in downtimes_ms.items() if 0 < delay_ms <= downtime_ms)
         down = lost.union(node for node, downtime_ms in downtimes_ms.items() if downtime_ms >= MOVE_TARGET_TIMEOUT_MS)
@@ -123,20 +125,20 @@ class PlacementController:
         group_ids = () if self._store.shard_map is None else self._store.shard_map.groups.values()
         groups = [self._groups[group_id] for group_id in group_ids if group_id in self._groups]
         report = self._reports[self._node_id] = ShardReport(
-            self._node.leader_placement.led_terms(),
-            is_full=bool(groups) and self._node.quotas.quota_of(groups[0].service_name).is_reached(),
-            can_lead=self._node.leader_placement.can_lead(now_ms),
+            self._leader_placement.led_terms(),
+            is_full=bool(groups) and self._quotas.quota_of(groups[0].service_name).is_reached(),
+            can_lead=self._leader_placement.can_lead(now_ms),
             lacks_snapshot_space=self._disks.has_rejected_snapshot(),
         )
-        unrelated = self._node.peer_status.unrelated_peers()
+        unrelated = self._peer_status.unrelated_peers()
         previous, self._sent_reports = self._sent_reports, {}
         for peer in self._live_peers():
             sent, sent_ms = previous.get(peer, (None, 0))
             if peer in unrelated and sent == report and now_ms - sent_ms < REPEAT_REPORT_MS:
                 self._sent_reports[peer] = report, sent_ms
-            elif self._host.send(CLUSTER_GROUP, peer, report):
+            elif self._outbox.send(CLUSTER_GROUP, peer, report):
                 self._sent_reports[peer] = report, now_ms
-        self._host.schedule()
+        self._driver.schedule()
 
     def on_report(self, peer: NodeId, report: ShardReport) -> None:
         if peer in self._store.members:

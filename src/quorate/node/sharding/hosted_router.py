@@ -20,10 +20,11 @@ from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import RouterStatus
 from quorate.node.config.config import TimingConfig
 from quorate.node.replication.connectivity import Connectivity
+from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import EventualReport, ServiceMessage
 from quorate.node.replication.outbox import Outbox
+from quorate.node.runtime import NodeRuntime
 from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.topology import Topology
 from quorate.services.api import Frontend, FrontendConfig
@@ -49,7 +50,8 @@ class RouterEnvironment:
     node_id: NodeId
     random: RandomSource
     timing: TimingConfig
-    host: GroupHost
+    runtime: NodeRuntime
+    driver: Driver
     outbox: Outbox
     connectivity: Connectivity
     peers: Callable[[], Collection[NodeId]]
@@ -63,7 +65,6 @@ class RouterEnvironment:
     is_leaving: Callable[[], bool]
     exclusion_reason: Callable[[], str | None]
     cluster_frontend: Callable[[], ClusterFrontend | None]
-    fail: Callable[[BaseException], None]
 
 
 class HostedRouter:
@@ -263,7 +264,7 @@ class HostedRouter:
         if node == self.node_id:
             asyncio.get_running_loop().call_soon(self.receive, node, message)
         elif self._environment.outbox.send_to_node(self.group_id, node, ServiceMessage(message)):
-            self._environment.host.schedule()
+            self._environment.driver.schedule()
 
     async def finish_slot_move(self, move: SlotMove) -> bool:
         return await self._submit(FinishSlotMove(move))
@@ -283,7 +284,7 @@ class HostedRouter:
         return await self._submit(ChangeSchemas(self.group_id, expected_version, change))
 
     def fail(self, error: Exception) -> None:
-        self._environment.fail(error)
+        self._environment.runtime.fail(error)
 
     async def _submit(self, command: AnyCommand) -> bool:
         frontend = self._environment.cluster_frontend()
@@ -295,7 +296,7 @@ class HostedRouter:
             return False
 
     def now_ms(self) -> int:
-        return self._environment.host.now_ms()
+        return self._environment.runtime.now_ms()
 
     def wall_ms(self) -> int:
-        return self._environment.host.wall_ms()
+        return self._environment.runtime.wall_ms()

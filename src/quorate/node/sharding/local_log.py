@@ -24,12 +24,13 @@ from typing import Final
 
 import msgspec
 
-from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import Steps
 from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState, SaveEntry
 from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.driver import Driver
-from quorate.node.replication.group_host import GroupHost
+from quorate.node.runtime import NodeRuntime
+from quorate.node.storage.disk_space import DiskSpace
 from quorate.node.storage.snapshotter import (
     EARLY_RETRY_DELAY_MS,
     RETRY_DELAY_MS,
@@ -115,8 +116,8 @@ class LocalStorage:
     wal: WriteAheadLog
     snapshots: SnapshotStore
     driver: Driver
-    host: GroupHost
-    scheduler: Scheduler
+    space: DiskSpace
+    runtime: NodeRuntime
     snapshot_threshold_bytes: int
     had_torn_tail: bool
 
@@ -167,7 +168,7 @@ class HostedLocalLog:
             snapshots = self._storage.snapshots
             records = read_records(snapshots, self.group_id, self._recovered)
             with decoding(f"the local log (group {self.group_id})"):
-                await self._storage.scheduler.run(_replay(records, router.local_state), Priority.BULK)
+                await self._storage.runtime.scheduler.run(_replay(records, router.local_state), Priority.BULK)
             if self._snapshot_index:
                 self._snapshot_bytes = find_snapshot(snapshots, self.group_id, self._snapshot_index).size_bytes
         self._recovered, self.is_loaded = RecoveredState(), True
@@ -209,11 +210,11 @@ class HostedLocalLog:
 
     def has_space_for(self, size_bytes: int) -> bool:
         unsynced_bytes = self._appended_bytes - self._durable_bytes
-        limit_bytes = self._storage.host.space_limits(self.group_id).cleanup_bytes
+        limit_bytes = self._storage.space.limits(self.group_id).cleanup_bytes
         return self._is_writable() and unsynced_bytes + size_bytes <= limit_bytes
 
     def _is_disk_full(self) -> bool:
-        return not self._storage.host.space_limits(self.group_id).write_bytes
+        return not self._storage.space.limits(self.group_id).write_bytes
 
     def _is_writable(self) -> bool:
         is_disk_behind = self._appended_bytes - self._durable_bytes > MAX_UNSYNCED_BYTES
@@ -269,10 +270,10 @@ class HostedLocalLog:
         if self._batch:
             # The state already includes these records, and later ones must go to an entry after the snapshot.
             self._driver.persist(self.group_id, self._take_batch())
-        index, log_bytes, start_ms = self._last_index, self._bytes_since_snapshot, storage.host.now_ms()
+        index, log_bytes, start_ms = self._last_index, self._bytes_since_snapshot, storage.runtime.now_ms()
         writer = storage.snapshots.create(self.group_id, index, 0, LOCAL_SERVICE)
         try:
-            await write_chunks(writer, self._current_records(), storage.host.clock, storage.scheduler)
+            await write_chunks(writer, self._current_records(), storage.runtime.clock, storage.runtime.scheduler)
             info = await writer.finish()
         finally:
             writer.abort()
@@ -283,7 +284,7 @@ class HostedLocalLog:
         self._driver.persist(self.group_id, [compacted])
         # Until the WAL has durably recorded the compaction, a restart would still need the previous snapshot.
         self._driver.when_durable(partial(self._clean_up, index))
-        elapsed_s = (storage.host.now_ms() - start_ms) / 1000
+        elapsed_s = (storage.runtime.now_ms() - start_ms) / 1000
         _log.info("local log: took a snapshot at index %d, %d bytes, in %.1f s", index, info.size_bytes, elapsed_s)
 
     def _current_records(self) -> Iterator[bytes]:
@@ -305,7 +306,7 @@ class HostedLocalLog:
             await asyncio.wait([self._snapshot_task])
 
     def _on_snapshot_done(self, task: asyncio.Task[None]) -> None:
-        self._snapshot_task, now_ms = None, self._storage.host.now_ms()
+        self._snapshot_task, now_ms = None, self._storage.runtime.now_ms()
         self._full_disk_retry_at_ms = now_ms + EARLY_RETRY_DELAY_MS + 5 * (now_ms - self._snapshot_started_ms)
         if not task.cancelled() and (error := task.exception()) is not None:
             # A failed snapshot costs only WAL space and loses no data.

@@ -20,13 +20,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Final, TypeAlias
 
 from quorate.consensus.api.replica import NodeId, Role
 from quorate.node.replication.messages import ReplicaReport, ServiceReport
+from quorate.node.runtime import NodeRuntime
 from quorate.node.sharding.decisions import NodeHealth
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
@@ -178,38 +179,36 @@ def _find_lost_incarnations(store: ClusterStore, reports: Reports, nodes: Collec
     return lost
 
 
-class CoordinatingNode(Protocol):
-    """The parts of a node that its `RecoveryCoordinator` uses."""
-
-    members: ClusterStore
-    cluster_frontend: ClusterFrontend | None
-
-    def routers(self) -> list[HostedRouter]: ...
-
-    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
-
-
 class RecoveryCoordinator:
     """Carries out the shard recovery in progress, while this node leads the cluster group."""
 
     def __init__(
-        self, node: CoordinatingNode, health: Callable[[], NodeHealth], collect_reports: CollectReports
+        self,
+        *,
+        runtime: NodeRuntime,
+        store: ClusterStore,
+        cluster_frontend: Callable[[], ClusterFrontend | None],
+        routers: Mapping[int, HostedRouter],
+        health: Callable[[], NodeHealth],
+        collect_reports: CollectReports,
     ) -> None:
-        self._node = node
-        self._store = node.members
+        self._runtime = runtime
+        self._store = store
+        self._cluster_frontend = cluster_frontend
+        self._routers = routers
         self._health = health
         self._collect_reports = collect_reports
         self._round: asyncio.Task[None] | None = None
         self._next_round_ms = 0
 
     def tick(self, now_ms: int) -> None:
-        frontend = self._node.cluster_frontend
+        frontend = self._cluster_frontend()
         if self._store.sharding.active_recovery is None or frontend is None or now_ms < self._next_round_ms:
             return
         is_leader = frontend.leadership.role is Role.LEADER and frontend.leadership.ready
         if is_leader and (self._round is None or self._round.done()):
             self._next_round_ms = now_ms + ROUND_INTERVAL_MS
-            self._round = self._node.spawn(self._run_round(frontend), "shard-recovery")
+            self._round = self._runtime.spawn(self._run_round(frontend), "shard-recovery")
 
     async def _run_round(self, frontend: ClusterFrontend) -> None:
         store = self._store
@@ -261,7 +260,7 @@ class RecoveryCoordinator:
     async def _reconcile(self, frontend: ClusterFrontend, recovery: ShardRecovery, shard_map: ShardMap) -> None:
         command = FinishRecovery(recovery.map_version)
         if recovery.shards:
-            hosted = next((r for r in self._node.routers() if r.group_id == shard_map.groups[FIRST_SHARD]), None)
+            hosted = self._routers.get(shard_map.groups[FIRST_SHARD])
             if hosted is None:
                 frontend.group.transfer_leadership("this node cannot serve the shards that are being recovered")
                 return

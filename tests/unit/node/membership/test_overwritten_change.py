@@ -27,7 +27,7 @@ def test_snapshot_records_the_committed_configuration() -> None:
     async def propose_removal() -> None:
         voters = {node: incarnation for node, incarnation in before.voters.items() if node != leaving}
         group = cluster.nodes[old_leader].groups()[0]
-        assert group._host.step(group.group_id, ChangeMembers(Configuration.make(2, voters))).rejected is None
+        assert group._driver.step(group.group_id, ChangeMembers(Configuration.make(2, voters))).rejected is None
 
     cluster.run(propose_removal())
     cluster.pass_time(0.05)

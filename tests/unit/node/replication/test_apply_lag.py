@@ -14,7 +14,7 @@ LARGE = bytes(LARGE_COMMAND_BYTES)
 
 @dataclass
 class FakeHost:
-    """A minimal stand-in for both `GroupHost` and a replica with three voters."""
+    """A minimal stand-in for `GroupDriver`, `PeerProgress` and a replica with three voters."""
 
     voters: dict[int, str] = field(default_factory=lambda: dict.fromkeys((NODE, PEER, SLOW), ""))
     now: int = 1_000
@@ -35,7 +35,7 @@ class FakeHost:
 
 
 def make_gate(host: FakeHost) -> ApplyLagGate:
-    return ApplyLagGate(7, NODE, cast(Any, host), cast(Any, host))
+    return ApplyLagGate(7, NODE, cast(Any, host), cast(Any, host), cast(Any, host))
 
 
 def test_gate_opens_when_all_peers_have_applied_or_after_a_timeout() -> None:

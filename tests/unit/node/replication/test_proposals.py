@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -39,7 +41,7 @@ class QueueHarness:
     """Connects a `ProposalQueue` to a fake frontend and a fake node that record its calls."""
 
     reject_with: Rejection | None = None
-    limits: SpaceLimits = NO_LIMITS
+    space_limits: SpaceLimits = NO_LIMITS
     connected: bool = True
     uncommitted: int = 0
     now: int = 1000
@@ -55,7 +57,7 @@ class QueueHarness:
             1,
             NODE,
             BOOT,
-            self,
+            self.host(),
             leader_wait_timeout_ms=500,
             max_uncommitted_bytes=1000,
             may_admit_large=lambda: True,
@@ -64,6 +66,11 @@ class QueueHarness:
             budget=MemoryBudget().for_use(WRITES),
         )
         self.proposals.attach(FrontendCallbacks(self._on_rejected, self._on_lost))
+
+    def host(self) -> Any:
+        """Return a stand-in for `GroupHost`, in which this object plays every component."""
+        components = dict.fromkeys(["runtime", "driver", "outbox", "formats", "space"], self)
+        return SimpleNamespace(payload_codec=self.payload_codec, **components)
 
     def _on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         self.outcomes += [(reason.name, waiter) for waiter in waiters]
@@ -83,20 +90,11 @@ class QueueHarness:
     def format(self) -> int:
         return NEWEST
 
-    def request_format(self, format: int) -> None:
-        raise AssertionError("not used here")
-
-    def record_format(self, format: int) -> None:
-        raise AssertionError("not used here")
-
     def step(self, group_id: int, event: Event) -> Effects:
         assert isinstance(event, Propose)
         if self.reject_with is None:
             self.proposed.append(PayloadCodec().decode(event.payload))
         return Effects(rejected=self.reject_with)
-
-    def mark_ready(self, group_id: int) -> None:
-        self.schedule()
 
     def schedule(self) -> None:
         self.scheduled += 1
@@ -104,40 +102,13 @@ class QueueHarness:
     def schedule_in(self, delay_ms: int) -> None:
         self.scheduled_in_ms.append(delay_ms)
 
-    def expedite_commit_notifications(self) -> None:
-        raise AssertionError("not used here")
-
-    def when_durable(self, callback: object) -> None:
-        raise AssertionError("not used here")
-
     def send(self, group_id: int, to: int, message: Message) -> bool:
         if self.connected:
             self.sent.append((to, message))
         return self.connected
 
-    def send_applied_indexes(self, to: int) -> None:
-        raise AssertionError("not used here")
-
-    def reported_index(self, group_id: int, peer: int) -> int:
-        return 0
-
-    def have_applied(self, group_id: int, index: int, nodes: Collection[int]) -> bool:
-        raise AssertionError("not used here")
-
-    def install_snapshot(self, group_id: int, index: int) -> None:
-        raise AssertionError("not used here")
-
-    def on_leadership_change(self, service: str, before: Leadership, after: Leadership) -> None:
-        raise AssertionError("not used here")
-
-    def transfer_leadership(self, group_id: int, reason: str) -> None:
-        raise AssertionError("unexpected leadership transfer")
-
-    def on_diverged(self, reason: str) -> None:
-        raise AssertionError("not used here")
-
-    def space_limits(self, group_id: int) -> SpaceLimits:
-        return self.limits
+    def limits(self, group_id: int) -> SpaceLimits:
+        return self.space_limits
 
     def submit(self, *commands: bytes, term: int | None = None) -> None:
         self.proposals.admission.submit(commands, [command.decode() for command in commands], term, SINGLE_FLOW, None)
@@ -332,7 +303,7 @@ def test_overloaded_leader_preserves_the_order_of_queued_batches() -> None:
 
 
 def test_follower_with_a_full_disk_rejects_instead_of_forwarding() -> None:
-    harness = QueueHarness(limits=SpaceLimits(0, 499))
+    harness = QueueHarness(space_limits=SpaceLimits(0, 499))
     harness.submit(b"a")
     harness.flush(FOLLOWER)
     assert harness.sent == [] and harness.outcomes == [("DISK_FULL", "a")]
@@ -407,7 +378,7 @@ def test_waiters_are_notified_once_of_a_rejected_forward() -> None:
 
 
 def test_leader_with_a_full_disk_rejects_local_and_forwarded_commands() -> None:
-    harness = QueueHarness(limits=SpaceLimits(0, 499))
+    harness = QueueHarness(space_limits=SpaceLimits(0, 499))
     harness.submit(b"a")
     harness.proposals.on_forward(PEER, Forward(5, Batch(PEER, 9, 4, [b"x"])), LEADER)
     harness.flush(LEADER)
@@ -417,7 +388,7 @@ def test_leader_with_a_full_disk_rejects_local_and_forwarded_commands() -> None:
 
 
 def test_leader_with_a_full_disk_accepts_deletions_that_fit() -> None:
-    harness = QueueHarness(limits=SpaceLimits(0, 499))
+    harness = QueueHarness(space_limits=SpaceLimits(0, 499))
     large = b"delete" * 100
     harness.submit(b"a", b"delete 1", large, b"b")
     harness.proposals.on_forward(PEER, Forward(5, Batch(PEER, 9, 4, [b"delete 2", b"x"])), LEADER)
@@ -431,7 +402,7 @@ def test_leader_with_a_full_disk_accepts_deletions_that_fit() -> None:
 
 @pytest.mark.parametrize("leadership", [LEADER, FOLLOWER])
 def test_write_that_does_not_fit_is_rejected_alone(leadership: Leadership) -> None:
-    harness = QueueHarness(limits=SpaceLimits(900, 900))
+    harness = QueueHarness(space_limits=SpaceLimits(900, 900))
     harness.submit(b"a", b"x" * 901, b"delete 1")
     harness.flush(leadership)
     assert harness.outcomes == [("DISK_FULL", "x" * 901)]
@@ -501,7 +472,7 @@ def test_large_write_is_not_starved_by_other_writes(origin: int) -> None:
         1,
         NODE,
         BOOT,
-        harness,
+        harness.host(),
         leader_wait_timeout_ms=500,
         max_uncommitted_bytes=64 << 20,
         may_admit_large=lambda: True,
