@@ -13,8 +13,8 @@ from typing import Protocol
 from quorate.consensus.api.replica import Effects, Event, Leadership, Message, NodeId, SendSnapshot
 from quorate.node.format_recorder import FormatRecorder
 from quorate.node.replication.messages import PayloadCodec
+from quorate.node.replication.space_limits import SpaceLimits
 from quorate.node.runtime import NodeRuntime
-from quorate.node.storage.space_policy import SpaceLimits
 
 
 class GroupDriver(Protocol):

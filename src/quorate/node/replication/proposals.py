@@ -44,7 +44,7 @@ from quorate.node.replication.messages import (
     PayloadCodec,
     ResumeForwarding,
 )
-from quorate.node.storage.space_policy import NO_LIMITS, SpaceLimits
+from quorate.node.replication.space_limits import NO_LIMITS, SpaceLimits
 from quorate.services.api import RejectReason, Waiter
 
 MAX_ENTRY_BYTES = 1 << 20

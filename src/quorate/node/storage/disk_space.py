@@ -21,13 +21,11 @@ from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import DiskStatus
+from quorate.node.replication.space_limits import NO_LIMITS, UNLIMITED_BYTES, SpaceLimits
 from quorate.node.storage.space_policy import (
-    NO_LIMITS,
-    UNLIMITED_BYTES,
     DiskUsage,
     SnapshotEstimate,
     SpaceAction,
-    SpaceLimits,
     SpaceState,
     fits_backup,
     leader_rank,

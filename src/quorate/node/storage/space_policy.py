@@ -16,10 +16,9 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-UNLIMITED_BYTES: Final = 256 << 20
-"""A limit of this size restricts nothing, because no frame between peers is larger."""
+from quorate.node.replication.space_limits import UNLIMITED_BYTES, SpaceLimits
 
 
 class SpaceState(enum.Enum):
@@ -40,18 +39,6 @@ class SpaceAction(enum.Enum):
     """Take a snapshot of the group that retains the oldest WAL segment."""
     REPLACE_SNAPSHOTS = enum.auto()
     """Also replace the snapshot of each group that has changed, since only that shows whether data was deleted."""
-
-
-class SpaceLimits(NamedTuple):
-    """The size of the commands that a node or a group can store now."""
-
-    write_bytes: int
-    """For commands that may add data. It is 0 if the disk is full."""
-    cleanup_bytes: int
-    """For cleanup commands."""
-
-
-NO_LIMITS: Final = SpaceLimits(UNLIMITED_BYTES, UNLIMITED_BYTES)
 
 
 class SnapshotEstimate(NamedTuple):

@@ -23,7 +23,7 @@ from quorate.node.replication.proposals import (
     FrontendCallbacks,
     ProposalQueue,
 )
-from quorate.node.storage.space_policy import NO_LIMITS, SpaceLimits
+from quorate.node.replication.space_limits import NO_LIMITS, SpaceLimits
 from quorate.services.api import SINGLE_FLOW, RejectReason, Waiter
 
 NODE, PEER, BOOT = 0, 1, 77

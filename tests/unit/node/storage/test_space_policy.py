@@ -6,13 +6,11 @@ from collections.abc import Sequence
 
 import pytest
 
+from quorate.node.replication.space_limits import NO_LIMITS, UNLIMITED_BYTES, SpaceLimits
 from quorate.node.storage.space_policy import (
-    NO_LIMITS,
-    UNLIMITED_BYTES,
     DiskUsage,
     SnapshotEstimate,
     SpaceAction,
-    SpaceLimits,
     SpaceState,
     fits_backup,
     leader_rank,
