@@ -317,6 +317,7 @@ INCIDENTS = [
         name="full volumes",
         cause=fill_volumes,
         ready=NODES,
+        working=[],
         alerts=["QuorateDiskFull"],
         diagnosis="its disk is full",
         advice="grow the volume",
