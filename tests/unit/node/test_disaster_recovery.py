@@ -10,6 +10,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import msgspec
 import pytest
 
 from quorate.common.runtime.format_version import UnknownFormatError
@@ -27,7 +28,9 @@ from quorate.node.disaster_recovery import (
     recover,
     restore_backup,
 )
+from quorate.node.groups.metadata import SavedDirectory
 from quorate.node.replication.messages import PayloadCodec
+from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.backup import DataDirNotEmptyError
 from quorate.storage.datadir.metadata import Identity
@@ -183,6 +186,14 @@ def test_recovery_replaces_flexible_quorums_with_majorities(disk: PosixDisk) -> 
     write_data_dir(disk, protocol="cluster=raft,zookeeper=paxos:3+1")
     assert recover_survivor(disk, OPTIONS).protocol == "cluster=raft,zookeeper=paxos"
     assert RestartedNode(disk).replicas[1].status().role is Role.LEADER
+
+
+def test_recovery_writes_the_records_from_which_the_node_starts(disk: PosixDisk) -> None:
+    write_data_dir(disk)
+    recover_survivor(disk, OPTIONS)
+    metadata, directory = WriteAheadLog.read(disk)[1].metadata, inspect_data_dir(disk).members.directory
+    assert msgspec.msgpack.decode(metadata[0], type=SavedDirectory).version == directory.version
+    assert msgspec.msgpack.decode(metadata[1], type=GroupRecord) == directory.groups[1]
 
 
 def test_gap_in_a_raft_log_is_rejected(disk: PosixDisk) -> None:
