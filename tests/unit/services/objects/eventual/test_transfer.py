@@ -79,14 +79,15 @@ def test_merged_difference_equals_the_merged_full_state(monkeypatch: pytest.Monk
             cluster.write(random.randrange(3), "lunch", type_name="poll", **random.choices(calls, [10, 10, 1])[0])
             cluster.sleep(0.02)
         source, target = random.sample(range(3), 2)
-        expected = ObjectTable()
-        for record in cluster.table(target).snapshot():
-            expected.replay(record)
-        expected.apply(Update((cluster.table(source).full_state(KEY),)))
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(transfer, "SMALL_STATE_BYTES", 0)
             for router in cluster.routers().values():
                 patch.setattr(router.eventual._sweeper, "tick", lambda now_ms: None)
+            cluster.sleep(0.02)  # A sweep that has already begun must not change the states during the merge.
+            expected = ObjectTable()
+            for record in cluster.table(target).snapshot():
+                expected.replay(record)
+            expected.apply(Update((cluster.table(source).full_state(KEY),)))
+            patch.setattr(transfer, "SMALL_STATE_BYTES", 0)
             digest = cluster.frontend(source).eventual._transfer.digest(KEY)
             assert cluster.run(target, cluster.frontend(target).eventual._transfer.merge(source, digest, 1))
         assert decode_entries(cluster.table(target).get(KEY)) == decode_entries(expected.get(KEY))
