@@ -342,6 +342,7 @@ async def _monitor_cluster(
 
     async def wait_until_started() -> ClusterView:
         warned = False
+        ready_s: float | None = None
         while True:
             view = await query_members(admins, credentials, metadata.cluster)
             formation.update(view)
@@ -352,7 +353,10 @@ async def _monitor_cluster(
             workers.raise_if_all_fail(view, metadata)
             # The first reshard should include the data nodes.
             is_joining = configs[-1].is_data_node and not formation.metadata.formed and not warned
-            if not refused and not is_joining and _is_startup_complete(view, configs[0].node, loop.time() - started_s):
+            if ready_s is None and _all_services_ready(view):
+                ready_s = loop.time()
+            waited_s = 0.0 if ready_s is None else loop.time() - ready_s
+            if not refused and not is_joining and _is_startup_complete(view, configs[0].node, waited_s):
                 return view
             if not warned and loop.time() - started_s > LEADER_WARNING_DELAY_S:
                 _warn_of_slow_start(cluster_dir, metadata, view)
@@ -438,8 +442,8 @@ def _all_services_ready(view: ClusterView) -> bool:
 def _is_startup_complete(view: ClusterView, first_node: int, waited_s: float) -> bool:
     """Return whether the cluster is ready and every node serves clients and knows the leader of each service.
 
-    Slow nodes are ignored after a timeout. `first_node` gets a longer one, because the printed examples use its
-    address.
+    `waited_s` is the time since all services first had a leader. Slow nodes are ignored after a timeout. `first_node`
+    gets a longer one, because the printed examples use its address.
     """
     if not _all_services_ready(view):
         return False
