@@ -95,6 +95,21 @@ def test_write_that_does_not_fit_is_refused_and_blocks_nothing(protocol: str) ->
     assert not harness.violations
 
 
+def test_full_paxos_candidate_does_not_win_entries_that_it_cannot_store(caplog: pytest.LogCaptureFixture) -> None:
+    harness = FaultHarness(protocol="paxos")
+    cluster, full = harness.cluster, harness.follower()
+    harness.inject("full-disk", str(full), 0)
+    change_data(harness, delete=False, paths=PATHS[:55])
+    for _ in range(8):
+        restart = harness.world.crash(harness.wait_for_leader())
+        harness.advance(3)
+        restart()
+        harness.wait_for(lambda: cluster.leader() not in (None, full))
+        harness.advance(1)
+    assert "nothing can be persisted" not in caplog.text
+    assert not harness.violations
+
+
 def test_full_follower_does_not_delay_large_writes() -> None:
     harness = FaultHarness()
     harness.inject("full-disk", str(harness.follower()))

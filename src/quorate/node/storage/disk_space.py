@@ -149,11 +149,7 @@ class DiskSpace:
         if now_ms >= self._next_measure_ms:
             self._next_measure_ms = now_ms + MEASURE_INTERVAL_MS
             self._measure()
-            if (
-                self._wal.is_full
-                and self._usage.available_bytes >= self._wal.segment_bytes
-                and self._wal.try_allocate()
-            ):
+            if self._plan.allocates_spare and self._wal.try_allocate():
                 self._measure()
         self._report(is_due=now_ms >= self._next_report_ms)
         if now_ms >= self._next_report_ms:

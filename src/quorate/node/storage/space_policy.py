@@ -84,6 +84,8 @@ class SpacePlan:
     """See `SpaceLimits.write_bytes`."""
     valid_for_bytes: int
     """The disk must be measured again once the WAL has written this much."""
+    allocates_spare: bool = False
+    """Whether the WAL should retry to allocate its spare segment. That must not take the space of a snapshot."""
 
 
 def plan_space(usage: DiskUsage) -> SpacePlan:
@@ -93,7 +95,9 @@ def plan_space(usage: DiskUsage) -> SpacePlan:
     largest_bytes = max([estimate.last_bytes for estimate in usage.snapshots], default=0)
     log_bytes = sum([estimate.log_bytes for estimate in usage.snapshots])
     # Snapshots are replaced one at a time, but all of them may have to grow before any WAL segment is released.
-    needed_bytes = largest_bytes + log_bytes + small_write_bytes
+    needed_bytes = log_bytes + small_write_bytes
+    # The snapshot after those must fit too, although the active segment has not been released.
+    needed_bytes += max([each.last_bytes + min(each.log_bytes, segment_bytes) for each in usage.snapshots], default=0)
     room_bytes = usage.available_bytes - needed_bytes
     if usage.reserve_bytes < needed_bytes:
         room_bytes -= (
@@ -102,7 +106,8 @@ def plan_space(usage: DiskUsage) -> SpacePlan:
     reserve_bytes = _reserve_bytes(usage, needed_bytes)
     if room_bytes <= 0 or not usage.has_spare_segment or usage.has_refused_data:
         action = SpaceAction.REPLACE_SNAPSHOTS
-        return SpacePlan(SpaceState.FULL, action, needed_bytes, reserve_bytes, 0, segment_bytes // 4)
+        allocates_spare = not usage.has_spare_segment and usage.available_bytes - segment_bytes >= needed_bytes
+        return SpacePlan(SpaceState.FULL, action, needed_bytes, reserve_bytes, 0, segment_bytes // 4, allocates_spare)
     # A long log alone is no reason for an alert, because truncating it frees its space.
     is_low = room_bytes < 2 * segment_bytes or room_bytes + log_bytes < 4 * segment_bytes + largest_bytes // 2
     return SpacePlan(

@@ -46,9 +46,10 @@ def usage(
         pytest.param(usage(10, reserve=100), "FULL", "REPLACE_SNAPSHOTS", id="a WAL segment could take the space"),
         pytest.param(usage(0, reserve=110), "LOW", "TRUNCATE_WAL", id="the reserve counts"),
         pytest.param(usage(40, transient=200), "NORMAL", "NONE", id="files of a running snapshot count"),
-        pytest.param(usage(300, [(100, 100)]), "NORMAL", "TRUNCATE_WAL", id="a long log is no reason for an alert"),
+        pytest.param(usage(330, [(100, 100)]), "NORMAL", "TRUNCATE_WAL", id="a long log is no reason for an alert"),
         pytest.param(usage(300, [(100, 0)] * 5), "NORMAL", "NONE", id="snapshots are replaced one at a time"),
         pytest.param(usage(300, [(100, 40)] * 5), "FULL", "REPLACE_SNAPSHOTS", id="all snapshots may grow"),
+        pytest.param(usage(0, [(100, 10)], reserve=122), "FULL", "REPLACE_SNAPSHOTS", id="must fit twice"),
         pytest.param(usage(1000, has_spare=False), "FULL", "REPLACE_SNAPSHOTS", id="no spare segment"),
         pytest.param(usage(1000, has_refused=True), "FULL", "REPLACE_SNAPSHOTS", id="refused data"),
     ],
@@ -85,6 +86,11 @@ def test_largest_write(free: int, write_bytes: int) -> None:
 @pytest.mark.parametrize(("free", "valid_for_bytes"), [(120, 1), (200, 4), (918, 100)])
 def test_plan_expires_before_writes_use_up_the_room_or_outgrow_the_reserve(free: int, valid_for_bytes: int) -> None:
     assert plan_space(usage(free)).valid_for_bytes == valid_for_bytes
+
+
+@pytest.mark.parametrize(("free", "allocates_spare"), [(117, False), (118, True)])
+def test_spare_segment_does_not_take_the_space_of_a_snapshot(free: int, allocates_spare: bool) -> None:
+    assert plan_space(usage(free, has_spare=False)).allocates_spare is allocates_spare
 
 
 @pytest.mark.parametrize(("free", "fits"), [(219, False), (220, True)])
