@@ -815,7 +815,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     routing_messages.PreparePart(
         prepare=objects_commands.Prepare(objects_commands.Attempt(b"b1", 2, 3), objects_commands.Commit(())), lock_id=4
     ),
-    routing_messages.Vote(refusal=None, is_over_quota=True),
+    routing_messages.Vote(refusal=None, is_over_quota=True, is_disk_full=True),
     routing_messages.ResolveAttempts(outcomes=(objects_commands.Resolve(b"b1", True),)),
     routing_messages.AskOutcome(attempt=objects_commands.Attempt(b"b1", 2, 3)),
     routing_messages.RunTask(

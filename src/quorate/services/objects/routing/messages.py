@@ -332,6 +332,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
     token: SessionToken = NO_TOKEN
     """The session token of the state in which it agreed."""
     is_over_quota: bool = False
+    is_disk_full: bool = False
 
 
 class ResolveAttempts(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):

@@ -417,11 +417,11 @@ def is_cleanup(command: object) -> bool:
     recovery.
     """
     if isinstance(command, Prepare):
-        return _adds_nothing(command.commit)
+        return adds_nothing(command.commit)
     if isinstance(command, Commit):
         if command.completed_tasks and not (command.reads or command.writes or command.results):
             return True  # The outcome of an activity, whose successors replace its task.
-        return _adds_nothing(command) and (bool(command.writes) or command.attempt is not None)
+        return adds_nothing(command) and (bool(command.writes) or command.attempt is not None)
     if isinstance(command, StartAttempt):
         return command.is_renewal
     if isinstance(command, Postpone):
@@ -431,5 +431,6 @@ def is_cleanup(command: object) -> bool:
     )
 
 
-def _adds_nothing(commit: Commit) -> bool:
+def adds_nothing(commit: Commit) -> bool:
+    """Return whether a commit stores no object and no task."""
     return not commit.tasks and all(state is None for _, state in commit.writes)

@@ -73,6 +73,14 @@ class AttemptFailed(Exception):
         """The participant whose quota is exhausted, if that is the cause."""
 
 
+class _DiskFull(Exception):
+    """Raised if a participant has logged nothing, because its disks are full."""
+
+    def __init__(self, shard: ShardId) -> None:
+        super().__init__(shard)
+        self.shard: Final = shard
+
+
 def conflicting_object(refusal: Aborted) -> bytes:
     """Return the key of the object for which a refused command competed with another request, or an empty key."""
     is_conflict = refusal.reason in (AbortReason.CONFLICT, AbortReason.LOCKED) and refusal.slot is None
@@ -230,7 +238,7 @@ class Coordinator:
             decide: Submits the primary's `Commit` for an attempt once, and returns its outcome.
 
         Returns:
-            The outcome of that `Commit`, which is None if it is unknown.
+            The outcome of that `Commit`, which is None if it is unknown, or `DISK_FULL` if a participant is full.
         """
         for shard in parts:
             await self._find_leader(shard)  # No participant should lock its part for an attempt that cannot commit.
@@ -238,6 +246,7 @@ class Coordinator:
         attempt_id = group.random.randrange(0, 1 << 60).to_bytes(8) + group.random.randrange(0, 1 << 60).to_bytes(8)
         attempt = Attempt(attempt_id, primary_slot, max(store.clock_ms, group.wall_ms()) + ATTEMPT_LIFETIME_MS)
         is_committed: bool | None = False
+        participants = tuple(parts)
         self._resolver.begin(attempt)
         try:
             await self._prepare_all(attempt, parts, lock_id)
@@ -246,13 +255,19 @@ class Coordinator:
             if result is not None:
                 is_committed = isinstance(result, int)
             return result
+        except _DiskFull as error:
+            # A `Resolve` for each refused transaction would use up the space that the shard keeps for deletions.
+            participants = tuple([shard for shard in parts if shard != error.shard])
+            return RejectReason.DISK_FULL
         finally:
-            self._resolver.finish(attempt, tuple(parts), is_committed)
+            self._resolver.finish(attempt, participants, is_committed)
 
     async def _prepare_all(self, attempt: Attempt, parts: Mapping[ShardId, Commit], lock_id: int) -> None:
         async def prepare(shard: ShardId, part: Commit) -> None:
             # A duplicate that arrived after `Resolve` would lock the part again, and might be applied twice.
             vote = await self._request(shard, PreparePart(Prepare(attempt, part), lock_id), resend=False)
+            if vote.is_disk_full:
+                raise _DiskFull(shard)
             await self._count_vote(shard, vote)
 
         try:

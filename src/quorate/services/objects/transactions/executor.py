@@ -58,6 +58,7 @@ from quorate.services.objects.store.commands import (
     CachedResult,
     Commit,
     Task,
+    adds_nothing,
     commit_id,
     make_result_key,
     object_key,
@@ -506,6 +507,11 @@ class TransactionExecutor:
         parts: Mapping[ShardId, Commit],
         locks: AdvisoryLocks | None,
     ) -> ApplyResult | RejectReason | None:
+        # The participants must not prepare, and then log an abort, if the decision would not fit.
+        size_bytes = 1 + sum([len(state) for _, state in command.writes if state is not None])
+        if not (self._group.has_space_for(size_bytes) or all(map(adds_nothing, [command, *parts.values()]))):
+            return RejectReason.DISK_FULL
+
         async def decide(attempt: Attempt) -> ApplyResult | RejectReason | None:
             if locks is not None:
                 locks.remote_shards = [shard for shard in locks.remote_shards if shard not in parts]  # They have voted.

@@ -15,6 +15,7 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import ObjectName
+from quorate.services.api import RejectReason
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import TransactionLock
 from quorate.services.objects.execution.commits import CallbackWaiter, Outcome, submit_commit
@@ -133,6 +134,8 @@ class Participant:
             return
         if isinstance(result, int):
             vote.set_result(Vote(None, self._replica.session_token()))
+        elif result is RejectReason.DISK_FULL:
+            vote.set_result(Vote(is_disk_full=True))
         else:
             vote.set_result(Vote(result) if isinstance(result, Aborted) else None)
 

@@ -1,0 +1,70 @@
+"""Tests which commands of the objects service a full disk accepts, and how it refuses a transaction."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from quorate.objects.protocol.slots import key_slot
+from quorate.services.api import RejectReason
+from quorate.services.objects.store.commands import (
+    Attempt,
+    Commit,
+    Decide,
+    Postpone,
+    Prepare,
+    Resolve,
+    RetryTask,
+    StartAttempt,
+    is_cleanup,
+)
+from tests.support.objects_cluster import sharded_cluster
+
+ATTEMPT = Attempt(b"attempt", 0, 0)
+READS = ((b"key", 1),)
+WRITE, DELETION = Commit(READS, ((b"key", b"state"),)), Commit(READS, ((b"key", None),))
+
+
+@pytest.mark.parametrize(
+    ("command", "is_accepted"),
+    [
+        pytest.param(WRITE, False, id="write"),
+        pytest.param(DELETION, True, id="deletion"),
+        pytest.param(Commit(READS, results=((b"id", b"result"),)), False, id="call that stores only its result"),
+        pytest.param(Prepare(ATTEMPT, WRITE), False, id="prepared write"),
+        pytest.param(Prepare(ATTEMPT, DELETION), True, id="prepared deletion"),
+        pytest.param(msgspec.structs.replace(WRITE, attempt=ATTEMPT), False, id="decision that writes"),
+        pytest.param(Commit(READS, attempt=ATTEMPT), True, id="decision that only reads"),
+        pytest.param(Resolve(ATTEMPT.id, True), True, id="outcome of a transaction"),
+        pytest.param(Decide(ATTEMPT), True, id="abort of a transaction"),
+        pytest.param(StartAttempt("task", 1, 7), False, id="start of an activity"),
+        pytest.param(StartAttempt("task", 1, 7, is_renewal=True), True, id="renewal of an activity"),
+        pytest.param(Commit((), completed_tasks=("task",)), True, id="success of an activity"),
+        pytest.param(Postpone("task", 0, attempt_id=7), True, id="failure of an activity"),
+        pytest.param(msgspec.structs.replace(WRITE, completed_tasks=("task",)), False, id="scheduled write"),
+        pytest.param(RetryTask("task"), False, id="retry of a task"),
+    ],
+)
+def test_full_disk_accepts_only_deletions_and_admitted_work(command: object, is_accepted: bool) -> None:
+    assert is_cleanup(command) is is_accepted
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("full_shard", [0, 1])
+def test_transaction_with_a_full_shard_is_refused_and_logs_nothing(full_shard: int) -> None:
+    """One of the two shards is the primary, and the other is a participant."""
+    cluster = sharded_cluster(6, 2)
+    shard_map = cluster.frontend(0).locator.map
+    keys = [next(key for n in range(99) if shard_map.owner(key_slot(key := f"k{n}")) == shard) for shard in (0, 1)]
+    other_leader = cluster.leader_of(1 - full_shard)
+    for node in cluster.replicas(full_shard).keys() - cluster.replicas(1 - full_shard).keys():
+        cluster.nodes.disks[node].capacity_bytes = cluster.nodes.disks[node].used_bytes()
+    cluster.sleep(5)
+    group = cluster.nodes.group(cluster.leader_of(full_shard), shard_map.groups[full_shard])
+    assert group is not None and not group.has_space_for(1)
+    index = group.applied_index
+    for source, target in (keys, keys[::-1]):
+        problem = cluster.move(other_leader, source, target, 0).problem
+        assert problem is not None and RejectReason.DISK_FULL.value in problem.message
+    cluster.sleep(1)
+    assert group.applied_index == index
