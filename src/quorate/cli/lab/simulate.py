@@ -226,7 +226,8 @@ class CountRange(RangeType):
     show_default=True,
     metavar="LIST",
     help="Comma-separated services that the cluster hosts together: zookeeper, etcd, consul, objects, recipes "
-    "(quorate.AsyncClient on the etcd service), or eventual (eventually consistent objects on the objects service). "
+    "(quorate.AsyncClient on the etcd service), eventual (eventually consistent objects on the objects service), "
+    "or small-disks (objects that fill disks of a fixed size; it runs alone). "
     "`all` selects every service.",
 )
 @click.option(
@@ -482,6 +483,8 @@ def _validate_plan(plan: Plan, simulator: SimulatorApi) -> str:
     for name in services:
         if name not in simulator.services:
             return f"unknown service {name!r}; expected one of: {', '.join(simulator.services)}"
+    if "small-disks" in services and len(services) > 1:
+        return "the small-disks workload must run alone, because other workloads never delete their data"
     for name, other in (("etcd", "recipes"), ("objects", "eventual")):
         if name in services and other in services:
             return f"the {name} and {other} workloads cannot run together, because each needs its own {name} service"

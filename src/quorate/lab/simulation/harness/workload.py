@@ -27,6 +27,7 @@ from quorate.lab.simulation.runtime.machine import EPOCH_MS, Machine
 from quorate.lab.simulation.runtime.plan import Plan
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.lab.simulation.runtime.violation import Violation, format_error
+from quorate.node.config.config import StorageConfig
 from quorate.services.sharded import AnyService
 
 WRITE_BURST: Final = "write-burst"
@@ -179,6 +180,8 @@ class SimulatedService:
     """Further counters that such a campaign must reach if it has several shards."""
     create_variant: Callable[[NodeId, StateHashChecker], AnyService] | None = None
     """Like `create`, but with other settings. It takes the place of `create` if `is_variant_seed` says so."""
+    storage: StorageConfig | None = None
+    """The nodes' storage settings, if the workload depends on them."""
 
 
 def is_variant_seed(seed: int) -> bool:
