@@ -95,6 +95,11 @@ def leader_and_follower(server: EtcdApiCluster, program: str) -> tuple[str, str]
     return f"{leader:x}", next(f"{member_id:x}" for member_id in member_ids if member_id != leader)
 
 
+def endpoints_except(server: EtcdApiCluster, member: str, program: str) -> list[str]:
+    statuses = json.loads(etcdctl(server.endpoints, "endpoint", "status", "-w", "json", program=program).stdout)
+    return [each["Endpoint"] for each in statuses if each["Status"]["header"]["member_id"] != int(member, 16)]
+
+
 def test_move_leader_and_member_remove_match_etcd(tmp_path: Path) -> None:
     program, etcdctl_path = str(etcd_35()), str(etcd_35().with_name("etcdctl"))
     sessions = []
@@ -106,6 +111,8 @@ def test_move_leader_and_member_remove_match_etcd(tmp_path: Path) -> None:
             session.run("move-leader {member}")
             assert leader_and_follower(server, etcdctl_path)[0] == follower
             session.run("endpoint health --cluster")
+            # A member of etcd that removes itself may stop before it has responded.
+            session.endpoints = endpoints_except(server, leader, etcdctl_path)
             session.member = leader
             deadline_s = time.monotonic() + 4 * ETCD_HEALTH_INTERVAL_S
             while "unhealthy cluster" in session.run("member remove {member}").stderr and server is etcd:

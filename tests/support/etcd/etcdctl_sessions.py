@@ -81,6 +81,8 @@ class Session:
     def __init__(self, peer: EtcdApiCluster, program: str = "etcdctl") -> None:
         self.peer = peer
         self._program = program
+        self.endpoints: Sequence[str] = ()
+        """If set, `run` uses only these endpoints."""
         self.lease = "0"
         self.member = "0"
         self.base_revision = 0
@@ -102,7 +104,8 @@ class Session:
     def run(self, command: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run a command to completion and record its output."""
         stdin = stdin.format(lease=self.lease, lease_number=int(self.lease, 16), r0=self.base_revision)
-        result = etcdctl(self.peer.endpoints, *self.arguments(command), stdin=stdin, program=self._program)
+        endpoints = self.endpoints or self.peer.endpoints
+        result = etcdctl(endpoints, *self.arguments(command), stdin=stdin, program=self._program)
         self.record(command, f"exit code {result.returncode}", result.stdout, result.stderr)
         if granted := re.match(r"lease ([0-9a-f]+) granted", result.stdout):
             self.lease = granted[1]
