@@ -380,6 +380,7 @@ class GroupManager:
         group = self._groups.pop(group_id, None)
         if group is not None:
             group.stop()
+            group.on_removed()
             self._driver.remove_group(group_id)
             self._frame_decoder.remove_group(group_id)
             tasks = self._snapshot_transfers.remove_group(group_id)

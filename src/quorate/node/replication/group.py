@@ -635,6 +635,11 @@ class ReplicatedGroup:
         self.proposals.reject_pending(RejectReason.STOPPING)
         self.proposals.abandon_in_flight()
 
+    def on_removed(self) -> None:
+        """Report that a stopped replica knows no leader, so that the requests which still hold it go elsewhere."""
+        if self.leadership.leader is not None:
+            self._update_leadership(Leadership(Role.FOLLOWER, None, self.leadership.term))
+
     # --- internals ---------------------------------------------------------------------------
 
     def _update_leadership(self, leadership: Leadership) -> None:
