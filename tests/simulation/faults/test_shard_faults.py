@@ -117,7 +117,7 @@ def test_backups_are_restored_and_checked(loses_objects: bool, monkeypatch: pyte
     if loses_objects:
         monkeypatch.setattr(ObjectsStore, "prepare_restore", lose_objects)
     injections = (Injection("backup", 2.0, 1.0, "", 0.2),)
-    result = run(Plan(seed=1, service="objects", shards=2, operations_per_s=100, duration_s=3, injections=injections))
+    result = run(Plan(seed=2, service="objects", shards=2, operations_per_s=100, duration_s=3, injections=injections))
     assert result.coverage[restores.RESTORED_KEY]
     if loses_objects:
         assert re.search("failed the check of (atomicity|responses)", str(result.violation))

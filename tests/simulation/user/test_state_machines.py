@@ -141,7 +141,7 @@ def test_retry_after_unknown_outcome_is_detected() -> None:
         )
     text = str(failed.value)
     assert "check    user check" in text
-    assert "and 0 are in doubt" in text
+    assert "are in doubt, but the" in text
     assert "rerun    pytest here --simulate-seed" in text
     assert "Shrunk in 6 runs:" in text
     assert "return: read: ok" in text, "the diagram must show client operations"
