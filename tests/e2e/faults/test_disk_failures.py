@@ -358,7 +358,7 @@ def test_follower_with_full_disk_does_not_block_writes_and_catches_up(
     for number in range(600):
         if number % 20 == 0:
             disk.fill()
-        client.create(f"/counted-{number}", b"%d" % number * 200)
+        client.create(f"/counted-{number}", b"%d" % number * 120)  # The other disks must not fill up.
     eventually(lambda: follower.require_status().disk_full, "the follower's disk is full")
     follower.wait_for_log("the disk is full")
     assert follower.require_status().commit_index < cluster.leader().require_status().commit_index
@@ -368,7 +368,7 @@ def test_follower_with_full_disk_does_not_block_writes_and_catches_up(
     assert follower.log_text().count("writes are rejected until there is space") <= 6, "the log must not be flooded"
     reader = cluster.client([follower])
     reader.sync("/")
-    assert reader.get("/counted-599")[0] == b"599" * 200
+    assert reader.get("/counted-599")[0] == b"599" * 120
 
 
 def test_leader_rejects_writes_when_follower_disks_are_full(
