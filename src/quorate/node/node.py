@@ -219,6 +219,7 @@ class Node:
                 service_of=self._service_of,
                 on_received=self._on_snapshot_received,
                 is_member=admission.is_member,
+                admit=self._admit_snapshot,
             ),
             decode_items=frame_decoder.read,
             max_frame_bytes=MAX_PEER_FRAME_BYTES,
@@ -565,6 +566,7 @@ class Node:
     def _build_reconciler(self) -> MembershipReconciler:
         assert self.cluster_frontend is not None
         return MembershipReconciler(
+            space=self.disk_space,
             driver=self._driver,
             config=self.config,
             identity=self._identity,
@@ -905,6 +907,9 @@ class Node:
         except Exception as error:
             self._runtime.fail(error)
         self._notify_routers()
+
+    def _admit_snapshot(self, offer: SnapshotOffer) -> bool:
+        return self.disk_space.admit_snapshot(offer.group, offer.index, offer.size_bytes)
 
     async def _on_snapshot_received(self, peer: int, offer: SnapshotOffer) -> None:
         await self.snapshot_transfers.on_snapshot_received(peer, offer)

@@ -84,8 +84,6 @@ class SnapshotStore:
 
     def __init__(self, disk: Disk, directory: str = "snapshots") -> None:
         self._disk = disk
-        self._rejected: dict[int, SnapshotInfo] = {}
-        """The last snapshot that was offered for each group, if it did not fit."""
         self.directory = directory
         self._partial_count = 0
         self._reserve_path = f"{directory}/{_RESERVE_NAME}"
@@ -164,18 +162,9 @@ class SnapshotStore:
         """Start receiving a snapshot file from a peer. Raises `DiskFullError` if it does not fit, or `OSError`."""
         path = snapshot_path(self.directory, group, index, term, service)
         info = SnapshotInfo(group, index, term, service, size_bytes, path)
-        self._rejected.pop(group, None)
-        try:
-            if 0 < size_bytes - self._disk.free_bytes() <= self.reserve_bytes():
-                self.resize_reserve(0)
-            return SnapshotReceiver(self._disk, self.directory, info, self._new_partial_path(info))
-        except DiskFullError:
-            self._rejected[group] = info
-            raise
-
-    def rejected_indexes(self, min_bytes: int) -> dict[int, int]:
-        """Return the index of each group's last offered snapshot, if it did not fit and is larger than `min_bytes`."""
-        return {group: info.index for group, info in self._rejected.items() if info.size_bytes > min_bytes}
+        if 0 < size_bytes - self._disk.free_bytes() <= self.reserve_bytes():
+            self.resize_reserve(0)
+        return SnapshotReceiver(self._disk, self.directory, info, self._new_partial_path(info))
 
     def open(self, info: SnapshotInfo) -> Generator[bytes]:
         """Yield the snapshot's slices as they were written.

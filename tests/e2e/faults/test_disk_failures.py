@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 
 import pytest
 from kazoo.exceptions import ConnectionLoss, SystemZookeeperError
+from kazoo.handlers.threading import KazooTimeoutError
 
 from quorate.storage.wal.format import BLOCK_HEADER_BYTES, Block
 from quorate.storage.wal.segments import iter_blocks
@@ -271,29 +273,29 @@ def start_on_small_disks(make_cluster: MakeCluster, disks: list[SmallDisk]) -> C
     return make_cluster(settings=SMALL_STORAGE, data_directories=data_dirs).start()
 
 
-def write_until_rejected(client: Any, disks: list[SmallDisk]) -> dict[str, bytes]:
-    """Create znodes until one is rejected because of a full disk, and return the acknowledged ones.
+def write_until_rejected(clients: list[Any], disks: list[SmallDisk]) -> dict[str, bytes]:
+    """Create znodes until all writes have been rejected for a while, and return the acknowledged ones.
 
-    A write that is in flight when a disk fills up may have an unknown outcome, and its connection is closed. A session
-    cannot move to another connection while the disks are full, so in that case this function frees space and fills the
-    disks again.
+    A node that has just become full may accept writes again, because its next snapshot is smaller than it estimated.
     """
     written: dict[str, bytes] = {}
-    for number in range(3000):
-        if number % 20 == 0:
-            for disk in disks:
-                disk.fill()
-        path, data = f"/full-{number:04d}", b"%d" % number * 100
+    last_success_s = time.monotonic()
+    for number in range(10_000):
+        for disk in disks:
+            disk.fill()
+        path, data = f"/full-{number:04d}", b"%04d" % number * 100
+        client = clients[number % len(clients)]
         try:
-            client.create(path, data)
+            # A write in flight may have an unknown outcome when its node fills up, which closes its connection.
+            if client.connected:
+                client.create_async(path, data).get(timeout=scaled(5))
+                written[path], last_success_s = data, time.monotonic()
         except SystemZookeeperError:
-            return written
-        except ConnectionLoss:
-            for disk in disks:
-                disk.free_space()
-            client.retry(client.sync, "/")
-            continue
-        written[path] = data
+            if time.monotonic() > last_success_s + scaled(5):
+                return written
+            pause(0.05)
+        except (ConnectionLoss, KazooTimeoutError):
+            last_success_s = time.monotonic()
     raise AssertionError("the disks are full, but writes still succeed")
 
 
@@ -302,10 +304,13 @@ def test_full_disks_reject_writes_and_serve_reads_until_space_is_freed(
 ) -> None:
     cluster = start_on_small_disks(make_cluster, small_disks)
     states: list[Any] = []
-    client = cluster.client()
-    client.create("/before", b"1")
-    written = write_until_rejected(client, small_disks)
+    # A full follower rejects its own clients' writes although the others have space, so write through each node.
+    clients = [cluster.client([node]) for node in cluster.nodes]
+    clients[0].create("/before", b"1")
+    written = write_until_rejected(clients, small_disks)
     assert written, "some writes must succeed before the disks are full"
+    leader = cluster.leader()
+    client = clients[leader.node]
     client.add_listener(states.append)
 
     # Writes fail repeatedly with a clear error, while the connection stays open and reads still succeed.
@@ -315,10 +320,11 @@ def test_full_disks_reject_writes_and_serve_reads_until_space_is_freed(
         assert client.get("/before")[0] == b"1"
     client.sync("/before")
     assert states == [], "the connection must stay open"
-    leader = cluster.leader()
-    # The leader already rejects writes when both followers are full, which may be before it is.
-    eventually(lambda: leader.require_status().disk_full, "the leader's disk is full")
-    leader.wait_for_log("the disk is full")
+    # Writes stop when a majority is full, which need not include the leader.
+    full = [node for node in cluster.nodes if node.require_status().disk_full]
+    assert len(full) >= 2
+    for node in full:
+        node.wait_for_log("the disk is full")
     backup = cluster.directory / "backup.quorate"
     eventually(lambda: cluster.command("snapshot", "save", str(backup)).returncode == 0, "a backup is saved")
 
@@ -382,7 +388,7 @@ def test_leader_rejects_writes_when_follower_disks_are_full(
     states: list[Any] = []
     client.add_listener(states.append)
     client.create("/before", b"1")
-    written = write_until_rejected(client, follower_disks)
+    written = write_until_rejected([client], follower_disks)
     for _ in range(3):
         with pytest.raises(SystemZookeeperError):
             client.set("/before", b"2")

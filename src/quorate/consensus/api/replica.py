@@ -45,6 +45,13 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """
         return sum(map(len, self.payloads()))
 
+    def backlog_index(self) -> int:
+        """Return the index of this message's first entry if it is already committed, and otherwise 0.
+
+        A quorum has stored such an entry, so a node that is short of disk space may drop the message.
+        """
+        return 0
+
     def inherited_entries(self) -> Sequence[Entry]:
         """Return the entries in this message that the receiver stores only if it wins its election.
 

@@ -120,6 +120,9 @@ class Accept(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Ac
     def payloads(self) -> Sequence[bytes]:
         return [entry.payload for entry in self.entries]
 
+    def backlog_index(self) -> int:
+        return self.entries[0].index if self.entries and self.entries[0].index <= self.commit_index else 0
+
 
 class Accepted(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Accepted"):
     """An acceptor's acknowledgement of the slots from `first_index` to `last_index` (phase 2b).

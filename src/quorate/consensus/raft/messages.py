@@ -66,6 +66,9 @@ class AppendEntries(RaftMessage, frozen=True, array_like=True, gc=False, tag="ra
     def payloads(self) -> Sequence[bytes]:
         return [entry.payload for entry in self.entries]
 
+    def backlog_index(self) -> int:
+        return self.entries[0].index if self.entries and self.entries[0].index <= self.commit_index else 0
+
 
 class AppendEntriesResponse(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.AppendEntriesResponse"):
     """A follower's acknowledgement that its log matches the leader's and is durable up to `match_index`."""

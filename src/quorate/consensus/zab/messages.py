@@ -149,6 +149,9 @@ class Propose(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Pr
     def payloads(self) -> Sequence[bytes]:
         return [entry.payload for entry in self.entries]
 
+    def backlog_index(self) -> int:
+        return self.entries[0].index if self.entries and self.entries[0].index <= self.commit_index else 0
+
 
 class Ping(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Ping"):
     """A ZAB leader's heartbeat, which also probes the follower's log.

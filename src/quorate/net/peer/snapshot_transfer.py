@@ -201,17 +201,21 @@ class SnapshotTransferHandler:
         service_of: Callable[[int], str | None],
         on_received: Callable[[int, SnapshotOffer], Awaitable[None]],
         is_member: Callable[[int], bool] = lambda peer: True,
+        admit: Callable[[SnapshotOffer], bool] = lambda offer: True,
     ) -> None:
         """Create the handler.
 
         `service_of` returns the service of a group that this node runs, and None for any other group.
 
         A peer for which `is_member` is False may send only a small snapshot, such as the membership.
+
+        `admit` decides whether the node has the disk space for a valid offer.
         """
         self._snapshots = snapshots
         self._service_of = service_of
         self._on_received = on_received
         self._is_member = is_member
+        self._admit = admit
         self._decoder = msgspec.msgpack.Decoder(_TransferMessage)
         self._incoming: dict[IncomingSnapshotConnection, _IncomingSnapshot] = {}
         self._rejected: set[IncomingSnapshotConnection] = set()
@@ -253,6 +257,9 @@ class SnapshotTransferHandler:
             self._reject(connection, f"node {peer} is not yet known as a member")
             return
         if not self._supersede(connection, offer):
+            return
+        if not self._admit(offer):
+            self._reject(connection, f"not enough disk space for a snapshot of {offer.size_bytes} bytes")
             return
         _log.info(
             "node %d is sending a snapshot of group %d at index %d, %d bytes",

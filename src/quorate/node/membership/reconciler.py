@@ -22,6 +22,7 @@ from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.quiescence import Quiescence
+from quorate.node.storage.disk_space import DiskSpace
 from quorate.services.membership.commands import (
     AnyCommand,
     BindIncarnation,
@@ -74,6 +75,7 @@ class MembershipReconciler:
         frontend: ClusterFrontend,
         groups: Mapping[int, ReplicatedGroup],
         quiescence: Quiescence,
+        space: DiskSpace,
         founding_records: Sequence[GroupRecord],
         connected_incarnation: Callable[[NodeId], str | None],
         newest_membership_version: Callable[[], int],
@@ -88,6 +90,7 @@ class MembershipReconciler:
         self._frontend = frontend
         self._groups = groups
         self._quiescence = quiescence
+        self._space = space
         self._founding_records = sorted(founding_records, key=lambda record: record.group)
         self._connected_incarnation = connected_incarnation
         """Returns the incarnation with which a peer is connected, or None if it is not connected."""
@@ -141,12 +144,16 @@ class MembershipReconciler:
                 self._submit(report, now_ms)
         elif replica.configuration().version <= target_version:
             self._quiescence.keep_awake(group.group_id)
-            effects = self._driver.step(group.group_id, ChangeMembers(store.group_configuration(group.group_id)))
-            self._log_rejection(group, target_version, effects.rejected)
+            target = store.group_configuration(group.group_id)
+            if self._space.can_change_voters(group, target.voters):
+                rejection = self._driver.step(group.group_id, ChangeMembers(target)).rejected
+                reason = "" if rejection is None or rejection is Rejection.CHANGE_IN_PROGRESS else rejection.value
+            else:
+                reason = "too few of its voters have the disk space to catch up; delete data or grow their volumes"
+            self._log_rejection(group, target_version, reason)
 
-    def _log_rejection(self, group: ReplicatedGroup, version: int, rejection: Rejection | None) -> None:
+    def _log_rejection(self, group: ReplicatedGroup, version: int, reason: str) -> None:
         """Log why a group cannot move to the target configuration, once for each version and reason."""
-        reason = "" if rejection is None or rejection is Rejection.CHANGE_IN_PROGRESS else rejection.value
         if reason and self._logged_rejections.get(group.group_id) != (version, reason):
             self._logged_rejections[group.group_id] = (version, reason)
             _log.info(

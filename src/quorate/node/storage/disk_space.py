@@ -3,8 +3,9 @@
 A node that is short of space reports its limits to its peers. A leader must not accept a command that no quorum can
 store, because its client would wait, and the entry would block the deletions behind it.
 
-A full follower keeps storing the leader's entries while they fit into its WAL, because they may be deletions. After
-that it drops them, and asks the leader for a snapshot that fits (see `snapshot_transfers`).
+A full follower keeps storing a group's entries if the group needs it for a quorum, because they are then deletions or
+admitted work. It drops the entries of other groups, and asks their leaders for snapshots that fit (see
+`snapshot_transfers`).
 """
 
 from __future__ import annotations
@@ -12,17 +13,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from quorate.consensus.api.quorums import Majority, Quorum, ThresholdQuorum
 from quorate.consensus.api.records import Entry
-from quorate.consensus.api.replica import Message, NodeId, Role
+from quorate.consensus.api.replica import Message, NodeId, Role, Status
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import DiskStatus
 from quorate.node.replication.space_limits import NO_LIMITS, UNLIMITED_BYTES, SpaceLimits
 from quorate.node.storage.space_policy import (
+    AMPLE_BYTES,
     DiskUsage,
     SnapshotEstimate,
     SpaceAction,
@@ -30,6 +33,7 @@ from quorate.node.storage.space_policy import (
     fits_backup,
     leader_rank,
     negligible_bytes,
+    optional_snapshot_bytes,
     plan_space,
 )
 from quorate.storage.disk.api import Disk
@@ -42,19 +46,34 @@ RECORD_BYTES_FACTOR: Final = 2
 """This multiple of a payload's size is an upper bound on the size of its records."""
 MAX_RECORD_OVERHEAD_BYTES: Final = 128
 """An upper bound on the headers of an entry's record and block."""
+MAX_BACKLOG_ENTRIES: Final = 1000
+"""A follower that lacks more entries than this counts as lacking all of the group's data, which is cheaper to find."""
+COMMIT_WAIT_MS: Final = 2000
+"""If a leader still sends refused entries as uncommitted after this time, it needs this node, whatever peers report."""
 MEASURE_INTERVAL_MS: Final = 250
 REPORT_INTERVAL_MS: Final = 1000
 """Unchanged limits are repeated this often, because a peer discards them whenever a connection closes."""
 WARNING_INTERVAL_MS: Final = 60_000
+RECOVERY_LOG_DELAY_MS: Final = 3000
+"""Near the limit, each snapshot makes room for a few more writes. The log omits recoveries that are this short."""
 TRANSFER_INTERVAL_MS: Final = 1000
 """The delay before each attempt to transfer leadership. Equal disks fill together, and peers need time to report it."""
 
 
 class _Refusal(NamedTuple):
-    """A leader's entries that the WAL could not hold, with the group's term and last index at that time."""
+    """A leader's entries that did not fit, with the group's term and last index at that time."""
 
     position: tuple[int, int]
     size_bytes: int
+    since_ms: int
+
+
+class _Offer(NamedTuple):
+    """The last snapshot that a leader has offered for a group."""
+
+    last_index: int
+    size_bytes: int
+    is_accepted: bool
 
 
 class DiskSpace:
@@ -81,22 +100,31 @@ class DiskSpace:
         self._schedule = schedule
         self._voters: tuple[NodeId, ...] = ()
         self._quorums: tuple[Quorum | ThresholdQuorum, ...] = ()
-        self._usage = DiskUsage(4 * UNLIMITED_BYTES + 16 * wal.segment_bytes, 0, 0, wal.segment_bytes, True, ())
+        self._usage = DiskUsage(AMPLE_BYTES + 16 * wal.segment_bytes, 0, 0, wal.segment_bytes, True, 0, ())
         """The last measurement. The disk counts as large until the first one."""
         self._plan = plan_space(self._usage)
         self._measure_at_bytes = self._plan.valid_for_bytes
         """The value of `WriteAheadLog.written_bytes` at which the plan expires."""
+        self._admitted_bytes = 0
+        """The size of the leaders' entries that have been admitted since the last measurement."""
         self._refusals: dict[int, _Refusal] = {}
+        self._offers: dict[int, _Offer] = {}
+        """The snapshots that the groups still lack. A rejected one outlasts its replica, to prevent another move."""
+        self._backlog_indexes: dict[int, int] = {}
+        """For each group, the last nonzero `Message.backlog_index` of entries that exceeded the optional space."""
         self._inherited: dict[int, tuple[int, dict[int, int]]] = {}
         """For each group, the term of this node's campaign, and the sizes of the entries that it stores if it wins."""
         self._peer_limits: dict[NodeId, SpaceLimits] = {}
         """The limits of the connected peers that have any."""
         self._reported_limits = NO_LIMITS
         self._logged_state = SpaceState.NORMAL
+        self._now_ms = 0
+        """The time of the last tick."""
         self._next_measure_ms = 0
         self._next_report_ms = 0
         self._next_transfer_ms = 0
         self._next_warning_ms = 0
+        self._recovered_at_ms = 0
 
     # --- this node ---------------------------------------------------------------------------
 
@@ -121,16 +149,16 @@ class DiskSpace:
     def fits_backup(self, groups: Iterable[ReplicatedGroup]) -> bool:
         """Return whether a backup may write new snapshots of these groups to the disk."""
         self._measure()
-        return not self.is_full() and fits_backup(self._usage, [_estimate(group) for group in groups])
+        return not self.is_full() and fits_backup(self._usage, [self._estimate(group) for group in groups])
 
     def has_rejected_snapshot(self) -> bool:
         """Return whether a peer has offered a snapshot that still would not fit."""
-        return bool(self._snapshots.rejected_indexes(self.available_bytes()))
+        return any(map(self._lacks_snapshot_space, self._offers))
 
     def wanted_snapshot_bytes(self, group: ReplicatedGroup) -> int:
         """Return the size of the largest snapshot from the group's leader that would help this node, or 0."""
-        available_bytes = self.available_bytes()
-        if group.group_id in self._refusals or self._lacks_snapshot(group):
+        available_bytes = self._max_snapshot_bytes(group.group_id)
+        if group.group_id in self._refusals or self._lacks_snapshot_space(group.group_id):
             return available_bytes
         if not self._wal.is_full:
             return 0
@@ -146,6 +174,7 @@ class DiskSpace:
 
     def tick(self, now_ms: int) -> None:
         """Measure the disk if that is due, and act on a change of its state. Raises `WalSyncError`."""
+        self._now_ms = now_ms
         if now_ms >= self._next_measure_ms:
             self._next_measure_ms = now_ms + MEASURE_INTERVAL_MS
             self._measure()
@@ -154,8 +183,11 @@ class DiskSpace:
         self._report(is_due=now_ms >= self._next_report_ms)
         if now_ms >= self._next_report_ms:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
-        if self.state() is not self._logged_state:
+        if self.is_full():
+            self._recovered_at_ms = now_ms + RECOVERY_LOG_DELAY_MS
+        else:
             self._next_transfer_ms = now_ms + TRANSFER_INTERVAL_MS
+        if self.state() is not self._logged_state and (self.is_full() or now_ms >= self._recovered_at_ms):
             self._log_state(now_ms)
 
     def _log_state(self, now_ms: int) -> None:
@@ -173,16 +205,21 @@ class DiskSpace:
             self._next_warning_ms = now_ms + WARNING_INTERVAL_MS
             _log.warning("disk space is low: %s", sizes)
 
-    def _measure(self) -> None:
-        """Replace the plan, and resize the reserve accordingly. After an error, the next measurement tries again."""
-        wal, snapshots = self._wal, self._snapshots
-        self._refusals = {
-            group_id: refusal
-            for group_id, refusal in self._refusals.items()
-            if group_id in self._groups
-            and _position(self._groups[group_id]) == refusal.position
-            and not wal.can_hold(refusal.size_bytes)
+    def _measure(self, incoming_bytes: int = 0) -> None:
+        """Replace the plan, and resize the reserve accordingly. After an error, the next measurement tries again.
+
+        `incoming_bytes` is the size of admitted entries that are not in a log yet.
+        """
+        wal, snapshots, groups = self._wal, self._snapshots, self._groups
+        self._admitted_bytes = 0
+        self._offers = {
+            group_id: offer
+            for group_id, offer in self._offers.items()
+            if (groups[group_id].applied_index < offer.last_index if group_id in groups else not offer.is_accepted)
         }
+        estimates = [*map(self._estimate, groups.values()), *self._estimate_local_snapshots()]
+        if incoming_bytes:
+            estimates.append(SnapshotEstimate(0, 2 * incoming_bytes))  # It needs space in the WAL too.
         with suppress(OSError):
             self._usage = DiskUsage(
                 free_bytes=self._disk.free_bytes(),
@@ -190,22 +227,37 @@ class DiskSpace:
                 transient_bytes=snapshots.transient_bytes() + wal.size_bytes() - wal.retained_bytes(),
                 segment_bytes=wal.segment_bytes,
                 has_spare_segment=not wal.is_full,
-                snapshots=[_estimate(group) for group in self._groups.values()] + self._estimate_local_snapshots(),
-                has_refused_data=bool(self._refusals) or any(map(self._lacks_snapshot, self._groups.values())),
+                wal_bytes=wal.retained_bytes(),
+                snapshots=estimates,
             )
             self._plan = plan_space(self._usage)
+            self._refusals = {
+                group_id: refusal
+                for group_id, refusal in self._refusals.items()
+                if group_id in groups
+                and _position(groups[group_id]) == refusal.position
+                and not self._fits_entries(groups[group_id], refusal.size_bytes)
+            }
+            if self._refusals or any(map(self._lacks_snapshot_space, groups)):
+                self._usage = replace(self._usage, has_refused_data=True)
+                self._plan = plan_space(self._usage)
             if self._plan.reserve_bytes != self._usage.reserve_bytes:
                 snapshots.resize_reserve(self._plan.reserve_bytes)
         self._measure_at_bytes = wal.written_bytes + self._plan.valid_for_bytes
+
+    def _estimate(self, group: ReplicatedGroup) -> SnapshotEstimate:
+        # Counting the unapplied entries is not worth its cost on a large disk.
+        unapplied = group.replica.log_after(group.applied_index).entries if self._plan.reserve_bytes else ()
+        if (offer := self._offers.get(group.group_id)) is not None and offer.is_accepted:
+            # A partial file counts as available space, so the growth counts as needed until the file is complete.
+            growth_bytes = 0 if group.is_installing() else max(0, offer.size_bytes - group.snapshot_bytes)
+            return SnapshotEstimate(offer.size_bytes, growth_bytes + _payload_bytes(unapplied))
+        return SnapshotEstimate(group.snapshot_bytes, group.bytes_since_snapshot + _payload_bytes(unapplied))
 
     def _measure_if_outdated(self) -> None:
         if self._wal.written_bytes > self._measure_at_bytes:
             self._measure()
             self._report(is_due=False)
-
-    def _lacks_snapshot(self, group: ReplicatedGroup) -> bool:
-        index = self._snapshots.rejected_indexes(self.available_bytes()).get(group.group_id)
-        return index is not None and group.applied_index < index and not group.is_installing()
 
     def _local_limits(self) -> SpaceLimits:
         write_bytes = 0 if self.is_full() else self._plan.write_bytes
@@ -215,10 +267,10 @@ class DiskSpace:
             return SpaceLimits(write_bytes, write_bytes)
         return SpaceLimits(write_bytes, max(write_bytes, self._wal.preallocated_bytes() // RECORD_BYTES_FACTOR))
 
-    # --- entries from peers ------------------------------------------------------------------
+    # --- data from peers ---------------------------------------------------------------------
 
     def admit(self, group: ReplicatedGroup, message: Message) -> bool:
-        """Return whether the WAL can persist the entries of a peer's message, together with those admitted before."""
+        """Return whether this node stores the entries of a peer's message, together with those admitted before."""
         if not (payload_bytes := message.payload_bytes()):
             entries = message.inherited_entries()
             return not entries or self._admit_inherited(group, entries)
@@ -226,11 +278,68 @@ class DiskSpace:
         # The bound must be tight. If a quorum refuses an entry that the leader has stored, no deletion can commit.
         size_bytes = payload_bytes + MAX_RECORD_OVERHEAD_BYTES * len(message.payloads())
         size_bytes = min(size_bytes, RECORD_BYTES_FACTOR * payload_bytes)
-        if self._wal.admit(size_bytes):
-            return True
-        if not self._wal.can_hold(size_bytes):
-            self._refusals[group.group_id] = _Refusal(_position(group), size_bytes)
-        return False
+        if self._admitted_bytes + size_bytes > self._plan.optional_bytes:
+            if self._admitted_bytes:
+                self._measure()
+            if index := message.backlog_index():
+                self._backlog_indexes[group.group_id] = index
+        refusal = self._refusals.get(group.group_id)
+        since_ms = self._now_ms if refusal is None else refusal.since_ms
+        if not self._fits_entries(group, size_bytes, waited_ms=self._now_ms - since_ms):
+            self._refusals[group.group_id] = _Refusal(_position(group), size_bytes, since_ms)
+            self._report(is_due=False)
+            return False
+        if not self._wal.admit(size_bytes):
+            return False
+        self._admitted_bytes += size_bytes
+        if self._admitted_bytes > self._plan.valid_for_bytes:
+            # The leader must learn the new limits before the acknowledgement lets it accept further writes.
+            self._measure(size_bytes)
+            self._report(is_due=False)
+        return True
+
+    def admit_snapshot(self, group_id: int, index: int, size_bytes: int) -> bool:
+        """Return whether this node stores a snapshot that a leader offers."""
+        self._offers.pop(group_id, None)
+        self._measure()
+        is_accepted = size_bytes <= self._max_snapshot_bytes(group_id)
+        self._offers[group_id] = _Offer(index, size_bytes, is_accepted)
+        self._measure()
+        self._report(is_due=False)
+        return is_accepted
+
+    def _fits_entries(self, group: ReplicatedGroup, size_bytes: int, waited_ms: int = 0) -> bool:
+        """Return whether the WAL can hold a leader's entries, and the policy allows that if they are optional."""
+        if size_bytes > self._plan.optional_bytes:
+            if self._backlog_indexes.get(group.group_id, 0) > group.replica.status().commit_index:
+                is_needed = self._is_needed(group, 0)  # A quorum has already stored them.
+            else:
+                is_needed = waited_ms >= COMMIT_WAIT_MS or self._is_needed(group, size_bytes)
+            if not is_needed:
+                return False
+        return self._wal.can_hold(size_bytes)
+
+    def _max_snapshot_bytes(self, group_id: int) -> int:
+        group = self._groups.get(group_id)
+        if group is not None and self._is_needed(group, 0):
+            return self.available_bytes()
+        current = SnapshotEstimate(0, 0) if group is None else self._estimate(group)
+        others = [self._estimate(other) for other in self._groups.values() if other is not group]
+        return optional_snapshot_bytes(self._usage, current, others + self._estimate_local_snapshots())
+
+    def _lacks_snapshot_space(self, group_id: int) -> bool:
+        offer = self._offers.get(group_id)
+        return offer is not None and not offer.is_accepted and offer.size_bytes > self._max_snapshot_bytes(group_id)
+
+    def _is_needed(self, group: ReplicatedGroup, size_bytes: int) -> bool:
+        """Return whether the group's data is not optional here, because no quorum of peers has this much space.
+
+        The cluster group's data is small, and is never optional.
+        """
+        peers = [
+            peer for peer in self._available_peers() if self._peer_limits.get(peer, NO_LIMITS).write_bytes >= size_bytes
+        ]
+        return group.group_id == CLUSTER_GROUP or not self._has_quorum(group, peers)
 
     def _admit_inherited(self, group: ReplicatedGroup, entries: Sequence[Entry]) -> bool:
         """Return whether a candidate could store these entries too. If not, it must lose the election.
@@ -271,6 +380,11 @@ class DiskSpace:
             if self._has_quorum(group, reachable):
                 voters &= reachable
         limits = {node: self._peer_limits.get(node, NO_LIMITS) for node in voters}
+        if group.is_ready_leader():
+            status = group.replica.status()
+            for peer in voters & self._peer_limits.keys():
+                backlog_bytes = _backlog_bytes(group, status, peer)
+                limits[peer] = SpaceLimits(*[max(0, limit_bytes - backlog_bytes) for limit_bytes in limits[peer]])
         leader = NO_LIMITS if group.leadership.leader is None else limits.get(group.leadership.leader, NO_LIMITS)
         write_bytes = self._quorum_bytes(group, {node: each.write_bytes for node, each in limits.items()})
         cleanup_bytes = self._quorum_bytes(group, {node: each.cleanup_bytes for node, each in limits.items()})
@@ -279,13 +393,26 @@ class DiskSpace:
             min(local.cleanup_bytes, leader.cleanup_bytes, cleanup_bytes),
         )
 
+    def can_change_voters(self, group: ReplicatedGroup, voters: Collection[NodeId]) -> bool:
+        """On a leader, return whether a majority of these voters has the group's log, or the space to catch up.
+
+        A configuration takes effect at once. If its quorum could not store it, no deletion would ever commit.
+        """
+        status, uncommitted_bytes = group.replica.status(), group.replica.uncommitted_bytes()
+        lacking_space = [
+            peer
+            for peer, limits in self._peer_limits.items()
+            if peer in voters and _backlog_bytes(group, status, peer) + uncommitted_bytes > limits.write_bytes
+        ]
+        return 2 * len(lacking_space) < len(voters) or {*voters} == {*status.voters}
+
     def full_peers(self) -> frozenset[NodeId]:
         """Return the connected peers whose disk is full."""
         return frozenset([peer for peer, limits in self._peer_limits.items() if not limits.write_bytes])
 
     def due_transfers(self, now_ms: int) -> list[tuple[ReplicatedGroup, NodeId]]:
         """Return each group that this full node should stop leading, with a successor that has more space."""
-        if self._logged_state is not SpaceState.FULL or now_ms < self._next_transfer_ms:
+        if not self.is_full() or now_ms < self._next_transfer_ms:
             return []
         self._next_transfer_ms = now_ms + TRANSFER_INTERVAL_MS
         segment_bytes = self._wal.segment_bytes
@@ -354,8 +481,19 @@ class DiskSpace:
             self._schedule()
 
 
-def _estimate(group: ReplicatedGroup) -> SnapshotEstimate:
-    return SnapshotEstimate(group.snapshot_bytes, group.bytes_since_snapshot + group.replica.uncommitted_bytes())
+def _backlog_bytes(group: ReplicatedGroup, status: Status, peer: NodeId) -> int:
+    """Return the size of the committed data that a follower must store before it can acknowledge a new entry."""
+    match_index = status.match_indexes.get(peer, 0)
+    count = status.commit_index - match_index
+    if count <= 0:
+        return 0
+    if count > MAX_BACKLOG_ENTRIES or match_index < max(group.snapshot_index, status.first_index - 1):
+        return group.snapshot_bytes + group.bytes_since_snapshot
+    return _payload_bytes(group.replica.log_after(match_index).entries[:count])
+
+
+def _payload_bytes(entries: Sequence[Entry]) -> int:
+    return sum([len(entry.payload) for entry in entries])
 
 
 def _position(group: ReplicatedGroup) -> tuple[int, int]:

@@ -9,6 +9,9 @@ still holds two reserves:
   was already admitted (see `ShrinkableStore`).
 
 A full node can then always log deletions, take a snapshot and truncate its WAL, and repeat that until writes resume.
+
+A group goes on without a full follower if a quorum has space. Its data is then *optional* for that follower, which
+stores it only while both reserves stay intact, because another group may need the follower for its deletions.
 """
 
 from __future__ import annotations
@@ -16,9 +19,12 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from quorate.node.replication.space_limits import UNLIMITED_BYTES, SpaceLimits
+
+AMPLE_BYTES: Final = 4 << 30
+"""A disk with this much to spare has no reserve file. The node has time to create one if another program fills it."""
 
 
 class SpaceState(enum.Enum):
@@ -60,6 +66,8 @@ class DiskUsage:
     segment_bytes: int
     has_spare_segment: bool
     """False if the WAL has failed to allocate its next segment."""
+    wal_bytes: int
+    """The size of the WAL segments that have not been released."""
     snapshots: Sequence[SnapshotEstimate]
     has_refused_data: bool = False
     """Whether a leader's entries or snapshot did not fit, and the node still lacks them."""
@@ -68,6 +76,11 @@ class DiskUsage:
     def available_bytes(self) -> int:
         """The space for snapshots and for the growth of the WAL."""
         return self.free_bytes + self.reserve_bytes + self.transient_bytes
+
+    @property
+    def snapshot_space_bytes(self) -> int:
+        """The part of `available_bytes` that remains once the WAL has two segments, without which it cannot rotate."""
+        return self.available_bytes - max(0, 2 * self.segment_bytes - self.wal_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +95,11 @@ class SpacePlan:
     """The size that the reserve file should have."""
     write_bytes: int
     """See `SpaceLimits.write_bytes`."""
+    optional_bytes: int
+    """The size of the optional entries that a follower may store."""
     valid_for_bytes: int
     """The disk must be measured again once the WAL has written this much."""
-    allocates_spare: bool = False
+    allocates_spare: bool
     """Whether the WAL should retry to allocate its spare segment. That must not take the space of a snapshot."""
 
 
@@ -94,42 +109,72 @@ def plan_space(usage: DiskUsage) -> SpacePlan:
     small_write_bytes = segment_bytes // 8
     largest_bytes = max([estimate.last_bytes for estimate in usage.snapshots], default=0)
     log_bytes = sum([estimate.log_bytes for estimate in usage.snapshots])
-    # Snapshots are replaced one at a time, but all of them may have to grow before any WAL segment is released.
-    needed_bytes = log_bytes + small_write_bytes
-    # The snapshot after those must fit too, although the active segment has not been released.
-    needed_bytes += max([each.last_bytes + min(each.log_bytes, segment_bytes) for each in usage.snapshots], default=0)
-    room_bytes = usage.available_bytes - needed_bytes
-    if usage.reserve_bytes < needed_bytes:
-        room_bytes -= (
-            segment_bytes  # Until the reserve has grown, the next WAL segment could take the snapshot's space.
-        )
-    reserve_bytes = _reserve_bytes(usage, needed_bytes)
+    # Snapshots are replaced one at a time, but all of them may have to grow before any WAL segment is released. The
+    # snapshot after those must fit too, although the active segment has not been released.
+    snapshot_bytes = log_bytes
+    snapshot_bytes += max([each.last_bytes + min(each.log_bytes, segment_bytes) for each in usage.snapshots], default=0)
+    # The last write is accepted with one byte of room, and is then stored in two successive snapshots.
+    last_write_bytes = 2 * small_write_bytes
+    needed_bytes = snapshot_bytes + last_write_bytes + small_write_bytes
+    room_bytes = usage.snapshot_space_bytes - needed_bytes
+    # A follower goes a little beyond the limit for writes, so that it keeps up with peers that have equal disks.
+    optional_bytes = max(0, min(small_write_bytes, (room_bytes + last_write_bytes) // 2), room_bytes // 3)
+    if usage.reserve_bytes + usage.transient_bytes < needed_bytes:
+        # Until the reserve has grown, the next WAL segment could take the snapshot's space.
+        room_bytes -= segment_bytes
+    reserve_bytes = _reserve_bytes(usage, needed_bytes, snapshot_bytes)
     if room_bytes <= 0 or not usage.has_spare_segment or usage.has_refused_data:
-        action = SpaceAction.REPLACE_SNAPSHOTS
-        allocates_spare = not usage.has_spare_segment and usage.available_bytes - segment_bytes >= needed_bytes
-        return SpacePlan(SpaceState.FULL, action, needed_bytes, reserve_bytes, 0, segment_bytes // 4, allocates_spare)
+        return SpacePlan(
+            state=SpaceState.FULL,
+            action=SpaceAction.REPLACE_SNAPSHOTS,
+            needed_bytes=needed_bytes,
+            reserve_bytes=reserve_bytes,
+            write_bytes=0,
+            optional_bytes=optional_bytes,
+            valid_for_bytes=negligible_bytes(segment_bytes),
+            allocates_spare=not usage.has_spare_segment and usage.available_bytes - segment_bytes >= snapshot_bytes,
+        )
     # A long log alone is no reason for an alert, because truncating it frees its space.
     is_low = room_bytes < 2 * segment_bytes or room_bytes + log_bytes < 4 * segment_bytes + largest_bytes // 2
     return SpacePlan(
-        SpaceState.LOW if is_low else SpaceState.NORMAL,
+        state=SpaceState.LOW if is_low else SpaceState.NORMAL,
         # Start while there is still room for the writes that arrive during the snapshot.
-        SpaceAction.TRUNCATE_WAL if room_bytes < 2 * segment_bytes + log_bytes else SpaceAction.NONE,
-        needed_bytes,
-        reserve_bytes,
+        action=SpaceAction.TRUNCATE_WAL if room_bytes < 2 * segment_bytes + log_bytes else SpaceAction.NONE,
+        needed_bytes=needed_bytes,
+        reserve_bytes=reserve_bytes,
         # A write is stored in the WAL and in the next snapshot, and another leader may send one at the same time.
-        min(UNLIMITED_BYTES, max(small_write_bytes, (room_bytes - segment_bytes) // 3)),
-        min(segment_bytes // 4, room_bytes // 2) if reserve_bytes else room_bytes // 8,
+        write_bytes=min(UNLIMITED_BYTES, max(small_write_bytes, (room_bytes - segment_bytes) // 3)),
+        optional_bytes=optional_bytes,
+        valid_for_bytes=min(segment_bytes // 4, room_bytes // 2) if reserve_bytes else room_bytes // 8,
+        allocates_spare=False,
     )
 
 
-def _reserve_bytes(usage: DiskUsage, needed_bytes: int) -> int:
+def optional_snapshot_bytes(usage: DiskUsage, current: SnapshotEstimate, others: Sequence[SnapshotEstimate]) -> int:
+    """Return the size of the largest optional snapshot that may replace the data of one group.
+
+    Afterwards, the node must still be able to replace every snapshot, or at least store no more than before.
+
+    Args:
+        usage: The disk's measurements.
+        current: The group's data on this node.
+        others: The data of the node's other groups.
+    """
+    budget_bytes = usage.snapshot_space_bytes + current.last_bytes - sum([other.log_bytes for other in others])
+    budget_bytes -= negligible_bytes(usage.segment_bytes)
+    largest_bytes = max([other.last_bytes + other.log_bytes for other in others], default=0)
+    replaceable_bytes = min(budget_bytes // 2, budget_bytes - largest_bytes)
+    return min(usage.available_bytes, max(replaceable_bytes, current.last_bytes + current.log_bytes))
+
+
+def _reserve_bytes(usage: DiskUsage, needed_bytes: int, snapshot_bytes: int) -> int:
     segment_bytes, current_bytes = usage.segment_bytes, usage.reserve_bytes
-    if usage.available_bytes > 4 * needed_bytes + 16 * segment_bytes:
+    if usage.available_bytes > 4 * needed_bytes + AMPLE_BYTES:
         return 0
     # The extra half segment lets writes resume after deletions, even if another program has taken all free space.
     wanted_bytes = needed_bytes + segment_bytes // 2
     owned_bytes = usage.free_bytes + current_bytes
-    if not usage.has_spare_segment and owned_bytes - segment_bytes >= needed_bytes:
+    if not usage.has_spare_segment and owned_bytes - segment_bytes >= snapshot_bytes:
         return min(wanted_bytes, owned_bytes - segment_bytes)
     if wanted_bytes <= current_bytes:
         # Keep a moderate excess, so that the file is not resized after every snapshot.

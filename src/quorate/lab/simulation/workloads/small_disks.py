@@ -2,8 +2,8 @@
 
 The clients go through each cycle together:
 
-1. They write documents of varied sizes, alone and in transactions, until the cluster has refused every write for
-   `FULL_AFTER_S`, or many for `MAX_FILL_S`. Meanwhile, an operator may start a reshard, and cancel it at the end.
+1. They write documents of varied sizes, alone, in transactions and with activities, until the cluster has refused
+   every write for `FULL_AFTER_S`, or many for `MAX_FILL_S`. Meanwhile, an operator may start a reshard, and cancel it.
 2. Each reads its documents on their leaders, which must have every acknowledged write and no lock, and deletes them.
 3. Each writes one more document.
 
@@ -14,9 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -33,6 +32,7 @@ from quorate.lab.simulation.workloads.objects.observed_store import ObservedStor
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.lab.simulation.workloads.objects_transport import RETRY_DELAY_S, SimulatedObjects
 from quorate.node.config.config import StorageConfig
+from quorate.objects.model.activity import activity
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
 from quorate.objects.model.transaction import Transaction, transaction
@@ -49,15 +49,24 @@ CAPACITY_SEGMENTS: Final = (8, 40)
 MAX_DOCUMENT_BYTES: Final = SEGMENT_BYTES // 4
 MAX_LARGE_DOCUMENT_BYTES: Final = 4 * SEGMENT_BYTES
 LARGE_PROBABILITY: Final = 0.02
+ACTIVITY_PROBABILITY: Final = 0.05
 REQUEST_TIMEOUT_S: Final = 0.4
+REFUSED_DELAY_S: Final = 1.0
+"""The longest pause after a refusal."""
 FULL_AFTER_S: Final = 4.0
 MAX_FILL_S: Final = 10.0
 """The time from the first refusal. Shards on other disks can go on accepting writes for much longer."""
 CYCLES: Final = 2
 """Deleted objects leave cached results behind for minutes, so many cycles would fill the smallest disks for good."""
+STEPS: Final = 3
 READ_DEADLINE_S: Final = 8.0
 """A read may wait for a leadership transfer, and for the locks of a transaction whose coordinator has timed out."""
 RECOVERY_DEADLINE_S: Final = 30.0
+
+
+@activity
+async def send_copy() -> None:
+    await asyncio.sleep(1)  # The disks may fill up meanwhile.
 
 
 class Document(Object):
@@ -68,6 +77,10 @@ class Document(Object):
     def write(self, size_bytes: int) -> None:
         self.text = "x" * size_bytes
 
+    def publish(self, size_bytes: int) -> None:
+        self.write(size_bytes)
+        self.later().run(send_copy)
+
 
 @transaction
 async def write_all(t: Transaction, keys: list[str], size_bytes: int) -> None:
@@ -76,7 +89,7 @@ async def write_all(t: Transaction, keys: list[str], size_bytes: int) -> None:
 
 
 def _make_service(node: NodeId, checker: StateHashChecker) -> ShardedService:
-    code = UserCode([Document, write_all])
+    code = UserCode([Document, write_all, send_copy])
     service = make_service(lambda: simulated_worker(code, ProcessBehavior()), HttpListener)
     return replace(service, create_store=lambda shard: ObservedStore(checker, node, shard))
 
@@ -94,7 +107,7 @@ class _SmallDisks:
         """The time of the first refusal for lack of space since `_last_write_s`."""
         self._first_refusal_s = math.inf
         self._full_cycles = 0
-        self._barrier_counts = [0] * (2 * CYCLES)
+        self._barrier_counts = [0] * (STEPS * CYCLES)
         for node in self._world.cluster.all_node_ids:
             self._world.fault_state.fill_disk(node, int(self._random.uniform(*CAPACITY_SEGMENTS) * SEGMENT_BYTES))
 
@@ -106,20 +119,18 @@ class _SmallDisks:
         return f"nodes {full} are still full" if full else ""
 
     async def _run_client(self, client: ClientWorld) -> None:
-        async with AsyncExitStack() as stack:
-            nodes = [
-                await stack.enter_async_context(
-                    SimulatedObjects([server], client.random, timeout=REQUEST_TIMEOUT_S, wall_clock=client.wall_clock)
-                )
-                for server in client.servers[: self._workload.plan.nodes]
-            ]
-            for cycle in range(CYCLES):
-                if cycle and client.stopping:
-                    return
+        nodes = [
+            SimulatedObjects([server], client.random, timeout=REQUEST_TIMEOUT_S, wall_clock=client.wall_clock)
+            for server in client.servers[: self._workload.plan.nodes]
+        ]
+        for cycle in range(CYCLES):
+            if not (cycle and client.stopping):
                 await self._run_cycle(client, nodes, cycle)
-            while not client.stopping:
-                await self._retry(client, "a read", READ_DEADLINE_S, partial(self._read, nodes, "missing"))
-                await asyncio.sleep(1)
+        while not client.stopping:
+            await self._retry(client, "a read", READ_DEADLINE_S, partial(self._read, nodes, "missing"))
+            await asyncio.sleep(1)
+        for node in nodes:
+            await node.close()
 
     async def _run_cycle(self, client: ClientWorld, nodes: list[SimulatedObjects], cycle: int) -> None:
         if client.number == self._workload.client_numbers[0] and self._workload.plan.shards > 1:
@@ -131,11 +142,10 @@ class _SmallDisks:
                 client.fail("lost write", f"{key} has {found} bytes, expected {size_bytes}")
             if found == 0:
                 documents[key] = 0
-        await self._wait_for_others(client, 2 * cycle)
-        remaining = deque(key for key, size_bytes in documents.items() if size_bytes != 0)
-        while remaining:
-            await self._retry(client, "every deletion", RECOVERY_DEADLINE_S, partial(_delete, client, nodes, remaining))
-        await self._wait_for_others(client, 2 * cycle + 1)
+        await self._wait_for_others(client, STEPS * cycle)
+        for key in [key for key, size_bytes in documents.items() if size_bytes != 0]:
+            await self._retry(client, f"the deletion of {key}", RECOVERY_DEADLINE_S, partial(self._delete, nodes, key))
+        await self._wait_for_others(client, STEPS * cycle + 1)
         await self._retry(
             client,
             "a write after the deletions",
@@ -144,6 +154,7 @@ class _SmallDisks:
         )
         self._on_written(client)
         client.coverage["writes resumed"] += 1
+        await self._wait_for_others(client, STEPS * cycle + 2)
 
     async def _fill(self, client: ClientWorld, nodes: list[SimulatedObjects], cycle: int) -> dict[str, int | None]:
         """Write until the cluster is full. Return each document's size, which is None if the outcome is unknown."""
@@ -155,12 +166,9 @@ class _SmallDisks:
             if len(keys) == 1 and random.random() < LARGE_PROBABILITY:
                 size_bytes = random.randrange(MAX_DOCUMENT_BYTES, MAX_LARGE_DOCUMENT_BYTES)
             node = random.choice(nodes)
+            method = Document.publish if random.random() < ACTIVITY_PROBABILITY else Document.write
             try:
-                await (
-                    node.run(write_all, keys, size_bytes)
-                    if keys[1:]
-                    else node.call(Document.write, keys[0], size_bytes)
-                )
+                await (node.run(write_all, keys, size_bytes) if keys[1:] else node.call(method, keys[0], size_bytes))
             except OutcomeUnknown:
                 documents |= dict.fromkeys(keys)
                 client.coverage["unknown outcomes"] += 1
@@ -168,6 +176,7 @@ class _SmallDisks:
                 documents |= dict.fromkeys(keys, 0)
                 if "disk is full" in str(error):
                     self._on_refused(client, cycle)
+                    await asyncio.sleep(random.uniform(0, REFUSED_DELAY_S))
             else:
                 documents |= dict.fromkeys(keys, size_bytes)
                 self._on_written(client)
@@ -201,15 +210,21 @@ class _SmallDisks:
             self._workload.coverage["reshards cancelled on full disks"] += 1
             self._world.shards.request(lambda operations: operations.cancel_reshard())
 
-    async def _read(self, nodes: list[SimulatedObjects], key: str) -> int:
-        """Return a document's size according to the leader of its shard, or 0 if it does not exist."""
+    def _leader_of(self, nodes: list[SimulatedObjects], key: str) -> SimulatedObjects:
         cluster, shard_map = self._world.cluster, self._world.shards.shard_map()
         leader = (
             cluster.leader() if shard_map is None else cluster.leader(shard_map.groups[shard_map.owner(key_slot(key))])
         )
+        return nodes[(leader or 0) % len(nodes)]
+
+    async def _read(self, nodes: list[SimulatedObjects], key: str) -> int:
+        """Return a document's size according to the leader of its shard, or 0 if it does not exist."""
         with suppress(ObjectNotFound):
-            return len((await nodes[(leader or 0) % len(nodes)].get(Document, key)).text)
+            return len((await self._leader_of(nodes, key).get(Document, key)).text)
         return 0
+
+    async def _delete(self, nodes: list[SimulatedObjects], key: str) -> None:
+        await self._random.choice([*nodes, self._leader_of(nodes, key)]).delete(Document, key)
 
     async def _retry(self, client: ClientWorld, name: str, deadline_s: float, request: Callable[[], Awaitable[T]]) -> T:
         start_s = client.now_s()
@@ -227,16 +242,9 @@ class _SmallDisks:
     async def _wait_for_others(self, client: ClientWorld, barrier: int) -> None:
         self._barrier_counts[barrier] += 1
         while self._barrier_counts[barrier] < len(self._workload.client_numbers):
-            if barrier >= 2 and client.stopping:
+            if barrier >= STEPS and client.stopping:
                 return  # Another client may have stopped before this cycle.
             await asyncio.sleep(RETRY_DELAY_S)
-
-
-async def _delete(client: ClientWorld, nodes: list[SimulatedObjects], keys: deque[str]) -> None:
-    """Try to delete the next key. Its shard may have to wait for deletions in another shard on the same disks."""
-    keys.rotate()
-    await client.random.choice(nodes).delete(Document, keys[0])
-    keys.popleft()
 
 
 SMALL_DISKS: Final = SimulatedService(

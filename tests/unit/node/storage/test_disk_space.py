@@ -1,0 +1,97 @@
+"""Tests that every group keeps a quorum for its deletions when the nodes' disks fill up at different times."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pytest
+
+from quorate.consensus.registry import PROTOCOLS
+from quorate.node.config.config import StorageConfig
+from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.slots import key_slot
+from quorate.services.api import RejectReason
+from tests.support.objects_cluster import Cluster, sharded_cluster
+
+pytestmark = pytest.mark.integration
+
+SEGMENT_BYTES = 32 << 10
+STORAGE = StorageConfig(segment_bytes=SEGMENT_BYTES, snapshot_threshold_bytes=1 << 20)
+
+
+def limit_disks(cluster: Cluster, nodes: Iterable[int], segments: int = 8) -> None:
+    for node in nodes:
+        cluster.nodes.disks[node].capacity_bytes = segments * SEGMENT_BYTES
+    cluster.sleep(1)
+
+
+def cells_of(cluster: Cluster, shard: int, count: int) -> list[ObjectName]:
+    shard_map = cluster.frontend(cluster.leader_of(shard)).locator.map
+    keys = [key for key in map(str, range(1000)) if shard_map.owner(key_slot(key)) == shard]
+    return [ObjectName("cell", key) for key in keys[:count]]
+
+
+def write(cluster: Cluster, shard: int, count: int) -> None:
+    """Write objects of 3 kB, and wait whenever a full leader has to yield first."""
+    for cell in cells_of(cluster, shard, count):
+
+        def try_write(cell: ObjectName = cell) -> bool:
+            node = cluster.leader_of(shard)
+            return cluster.run(node, cluster.frontend(node).call(cell, "grow", b'{"bytes": 3000}')).problem is None
+
+        cluster.wait_until(try_write, 10)
+
+
+def assert_deletes(cluster: Cluster, shard: int, count: int) -> None:
+    for cell in cells_of(cluster, shard, count):
+        node = cluster.leader_of(shard)
+        assert cluster.run(node, cluster.frontend(node).delete(cell)).problem is None
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_growing_shards_leave_the_reserves_for_the_deletions_of_another(protocol: str) -> None:
+    cluster = sharded_cluster(4, 4, storage=STORAGE, protocol=protocol)
+    small = sorted(cluster.replicas(0))[:2]
+    write(cluster, 0, 15)
+    limit_disks(cluster, small)
+    for shard in range(4):
+        if len(cluster.replicas(shard).keys() & small) == 1:
+            write(cluster, shard, 80)
+    cluster.sleep(4)
+    assert all(cluster.nodes.nodes[node].disk_space.is_full() for node in small)
+    assert_deletes(cluster, 0, 15)
+
+
+def test_follower_has_no_space_for_new_writes_if_its_backlog_needs_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(storage=STORAGE)
+    leader = cluster.leader()
+    lagging, other = sorted({0, 1, 2} - {leader})
+    limit_disks(cluster, [lagging])
+    monkeypatch.setattr(cluster.nodes.nodes[lagging].disk_space, "admit", lambda _, message: not message.payloads())
+    write(cluster, 0, 60)
+    limit_disks(cluster, [other])
+    assert not cluster.nodes.nodes[lagging].disk_space.is_full()
+    problem = cluster.add(leader, ObjectName("cell", "new"), 1).problem
+    assert problem is not None and RejectReason.DISK_FULL.value in problem.message
+
+
+def test_full_follower_stores_a_deletion_that_the_others_fail_to_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(storage=STORAGE)
+    stalled, full = sorted({0, 1, 2} - {cluster.leader()})
+    write(cluster, 0, 1)
+    limit_disks(cluster, [full], 2)
+    monkeypatch.setattr(cluster.nodes.nodes[stalled].disk_space, "admit", lambda _, message: not message.payloads())
+    assert_deletes(cluster, 0, 1)
+
+
+def test_first_reshard_waits_until_the_remaining_voters_can_catch_up(caplog: pytest.LogCaptureFixture) -> None:
+    """The first shard goes from five voters to nodes 0 to 2, two of which have no space for its data."""
+    caplog.set_level("INFO")
+    cluster = Cluster(node_count=5, storage=STORAGE)
+    limit_disks(cluster, [1, 2])
+    write(cluster, 0, 60)
+    cluster.start_reshard(2)
+    cluster.sleep(3)
+    assert "too few of its voters have the disk space" in caplog.text
+    assert_deletes(cluster, 0, 60)
+    cluster.wait_until(lambda: cluster.is_resharded(2))
