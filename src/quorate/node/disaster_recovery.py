@@ -508,6 +508,9 @@ def inspect_wal(disk: Disk) -> RecoverySource:
     # The WAL may still hold records of a dropped group, whose snapshots are already deleted.
     is_dropped = members.directory.is_dropped
     logs = {group: log for group, log in contents.groups.items() if not (is_local_group(group) or is_dropped(group))}
+    if not members.version:
+        # Without `FormCluster`, only the metadata lists a founding group in which this node has received nothing.
+        logs = {group: RecoveredState() for group, kept in contents.retention.items() if kept.metadata} | logs
     local_logs = {
         group: log
         for group, log in contents.groups.items()

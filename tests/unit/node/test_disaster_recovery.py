@@ -6,6 +6,7 @@ The results are checked by running real replicas and stores on them.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -28,7 +29,7 @@ from quorate.node.disaster_recovery import (
     recover,
     restore_backup,
 )
-from quorate.node.groups.metadata import SavedDirectory
+from quorate.node.groups.metadata import SavedDirectory, SavedRecord
 from quorate.node.replication.messages import PayloadCodec
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
@@ -37,6 +38,7 @@ from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.posix import PosixDisk
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.errors import CorruptWalError
+from quorate.storage.wal.format import SaveMetadata
 from quorate.storage.wal.log import WriteAheadLog
 from tests.support.node.data_dirs import (
     ADD_LEARNER,
@@ -361,3 +363,15 @@ def test_unusable_backup_is_rejected_without_writing_files(
         restore(disk, path)
     assert Identity.load(disk) is None
     assert not [name for name in read_files(tmp_path / "data") if name != "lock"]
+
+
+def test_survivor_of_an_unfinished_formation_keeps_a_service_without_a_log(disk: PosixDisk) -> None:
+    """The node received nothing in the service's group, and never saw `FormCluster`."""
+    Identity.create(disk, "lab", 1, INCARNATIONS[1], "raft", cluster_id=CLUSTER_ID, founders=INCARNATIONS)
+    log, _ = WriteAheadLog.open(disk)
+    log.append(1, [SaveMetadata(msgspec.msgpack.encode(SavedRecord(1, "zookeeper", "raft")))])
+    log.append(0, [SaveEntry(Entry(1, 1, b""))])
+    log.close()
+    assert recover_survivor(disk, replace(OPTIONS, peer="10.0.0.2:3181")).services == ("zookeeper",)
+    node = RestartedNode(disk)
+    assert node.store.groups == sorted(node.replicas) == [0, 1]

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import count, takewhile
 from pathlib import Path
 
 import pytest
 
 from quorate.consensus.registry import PROTOCOLS
 from quorate.lab.simulation.runtime.disk import SimulatedDisk
+from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.node.config.address import Address
 from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.membership.peer_admission import ADDRESS_ROTATION_MS, SINGLE_NODE_WAIT_MS, JoinState, PeerAdmission
@@ -204,3 +207,28 @@ def test_peer_is_dialed_at_its_registered_and_configured_addresses() -> None:
         dialed.add(harness.admission.addresses()[1])
         harness.now_ms += ADDRESS_ROTATION_MS
     assert dialed == {"10.0.0.9:101", "10.0.0.9:201"}
+
+
+@pytest.mark.integration
+def test_cluster_forms_after_a_power_loss_at_any_step() -> None:
+    """All nodes lose power at a disk operation of node 0, counted from the moment at which it has a cluster ID."""
+
+    def survives_before_formation(operation_count: int) -> bool:
+        cluster = ZooKeeperCluster(3)
+        for node in range(3):
+            cluster.start(node)
+        cluster.simulation.step_while(lambda: 0 in cluster.starting or not cluster.nodes[0].local_identity().cluster_id)
+        members = cluster.nodes[0].members
+        cluster.disks[0].ops_until_power_loss = operation_count
+        cluster.simulation.step_while(lambda: cluster.is_up(0) and not members.version)
+        cluster.disks[0].ops_until_power_loss = None
+        for node in [*cluster.nodes]:
+            cluster.lose_power(node)
+        cluster.start_all()
+        cluster.wait_for(lambda: all(node.members.groups == [0, 1] for node in cluster.nodes.values()) or None)
+        assert len(cluster_ids(cluster)) == 1
+        return not members.version
+
+    with isolated_run():
+        assert len([*takewhile(survives_before_formation, count())]) > 5
+        gc.collect(0)
