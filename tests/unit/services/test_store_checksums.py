@@ -91,6 +91,19 @@ def test_equal_stores_have_equal_checksums(make_store: Any, min_parts: int) -> N
     assert differing_parts(store, replica) == differing_parts(replica, store) == []
 
 
+@pytest.mark.parametrize("service", SERVICES)
+def test_replay_and_snapshots_lead_to_equal_checksums(service: str) -> None:
+    sample = SERVICES[service]
+    replayed, restored = sample.create_store(), sample.create_store()
+    for command in sample.commands(NEWEST):
+        sample.apply(replayed, [command])
+        sample.apply(restored, [command])
+        if service == "etcd":
+            restored.compact_step(1)
+        restored = load(sample.create_store, restored.snapshot())
+        assert differing_parts(replayed, restored) == differing_parts(restored, replayed) == []
+
+
 def variants(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Any]]:
     """Yield copies of a decoded MessagePack value that each differ in one place, with the path to that place."""
     if isinstance(value, list | dict) and value:

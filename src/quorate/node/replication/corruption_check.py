@@ -126,6 +126,10 @@ class CorruptionChecker:
         """
         self._checksums.pop(node, None)
 
+    def on_store_replaced(self) -> None:
+        """End the pass that this node began as the leader, because its iterator keeps the old state in memory."""
+        self._remaining_parts = iter(())
+
     def _current_values(self) -> dict[NodeId, int]:
         """Return each voter's checksum for the current request, ignoring those from non-voting incarnations."""
         voters = self._replica.configuration().voters

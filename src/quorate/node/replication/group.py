@@ -547,6 +547,7 @@ class ReplicatedGroup:
             self._installing_index = 0
             # The entries that the snapshot covers may have contained this node's batches, whose results are now lost.
             self.proposals.abandon_in_flight()
+            self.corruption_checker.on_store_replaced()
             self.frontend.on_restored()
             self._driver.schedule()
 

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import permutations, repeat
 from random import Random
 
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.storage.snapshotter import CorruptDataError
+from quorate.services.objects.store.store import ObjectsStore
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
+from tests.support.objects_cluster import APPLES, Cluster
 
 
 class CorruptibleCluster(ZooKeeperCluster):
@@ -65,3 +70,34 @@ def test_divergence_without_a_quorum_is_only_reported() -> None:
     assert [cluster.divergent_voters(node) for node in cluster.initial_members] == [[0, 1], [0, 1]]
     assert not cluster.exit_errors
     cluster.close()
+
+
+@pytest.mark.integration
+def test_former_leader_ends_its_pass_when_it_installs_a_snapshot() -> None:
+    """An unfinished pass refers to the replaced state, so the node would keep two copies of the store in memory."""
+    cluster = Cluster()
+    leader, other = cluster.leader, cluster.follower
+    events: list[str] = []
+
+    def checksum_parts() -> Iterator[bytes]:
+        events.append("started")
+        try:
+            yield from repeat(part)
+        finally:
+            events.append("ended")
+
+    part = next(ObjectsStore().checksum_parts())
+    group = cluster.nodes.group(leader)
+    assert group is not None
+    group.corruption_checker._remaining_parts = checksum_parts()
+    cluster.wait_until(lambda: events)
+    links = [(node_host(a), node_host(b)) for a, b in permutations(range(3), 2) if leader in (a, b)]
+    for link in links:
+        cluster.simulation.network.cut(*link)
+    for size_bytes in range(50_000, 50_010):
+        cluster.run(other, cluster.frontend(other).call(APPLES, "grow", b'{"bytes": %d}' % size_bytes))
+        cluster.sleep(0.3)
+    for link in links:
+        cluster.simulation.network.heal(*link)
+    cluster.wait_until(lambda: len(cluster.shard(leader).store.objects))
+    assert events == ["started", "ended"]
