@@ -12,7 +12,7 @@ from dataclasses import replace
 from http import HTTPStatus
 from http.client import HTTPConnection
 from itertools import count
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 
@@ -296,6 +296,30 @@ def test_streaming_response_is_closed_even_if_never_started() -> None:
         writer.close()
 
     with_server(client, handle=lambda _: wait())
+
+
+def test_abandoned_stream_can_be_collected_while_it_awaits_a_chunk() -> None:
+    """The garbage collector closes the coroutines of a killed simulated node, or of a closed event loop."""
+    tasks: list[Any] = []
+    ended = asyncio.Event()
+
+    async def chunks() -> AsyncIterator[bytes]:
+        tasks.append(asyncio.current_task())
+        yield await asyncio.Future[bytes]()
+
+    async def request() -> None:
+        server = HttpServer(lambda _: StreamingResponse("text/plain", chunks(), on_close=ended.set), OPTIONS)
+        await server.listener.bind("127.0.0.1", 80)
+        reader, writer = await asyncio.open_connection("127.0.0.1", 80)
+        writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+        await reader.readline()
+        writer.close()
+
+    simulation = Simulation()
+    simulation.run(simulation.boot("10.0.0.1"), request())
+    assert not ended.is_set()
+    tasks[0].get_coro().close()
+    assert ended.is_set()
 
 
 def test_streaming_response_yields_to_event_loop_between_chunks() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -87,6 +88,14 @@ class StreamingResponse:
     cannot clean up by itself.
     """
     subscription: Subscription | None = None
+
+    async def close(self) -> None:
+        """Release the resources of the response. The task that iterates over `chunks` must call this when it ends."""
+        self.on_close()
+        # If the garbage collector closes that task's coroutine while it awaits a chunk, the generator may still count
+        # as running. It cannot be closed then, and is left to the collector.
+        if inspect.isasyncgen(self.chunks) and not self.chunks.ag_running:
+            await self.chunks.aclose()
 
 
 AnyResponse: TypeAlias = Response | StreamingResponse

@@ -8,7 +8,6 @@ all clients.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -627,9 +626,7 @@ class HttpConnection(asyncio.Protocol):
                 self._write_chunk(b"")
             self._finish_exchange()
         finally:
-            stream.on_close()
-            if inspect.isasyncgen(stream.chunks):
-                await stream.chunks.aclose()
+            await stream.close()
 
     def _write_chunk(self, data: bytes) -> None:
         """Write a part of a streamed body, or end the body if `data` is empty."""

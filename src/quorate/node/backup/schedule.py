@@ -202,9 +202,7 @@ class BackupSchedule:
                 await asyncio.get_running_loop().sock_sendall(connection, chunk)
                 await asyncio.sleep(0)  # Sending does not yield while the child keeps up.
         finally:
-            response.on_close()
-            if (close := getattr(response.chunks, "aclose", None)) is not None:
-                await close()
+            await response.close()
         connection.shutdown(socket.SHUT_WR)
 
 

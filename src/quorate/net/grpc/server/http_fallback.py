@@ -7,7 +7,6 @@ HTTP/1.1 clients, and are subject to its limits.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
@@ -190,9 +189,7 @@ class HttpFallback:
                 self._http2.send_data(stream_id, b"", True)
             self._schedule_flush()
         finally:
-            response.on_close()
-            if inspect.isasyncgen(response.chunks):
-                await response.chunks.aclose()
+            await response.close()
 
     def _send_headers(self, stream_id: int, response: AnyResponse, has_body: bool) -> None:
         status = response.status if isinstance(response, Response) else HTTPStatus.OK
