@@ -44,6 +44,7 @@ from quorate.cli.run.local_cluster import (
 from quorate.cli.run.supervisor import Supervisor
 from quorate.cli.run.up import format_next_steps
 from quorate.common.runtime.log_config import LogConfig
+from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import load_config
@@ -300,6 +301,27 @@ def test_startup_waits_until_advertised_node_serves_clients() -> None:
     msgspec.structs.force_setattr(first.groups[0], "serving", True)
     msgspec.structs.force_setattr(first.groups[0], "frontend", {"code_hash": 0})
     assert not _is_startup_complete(view, 0, waited_s=6), "its classes are not loaded yet"
+
+
+def test_wait_for_slow_nodes_begins_after_a_slow_election(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation, elected_s = Simulation(), local_cluster.STRAGGLER_TIMEOUT_S + 1
+
+    async def query_members(*arguments: object) -> ClusterView:
+        if simulation.now_s < elected_s:
+            return make_view()
+        view = make_view(0, 1, 2)
+        msgspec.structs.force_setattr(view.statuses()[2].groups[0], "serving", simulation.now_s >= elected_s + 2)
+        return view
+
+    monkeypatch.setattr(local_cluster, "query_members", query_members)
+    monkeypatch.setattr(local_cluster, "Credentials", Mock())
+    monkeypatch.setattr(local_cluster, "_format_startup_summary", Mock(side_effect=EOFError))
+    monitor = local_cluster._monitor_cluster(
+        tmp_path, Mock(), [Mock(node=0)], Supervisor([], False, print), Mock(), None
+    )
+    with pytest.raises(EOFError):
+        simulation.run(simulation.boot("10.0.0.1"), monitor)
+    assert simulation.now_s == pytest.approx(elected_s + 2, abs=0.2)
 
 
 def test_nodes_are_set_to_join_once_cluster_has_formed(tmp_path: Path) -> None:
