@@ -110,6 +110,11 @@ class Node(ABC):
     def last_received_s(self) -> float:
         """The loop time at which data last arrived from the node, even a part of a response."""
 
+    @property
+    def has_untried_address(self) -> bool:
+        """Whether the node's host name has another address, which a later probe will try."""
+        return False
+
     def on_unused(self) -> None:  # noqa: B027 (overriding it is optional)
         """Called, possibly often, while the client does not need its connections to this node."""
 
@@ -265,8 +270,8 @@ class Failover(Generic[N]):
 
     @property
     def have_all_failed(self) -> bool:
-        """Whether every node has been tried, and none responds."""
-        return all(node.health is Health.FAILED for node in self.nodes)
+        """Whether every address of every node has been tried, and none responds."""
+        return all(node.health is Health.FAILED and not node.has_untried_address for node in self.nodes)
 
     def describe(self, request_problems: Mapping[N, str] | None = None) -> str:
         """Name the nodes that were tried, for an error message. Each has its own problem, or that of one request."""

@@ -16,6 +16,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
@@ -23,6 +24,8 @@ from quorate.common.runtime.loop_thread import is_thread_refused_at_exit, start_
 from quorate.net.failover import STAGGER_S
 
 T = TypeVar("T")
+AddressOrder: TypeAlias = Callable[[list[str]], list[str]]
+"""Returns a host's IP addresses in the order in which to dial them."""
 Lookup: TypeAlias = asyncio.Future[Sequence[Any] | Exception]
 """The outcome of `getaddrinfo`. An error is a result, because asyncio logs an exception that no caller retrieves."""
 
@@ -35,21 +38,48 @@ thread for each name, and its late response is still used.
 """
 
 
-async def connect_by_name(
-    connect: Callable[..., Awaitable[T]], address: tuple[str, int], context: ssl.SSLContext | None, redials: int = 0
-) -> T:
-    """Call `connect`, which is like `asyncio.open_connection`, for the first IP address of a host that accepts.
+class AddressRotation:
+    """Decides which address of a host name a client dials first.
 
-    `redials` is how often the caller has looked for a better node behind this name. Each time, another address is
-    tried first, because an isolated or hung node still accepts connections.
+    The client must try each one in turn, because an isolated or hung node still accepts connections.
     """
+
+    def __init__(self) -> None:
+        self._ips: list[str] = []
+        self._skipped_count = 0
+
+    @property
+    def has_untried(self) -> bool:
+        """Whether the name has several addresses, and the client has not yet given up on each of them."""
+        return len(self._ips) > max(1, self._skipped_count)
+
+    def advance(self) -> None:
+        """Give up on the current address."""
+        self._skipped_count += 1
+
+    def current_order(self) -> AddressOrder:
+        """Return the order for a new connection. A later `advance` does not change it."""
+        return partial(self._rotate, self._skipped_count)
+
+    def _rotate(self, skipped_count: int, ips: list[str]) -> list[str]:
+        # After the first step, the order is fixed. Otherwise, a name server's rotation could cancel this one.
+        if not self._skipped_count or {*ips} != {*self._ips}:
+            self._ips = ips
+        first = skipped_count % len(self._ips)
+        return self._ips[first:] + self._ips[:first]
+
+
+async def connect_by_name(
+    connect: Callable[..., Awaitable[T]],
+    address: tuple[str, int],
+    context: ssl.SSLContext | None,
+    order: AddressOrder = list,
+) -> T:
+    """Call `connect`, which is like `asyncio.open_connection`, for the first IP address of a host that accepts."""
     host, port = address
-    ips = [host] if _is_simulated() else await resolve(host)
+    ips = [host] if _is_simulated() else order(await resolve(host))
     if len(ips) == 1:
         return await connect_to_any(connect, ips, address, context)
-    if redials:
-        first = sorted(ips)[redials % len(ips)]  # Without sorting, a name server's rotation could cancel this one.
-        ips.sort(key=lambda ip: ip != first)
     options = {} if context is None else {"ssl": context, "server_hostname": host}
     return await connect(sock=await _open_first_socket(ips, port), **options)
 

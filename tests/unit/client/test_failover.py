@@ -21,6 +21,7 @@ from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.grpc.api import ServerOptions, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code, GrpcError
+from quorate.net.resolver import AddressOrder
 from quorate.services.etcd import service as etcd_service
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.zookeeper import service as zookeeper_service
@@ -497,16 +498,13 @@ def test_isolated_node_behind_load_balancer_is_left() -> None:
 def test_etcd_client_gets_past_a_hung_address_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(1)
 
-    def connect_by_name(connect: Callable[..., Any], address: object, tls: object, redials: int) -> Any:
-        host, port = [f"{CLIENT}:9000", *world.addresses][redials % 2].split(":")
+    def connect_by_name(connect: Callable[..., Any], address: object, tls: object, order: AddressOrder) -> Any:
+        host, port = order([f"{CLIENT}:9000", *world.addresses])[0].split(":")
         return connect(host, int(port))
 
     async def scenario() -> None:
         await asyncio.get_running_loop().create_server(asyncio.Protocol, CLIENT, 9000)
         client = world.client(["db.example:1"])
-        with suppress(quorate.Unavailable):  # A new client gives up early.
-            await client.get("a")
-        await asyncio.sleep(3)
         assert await client.get("a") is None
 
     monkeypatch.setattr("quorate.net.grpc.client.channel.connect_by_name", connect_by_name)

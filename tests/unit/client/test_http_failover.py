@@ -24,6 +24,7 @@ from quorate.client.consul.kv_adapter import ConsulKVClient
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.client import HttpClient
+from quorate.net.resolver import AddressOrder
 from quorate.node.config.address import Address
 from quorate.services.consul.agent.protocol import PATH_PREFIX
 from quorate.services.consul.client_agent.servers import Call, ServerPool
@@ -353,8 +354,8 @@ def test_lost_probe_is_replaced_while_a_watch_receives_events(servers: Servers) 
 def test_client_gets_past_a_hung_address_of_a_name(
     servers: Servers, hosts: tuple[str, ...], is_busy: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def connect_by_name(connect: Callable[..., T], address: object, tls: object, redials: int) -> T:
-        return connect(hosts[redials % len(hosts)], 80)
+    def connect_by_name(connect: Callable[..., T], address: object, tls: object, order: AddressOrder) -> T:
+        return connect(order([*hosts])[0], 80)
 
     async def refuse_on_first_node(node: int, path: str, needs_leader: bool) -> tuple[int, object]:
         if node == 0 and path == "/busy":
@@ -384,15 +385,27 @@ def test_client_gets_past_a_hung_address_of_a_name(
 def test_client_gets_past_an_address_that_closes_its_connections(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def connect_by_name(connect: Callable[..., T], address: object, tls: object, redials: int) -> T:
-        return connect(("client", HOSTS[0])[redials % 2], 80)
+    def connect_by_name(connect: Callable[..., T], address: object, tls: object, order: AddressOrder) -> T:
+        return connect(order(["client", HOSTS[0]])[0], 80)
 
     monkeypatch.setattr("quorate.net.http1.client.connect_by_name", connect_by_name)
     servers.run(asyncio.start_server(lambda _, writer: writer.close(), "client", 80))
     client = ConsulKVClient("consul://db.example:80", random=Random(0))
-    with contextlib.suppress(quorate.Unavailable):  # A new client gives up early.
-        servers.run(client.get("a"))
     servers.run(client.get("a"))
+
+
+def test_new_client_gives_up_early_once_every_address_has_failed(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect_by_name(connect: Callable[..., T], address: object, tls: object, order: AddressOrder) -> T:
+        dialed.append(order(HOSTS[:3])[0])
+        return connect(dialed[-1], 81)
+
+    dialed: list[str] = []
+    monkeypatch.setattr("quorate.net.http1.client.connect_by_name", connect_by_name)
+    with pytest.raises(quorate.Unavailable):
+        servers.run(ConsulKVClient("consul://db.example:81", random=Random(0)).get("a"), within_s=1)
+    assert dialed[:3] == HOSTS[:3]
 
 
 def test_client_ignores_a_leader_that_only_its_peers_reach(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:

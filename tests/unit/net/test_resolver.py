@@ -97,10 +97,11 @@ class StatusNode(HttpNode):
 
 @pytest.mark.parametrize("protocol", ["grpc", "http"])
 @pytest.mark.parametrize("is_round_robin", [False, True])
+@pytest.mark.parametrize("first_ip", ["10.0.0.1", "10.0.0.3"])
 def test_redial_leaves_an_address_without_a_leader(
-    protocol: str, is_round_robin: bool, monkeypatch: pytest.MonkeyPatch
+    protocol: str, is_round_robin: bool, first_ip: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ips, ports = ["10.0.0.1", "10.0.0.2"], dict[str, int]()
+    ips, ports = [first_ip, "10.0.0.2"], dict[str, int]()
 
     def getaddrinfo(*arguments: object) -> list[Any]:
         found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, 0)) for ip in ips]
@@ -128,7 +129,7 @@ def test_redial_leaves_an_address_without_a_leader(
 
     async def main() -> None:
         async with AsyncExitStack() as stack:
-            await start_server("10.0.0.1", False, stack)
+            await start_server(first_ip, False, stack)
             await start_server("10.0.0.2", True, stack)
             node = Member("db.example:1", None) if protocol == "grpc" else StatusNode(HttpClient("db.example", 1))
             stack.callback(node.on_unused if isinstance(node, Member) else node.client.close_idle)

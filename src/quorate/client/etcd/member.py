@@ -15,6 +15,7 @@ from quorate.client.etcd.watch import REQUIRE_LEADER
 from quorate.net.failover import OUTCOME_WAIT_S, STAGGER_S, Health, Node
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
+from quorate.net.resolver import AddressRotation
 from quorate.net.upload_progress import LARGE_UPLOAD_BYTES
 from quorate.net.wire.etcd.etcd_pb2 import HealthCheckResponse
 
@@ -35,13 +36,17 @@ class Member(Node):
         self._address = (host.strip("[]"), int(port))
         super().__init__(f"{self._address[0]}:{port}")
         self._tls = tls
-        self._redials = 0
+        self._addresses = AddressRotation()
         self.channel = Channel(*self._address, tls)
         """Each connection has a new channel, because an auth token does not survive a restart of the member."""
         self._previous_channel = self.channel
         """After GOAWAY, a channel still finishes its calls."""
         self.request_bytes = 0
         """The total size of the requests in flight."""
+
+    @property
+    def has_untried_address(self) -> bool:
+        return self._addresses.has_untried
 
     @property
     def last_received_s(self) -> float:
@@ -57,8 +62,8 @@ class Member(Node):
                 self._previous_channel.abort()
                 self._previous_channel = self.channel
             if self.health is Health.FAILED:
-                self._redials += 1  # A hung node still accepts connections.
-            self.channel = Channel(*self._address, self._tls, self._redials)
+                self._addresses.advance()  # A hung node still accepts connections.
+            self.channel = Channel(*self._address, self._tls, self._addresses.current_order())
             return await _check(self.channel)
         checks = [asyncio.create_task(_check(self.channel)), asyncio.create_task(self._check_on_second_connection())]
         try:
@@ -70,8 +75,8 @@ class Member(Node):
                 check.add_done_callback(lambda task: task.cancelled() or task.exception())
 
     async def probe_new_connection(self) -> bool:
-        self._redials += 1
-        spare, is_better = Channel(*self._address, self._tls, self._redials), False
+        self._addresses.advance()
+        spare, is_better = Channel(*self._address, self._tls, self._addresses.current_order()), False
         try:
             with suppress(ConnectionError):  # The member may just be at its connection limit.
                 is_better = await _check(spare)
@@ -91,7 +96,7 @@ class Member(Node):
             await asyncio.sleep(STAGGER_S if is_uploading else OUTCOME_WAIT_S / 2)
             if self.last_received_s > activity_s:
                 continue
-            second = Channel(*self._address, self._tls, self.channel.redials)
+            second = Channel(*self._address, self._tls, self.channel.order)
             try:
                 has_leader = await _check(second)
             except ConnectionError:

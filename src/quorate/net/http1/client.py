@@ -15,7 +15,7 @@ import msgspec
 from quorate.net.failover import AbandonedError
 from quorate.net.http1.fast_path import encode_head, parse_simple_response
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
-from quorate.net.resolver import connect_by_name
+from quorate.net.resolver import AddressRotation, connect_by_name
 
 MAX_RESPONSE_BYTES: Final = 64 << 20
 READ_BYTES: Final = 1 << 16
@@ -72,8 +72,7 @@ class HttpClient:
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self.last_received_s = float("-inf")
         """The loop time at which data last arrived from the server. An error of a proxy resets it."""
-        self.redials = 0
-        """Selects the first address that a new connection tries. See `connect_by_name`."""
+        self.addresses = AddressRotation()
 
     def may_refer_to(self, url: str) -> bool:
         """Return whether a client may use a URL that this server names, which must not be a downgrade from TLS.
@@ -157,7 +156,7 @@ class HttpClient:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 connect = partial(asyncio.open_connection, limit=READ_BYTES)
-                return await connect_by_name(connect, self._address, self._tls, self.redials)
+                return await connect_by_name(connect, self._address, self._tls, self.addresses.current_order())
         except (OSError, UnicodeError) as error:  # UnicodeError is raised for a host like "a..b"
             raise ConnectionRefusedError(f"cannot connect: {str(error) or 'timed out'}") from error
         except asyncio.CancelledError as error:

@@ -38,6 +38,10 @@ class HttpNode(Node):
         self._probe_lost_at_s = -inf
 
     @property
+    def has_untried_address(self) -> bool:
+        return self.client.addresses.has_untried
+
+    @property
     def last_received_s(self) -> float:
         return self.client.last_received_s
 
@@ -70,7 +74,7 @@ class HttpNode(Node):
             elif isinstance(error, OSError):
                 self.probe_failed_at_s = loop.time()
             if isinstance(error, OSError) or self.health is Health.FAILED:
-                self.client.redials += 1  # A hung node, or a proxy without its node, still accepts connections.
+                self.client.addresses.advance()  # A hung node, or a proxy without its node, still accepts connections.
             raise
         # A new connection works where an old one did not, as after a reboot. The other old ones may never recover.
         self._abandon_repeatable(self._probe_lost_at_s)
@@ -78,7 +82,7 @@ class HttpNode(Node):
 
     async def probe_new_connection(self) -> bool:
         self.client.close_idle()
-        self.client.redials += 1
+        self.client.addresses.advance()
         if has_leader := await self.probe():
             self._abandon_repeatable(inf)
         return has_leader
@@ -135,7 +139,10 @@ class NodeRotation(Generic[N]):
                 failover.start_search()
             if (node := await self._find_untried(deadline_s)) is not None:
                 return node
-            if may_give_up and all(n in self._refusers or n.probe_failed_at_s >= start_s for n in failover.nodes):
+            if may_give_up and all(
+                n in self._refusers or (n.probe_failed_at_s >= start_s and not n.has_untried_address)
+                for n in failover.nodes
+            ):
                 break
             self._tried = ()
             self._backoff = self._backoff or Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, failover.random)

@@ -15,7 +15,7 @@ from quorate.net.grpc.client.connection import ClientConnection, ClientStream
 from quorate.net.grpc.headers import CONTENT_TYPE, format_timeout
 from quorate.net.grpc.status import Code, GrpcError, NotSentError
 from quorate.net.http2.headers import encode_headers
-from quorate.net.resolver import connect_by_name
+from quorate.net.resolver import AddressOrder, connect_by_name
 
 if TYPE_CHECKING:
     import ssl
@@ -30,7 +30,7 @@ class Channel:
         host: The server's host name or IP address.
         port: The server's port.
         tls: The trusted CAs and the client certificate, or None for plaintext. It must offer "h2" through ALPN.
-        redials: Selects the first address to try if the host has several. See `connect_by_name`.
+        order: Selects the first address to try if the host has several. See `AddressRotation`.
 
     Example:
         ```python
@@ -41,12 +41,12 @@ class Channel:
         ```
     """
 
-    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None, redials: int = 0) -> None:
+    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None, order: AddressOrder = list) -> None:
         self._host = host
         self._port = port
         self._authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._tls = tls
-        self.redials = redials
+        self.order = order
         self._metadata: tuple[tuple[str, str], ...] = ()
         self._header_blocks: dict[str, bytes] = {}
         """Encoded request headers by path, without the timeout and the per-call metadata."""
@@ -78,7 +78,7 @@ class Channel:
     async def _dial(self) -> ClientConnection:
         connect = partial(asyncio.get_running_loop().create_connection, ClientConnection)
         try:
-            transport, connection = await connect_by_name(connect, (self._host, self._port), self._tls, self.redials)
+            transport, connection = await connect_by_name(connect, (self._host, self._port), self._tls, self.order)
         except (OSError, UnicodeError) as error:  # UnicodeError is raised for a host like "a..b"
             raise NotSentError(Code.UNAVAILABLE, f"cannot connect to {self._authority}: {error}") from error
         if self._tls is not None and transport.get_extra_info("ssl_object").selected_alpn_protocol() != "h2":
