@@ -1,8 +1,8 @@
 """Runs the router of a sharded service on one node, and implements the `RouterHost` through which it uses the node.
 
 The router starts before the frontends of the local shards and stops after them. Its listener opens once the replicas
-that the node had at that time have caught up. An unsharded service waits for its only group, as any service does. A
-sharded one waits for a limited time, because one shard without a quorum must not keep clients from the others.
+that the node had at that time have caught up. If there are several shards, it waits for a limited time, because one
+slow shard must not keep clients from the others.
 
 Routers exchange `ServiceMessage`s under the ID of the first shard's group, without a replica envelope.
 """
@@ -40,7 +40,7 @@ _log = logging.getLogger(__name__)
 IDLE_TICK_INTERVAL_MS: Final = 250
 CONGESTED_BYTES: Final = 1 << 20
 SHARD_WAIT_ELECTION_TIMEOUTS: Final = 3
-"""How long the listener of a sharded service waits for the local replicas. It is enough for an ordinary election."""
+"""How long the listener waits for its replicas if there are several shards. It is enough for an ordinary election."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class HostedRouter:
         limit_s = SHARD_WAIT_ELECTION_TIMEOUTS * self._environment.timing.election_timeout_ms / 1000
         while self._catching_up:
             await asyncio.wait([*self._catching_up.values()], timeout=limit_s)
-            if self._shard_map.version:
+            if len(self._shard_map.groups) > 1:
                 break
         await self.router.open()
         self.is_open = True

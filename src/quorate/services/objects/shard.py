@@ -24,7 +24,7 @@ from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter
 from quorate.services.objects.execution.deletion import delete_object, is_deletion
 from quorate.services.objects.execution.quota import Quota, opaque_key_bytes
 from quorate.services.objects.execution.read_gate import ReadGate
-from quorate.services.objects.execution.read_only_calls import READ_RETRY_DELAY_S, ReadOnlyCalls
+from quorate.services.objects.execution.read_only_calls import ReadOnlyCalls
 from quorate.services.objects.execution.result import (
     WRONG_SHARD,
     RequestResult,
@@ -57,6 +57,7 @@ from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
 
 CODE_LOAD_GRACE_MS: Final = 200
+READ_RETRY_DELAY_S: Final = 0.05
 EXECUTION_TIME_FRACTION: Final = 0.97
 """The fraction of a forwarded request's remaining time that is used for execution. The rest is left for the
 response.

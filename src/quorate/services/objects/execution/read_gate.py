@@ -28,14 +28,14 @@ class ReadGate:
     def __init__(self, shard: ShardId, group: Group, map_version: Callable[[], int]) -> None:
         self._shard: Final = shard
         self._group: Final = group
-        self.map_version: Final = map_version
+        self._map_version: Final = map_version
         """Returns the version of this node's slot map."""
         self._confirmed_version = 0
         """The newest map version that this node had when it began a read index that has completed."""
 
     def read(self, options: ObjectReadOptions, callback: Callable[[ReadInfo | None], None]) -> None:
         """Invoke `callback` once the replica meets the level, or with None if it cannot. See `Group.read`."""
-        level, version = options.level, self.map_version()
+        level, version = options.level, self._map_version()
         if version > self._confirmed_version:
             callback = partial(self._on_readable, version, callback)
         may_have_missed_move = level is ConsistencyLevel.SESSION and options.token.version > self._confirmed_version

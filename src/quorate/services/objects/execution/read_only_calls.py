@@ -27,7 +27,6 @@ from quorate.services.objects.execution.result import (
     refused,
     session_token,
     shard_failure,
-    unavailable,
     wrong_shard,
 )
 from quorate.services.objects.store.commands import object_key
@@ -36,8 +35,6 @@ from quorate.services.objects.workers.client import WorkerClient
 
 JSON_CACHE_ENTRIES: Final = 10_000
 JSON_CACHE_BYTES: Final = 64 << 20
-READ_RETRY_DELAY_S: Final = 0.05
-"""The delay before a read is retried when its consistency level could not be confirmed."""
 
 
 class _PendingRead:
@@ -130,10 +127,8 @@ class ReadOnlyCalls:
         for read in reads:
             if read.on_release is not None:
                 self._respond(read, shard_failure(shard, locked_reason(shard, object_key(read.target))))
-            elif self._gate.map_version():
-                self._respond(read, shard_failure(shard, f"shard {shard}: {reason}"))
             else:
-                self._respond(read, unavailable(reason))
+                self._respond(read, shard_failure(shard, f"shard {shard}: {reason}"))
 
     def _respond(self, read: _PendingRead, result: RequestResult | None) -> None:
         if not read.is_done:
@@ -145,8 +140,7 @@ class ReadOnlyCalls:
             read.on_result(result)
 
     def _await_consistency(self, read: _PendingRead) -> None:
-        if not read.is_done:
-            self._gate.read(read.read_options, partial(self._on_readable, read))
+        self._gate.read(read.read_options, partial(self._on_readable, read))
 
     def _on_readable(self, read: _PendingRead, read_info: ReadInfo | None) -> None:
         if read.is_done:
@@ -154,11 +148,7 @@ class ReadOnlyCalls:
         store, target, key = self._store, read.target, object_key(read.target)
         read.on_release = None
         if read_info is None:
-            if self._gate.map_version():
-                self._respond(read, refused())
-            else:
-                # Another leader may be elected before the deadline.
-                asyncio.get_running_loop().call_later(READ_RETRY_DELAY_S, self._await_consistency, read)
+            self._respond(read, refused())
         elif store.recovery.first_index and (lost := check_session(store, self._group, read.read_options)) is not None:
             self._respond(read, lost)
         elif not store.ownership.owns_all and not store.ownership.owns(key_slot(target.key)):

@@ -374,7 +374,7 @@ class TaskScheduler:
             if is_rejection(problem):
                 self._fail(key, task, problem, 1)
                 return
-            if start_ms is not None and not self._store.ownership.owns_all:
+            if start_ms is not None:
                 # The transaction may need an unreachable shard. If it were started again at once, it would stay first.
                 self._defer(key, min(max(self._group.now_ms() - start_ms, MIN_DEFERRAL_MS), MAX_DEFERRAL_MS))
                 return

@@ -17,7 +17,7 @@ from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel, FrontendConfig
 from quorate.services.objects.eventual.requests import Replicas
-from quorate.services.objects.execution.result import ObjectReadOptions
+from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOptions
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.routing.messages import ReadObjects
 from quorate.services.objects.routing.watches import is_failure
@@ -229,3 +229,18 @@ def test_node_without_a_leader_ends_its_watches_and_confirmed_reads() -> None:
 
     cluster.run(node, watch())
     assert outcomes == [False]
+
+
+@pytest.mark.parametrize("is_resharded", [False, True])
+def test_read_that_its_replica_cannot_confirm_goes_to_another(
+    is_resharded: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = Cluster()
+    cluster.add(0, APPLES, 1)
+    if is_resharded:
+        cluster.reshard(1)
+    cluster.sleep(1)
+    node = cluster.follower
+    monkeypatch.setattr(cluster.shard(node).group, "read", lambda _, callback: callback(None))
+    result = cluster.run(node, cluster.frontend(node).call(APPLES, "count", b"{}", read_options=STRONG_READ))
+    assert (result.problem, result.value) == (None, b"1")
