@@ -82,9 +82,7 @@ from quorate.node.replication.messages import (
     BackupResponse,
     PayloadCodec,
     PeerFrameDecoder,
-    ServiceReport,
     Stopping,
-    TransferRequest,
 )
 from quorate.node.replication.outbox import Outbox
 from quorate.node.runtime import NodeRuntime
@@ -382,7 +380,7 @@ class Node:
             frontend_config=self._create_frontend_config,
         )
 
-        # Stage 4: administration. Only the operations of the admin API see the whole node (see `AdministeredNode`).
+        # Stage 4: administration.
         self.cluster_listeners = ClusterListeners(
             config=config,
             store=members,
@@ -417,11 +415,19 @@ class Node:
             live_peers=quiescence.live_peers,
         )
         service_operations = self._service_operations = ServiceOperations(
-            node=self,
+            config=config,
+            runtime=runtime,
+            members=members,
+            cluster_frontend=self._get_cluster_frontend,
+            admission=admission,
             links=links,
-            schedule_flush=driver.schedule,
+            driver=driver,
             group_manager=manager,
+            routers=router_set.routers,
             catalog=catalog,
+            leader_placement=leader_placement,
+            leader_transfer=leader_transfer,
+            cluster_listeners=self.cluster_listeners,
             random=environment.random,
         )
         self._recovery = RecoveryCoordinator(
@@ -438,13 +444,37 @@ class Node:
             collect_reports=service_operations.collect_replica_reports,
         )
         """The operations that reshard the cluster and move replicas."""
+        self._shard_routes = ShardRoutes(
+            config=config,
+            members=members,
+            routers=router_set.routers,
+            shard_operations=self.shard_operations,
+            service_operations=service_operations,
+        )
         backup_coordinator = self.backup_coordinator = BackupCoordinator(
             members=members,
             random=environment.random,
             send=self._send_for_backup,
             is_reachable=lambda node: node == config.node or outbox.is_connected(node),
         )
-        operations = self.operations = AdminOperations(self)
+        operations = self.operations = AdminOperations(
+            config=config,
+            runtime=runtime,
+            members=members,
+            cluster_frontend=self._get_cluster_frontend,
+            admission=admission,
+            handshake=handshake,
+            peer_status=peer_status,
+            leader_transfer=leader_transfer,
+            group_manager=manager,
+            routers=router_set.routers,
+            local_logs=local_logs,
+            snapshotter=snapshotter,
+            backup_coordinator=backup_coordinator,
+            shard_operations=self.shard_operations,
+            service_operations=service_operations,
+            loop_lag=monitor.loop_lag,
+        )
         """The administrative operations, which the admin listener and the client ports share."""
         backup_schedule = self._backup_schedule = BackupSchedule(
             config=config,
@@ -537,9 +567,9 @@ class Node:
             **read_only_routes(self.status, CachedResponse(metrics.render, self._runtime.now_ms)),
             **self.operations.routes(),
             **self._service_operations.routes(),
-            **ShardRoutes(self, self.shard_operations).routes(),
-            **TaskRoutes(self).routes(),
-            ("POST", "/schemas/check"): partial(check_schema, self),
+            **self._shard_routes.routes(),
+            **TaskRoutes(self._router_set.routers).routes(),
+            ("POST", "/schemas/check"): partial(check_schema, self._router_set.routers),
             ("GET", "/diagnostics"): diagnostics.respond,
             ("POST", "/put"): console.put,
             ("POST", "/delete"): console.delete,
@@ -585,6 +615,21 @@ class Node:
         frontend.change_listeners.append(self._on_members_changed)
         return frontend
 
+    def _create_cluster_api(self, service: str) -> ClusterApi:
+        return ClusterApi(
+            service=service,
+            authorizer=self._security.authorizer,
+            members=self.members,
+            cluster_frontend=self._get_cluster_frontend,
+            admission=self._admission,
+            handshake=self.handshake,
+            peer_status=self.peer_status,
+            leader_transfer=self.leader_transfer,
+            group_manager=self._group_manager,
+            snapshotter=self.snapshotter,
+            operations=self.operations,
+        )
+
     def _create_frontend_config(self, hosted: HostedService) -> FrontendConfig:
         config, budget = self.config, self._environment.connections
         connections = budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare()
@@ -602,7 +647,7 @@ class Node:
             lease_margin_ms=2 * config.timing.election_timeout_ms,
             cluster_id=self._identity.cluster_id,
             cluster_name=config.cluster,
-            cluster=ClusterApi(self, hosted.service.name, self._security.authorizer),
+            cluster=self._create_cluster_api(hosted.service.name),
             metrics=self._monitor.metrics,
             request_metrics=self._monitor.metrics.requests[hosted.service.name],
             scheduler=self._runtime.scheduler,
@@ -840,9 +885,7 @@ class Node:
 
     def request_leader_transfer(self, group: ReplicatedGroup, leader: int, target: int) -> bool:
         """Ask `leader` to transfer the group's leadership to `target`. Return False if `leader` is not connected."""
-        sent = self._outbox.send(group.group_id, leader, TransferRequest(target))
-        self._driver.schedule()
-        return sent
+        return self.leader_transfer.request(group, leader, target)
 
     # --- events from replication -------------------------------------------------------------
 
@@ -944,10 +987,6 @@ class Node:
         """Return the consensus groups by ID, with the cluster group last. A non-member has none."""
         return self._group_manager.sorted_groups()
 
-    def local_logs(self) -> list[HostedLocalLog]:
-        """See `AdministeredNode`."""
-        return [*self._router_set.local_logs.values()]
-
     def routers(self) -> list[HostedRouter]:
         """Return the routers of the sharded services."""
         return [*self._router_set.routers.values()]
@@ -956,17 +995,9 @@ class Node:
         """Return the services whose clients this node serves."""
         return self._group_manager.served()
 
-    async def find_missing_replicas(self) -> dict[str, list[int]]:
-        """See `AdministeredNode`."""
-        return await self._service_operations.find_missing_replicas()
-
-    async def collect_reports(self) -> dict[int, ServiceReport | None]:
-        """See `AdministeredNode`."""
-        return await self._service_operations.collect_reports()
-
-    def start_snapshots(self) -> dict[str, Any]:
-        """Start a snapshot of each group that has changed since its last one, and return the JSON response."""
-        return {"started": self.snapshotter.request_all()}
+    def start_snapshots(self) -> None:
+        """Start a snapshot of each group that has changed since its last one."""
+        self.snapshotter.request_all()
 
     def remember_addresses(self, addresses: Mapping[int, str]) -> None:
         """Store the peer addresses from a quarantined data directory, unless the new directory already has some."""
@@ -975,24 +1006,6 @@ class Node:
 
     def local_identity(self) -> LocalIdentity:
         return self._admission.local_identity()
-
-    def admin_address(self, node: int) -> str:
-        return str(self.config.listen.admin) if node == self.config.node else self._admission.admin_address(node)
-
-    def listen_addresses(self, node: int, listener: str) -> list[str]:
-        stated = (
-            self.cluster_listeners.own if node == self.config.node else self._admission.peer_listeners.get(node, {})
-        )
-        return stated[listener].split(",") if stated.get(listener) else []
-
-    def wall_ms(self) -> int:
-        return self._environment.wall_ms()
-
-    def reset_max_stall(self) -> dict[str, Any]:
-        """Reset the longest recorded event loop stall, and return a JSON response with its previous value."""
-        max_ms = self.loop_lag.max_stall_ms
-        self.loop_lag.reset()
-        return {"event_loop_max_stall_ms": max_ms}
 
     def status(self) -> NodeStatus:
         """Return the status document that `GET /status` serves (see docs/reference/admin-api.md)."""

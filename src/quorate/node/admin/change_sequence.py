@@ -16,13 +16,14 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
-from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.operations import AdminOperations
 from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
+from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.membership.peer_status import PeerTracker
 from quorate.services.api import ClusterChangeError, ClusterErrorCode, MembershipChanges
 from quorate.services.membership.commands import Add, BindIncarnation, IncrementVersion, Promote, Remove, VersionReached
-from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
+from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
 from quorate.services.membership.safety_check import assess_change, simulate_change
 from quorate.services.membership.store import ClusterStore
 
@@ -38,17 +39,30 @@ Step: TypeAlias = Add | Promote | Remove
 class ChangeSequence:
     """The single membership changes that make up one `MembershipChanges` request, in a safe order."""
 
-    def __init__(self, node: AdministeredNode, changes: MembershipChanges) -> None:
-        self._node = node
+    def __init__(
+        self,
+        *,
+        members: ClusterStore,
+        cluster_frontend: Callable[[], ClusterFrontend | None],
+        admission: PeerAdmission,
+        peer_status: PeerTracker,
+        operations: AdminOperations,
+        changes: MembershipChanges,
+    ) -> None:
+        self._members = members
+        self._cluster_frontend = cluster_frontend
+        self._admission = admission
+        self._peer_status = peer_status
+        self._operations = operations
         self._version = changes.version
         self._steps = self._order_steps(changes)
-        self._roles = _roles(node.members)
+        self._roles = _roles(self._members)
         """Whether each member votes, after the steps that were committed so far."""
 
     def _order_steps(self, changes: MembershipChanges) -> list[Step]:
         """Return the steps. Voters join before others leave, and this node leaves last, because it then stops."""
-        voters, connected = self._node.members.voters, self._node.peer_status.connected_nodes()
-        this_node = self._node.config.node
+        voters, connected = self._members.voters, self._peer_status.connected_nodes()
+        this_node = self._admission.node
         leaving = sorted(changes.remove, key=lambda node: (node == this_node, node in connected, node))
         early = [node for node in leaving if node not in voters and node != this_node]
         steps: list[Step] = [Promote(0, node) for node in changes.promote if node not in changes.add]
@@ -63,12 +77,11 @@ class ChangeSequence:
 
     def check(self) -> None:
         """Raise `ClusterChangeError` if any step would be rejected, assuming that new nodes join and catch up."""
-        node = self._node
-        if (reason := fixed_membership_reason(node.local_identity().protocol)) is not None:
+        if (reason := fixed_membership_reason(self._admission.local_identity().protocol)) is not None:
             raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, reason)
         self._check_version()
-        state = ClusterStore.deserialize(node.members.serialize(), node.members.cluster_format)
-        reachable = set(node.peer_status.connected_nodes())
+        state = ClusterStore.deserialize(self._members.serialize(), self._members.cluster_format)
+        reachable = set(self._peer_status.connected_nodes())
         for step in self._steps:
             if isinstance(step, Promote) and step.node not in reachable:
                 raise ClusterChangeError(ClusterErrorCode.DANGEROUS, f"node {step.node} cannot be reached")
@@ -88,7 +101,7 @@ class ChangeSequence:
                 state.execute(VersionReached(group, state.version))
 
     def _check_version(self) -> None:
-        if (version := self._node.members.version) != self._version:
+        if (version := self._members.version) != self._version:
             raise ClusterChangeError(
                 ClusterErrorCode.CONFLICT, f"the membership is at version {version}, not {self._version}"
             )
@@ -98,7 +111,7 @@ class ChangeSequence:
         running = set()
         for step in self._steps:
             if isinstance(step, Add):
-                rejection, notes = await AdminOperations(self._node).probe_new_node(step)
+                rejection, notes = await self._operations.probe_new_node(step)
                 if rejection is not None:
                     raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, rejection)
                 if not notes:
@@ -113,7 +126,7 @@ class ChangeSequence:
         """Validate the steps, pass each to `submit`, and return once every group has adopted the last one."""
         self.check()
         running = await self._probe_new_nodes()
-        members = self._node.members
+        members = self._members
         try:
             await (
                 submit(replace(self._steps[0], expected_version=self._version))
@@ -141,9 +154,10 @@ class ChangeSequence:
 
     async def _increment_version(self) -> None:
         """Increment the membership version, so that concurrent requests fail even if this one changes no member."""
-        assert self._node.cluster_frontend is not None
+        frontend = self._cluster_frontend()
+        assert frontend is not None
         try:
-            result = await self._node.cluster_frontend.submit(IncrementVersion(self._version))
+            result = await frontend.submit(IncrementVersion(self._version))
         except (ChangeRejectedError, OutcomeUnknownError) as error:
             raise ClusterChangeError(ClusterErrorCode.UNKNOWN, str(error)) from error
         if result.problem is not None:
@@ -157,7 +171,7 @@ class ChangeSequence:
             # A node that joins changes the version too, so compare the members instead.
             self._check_roles()
             try:
-                return await submit(replace(step, expected_version=self._node.members.version))
+                return await submit(replace(step, expected_version=self._members.version))
             except ClusterChangeError as error:
                 if error.code is ClusterErrorCode.UNKNOWN or loop.time() >= deadline_s:
                     message = f"only some of the changes were made: {error}"
@@ -165,7 +179,7 @@ class ChangeSequence:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _check_roles(self) -> None:
-        if _roles(self._node.members) != self._roles:
+        if _roles(self._members) != self._roles:
             raise ClusterChangeError(ClusterErrorCode.UNKNOWN, "another membership change interrupted this one")
 
 

@@ -22,42 +22,51 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, aclosing, closing
-from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from quorate._version import __version__
 from quorate.net.http1.messages import BadRequestError, Response, StreamingResponse, json_response
 from quorate.net.http1.strict_input import NoFields, parse_body
-from quorate.net.peer.handshake import LocalIdentity, cluster_protocol
+from quorate.net.peer.handshake import Handshake, LocalIdentity, cluster_protocol
 from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
 from quorate.net.peer.probe import probe
 from quorate.net.wire.admin import ChangeResponse
-from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body, Handler, Route
-from quorate.node.admin.unreplicated_writes import WriteLossRisk, assess_write_loss, collect_eventual_reports
-from quorate.node.backup.coordinator import Cut
+from quorate.node.admin.services import ServiceOperations
+from quorate.node.admin.unreplicated_writes import WriteLossCheck, WriteLossRisk, collect_eventual_reports
+from quorate.node.admin.waits import CHANGE_WAIT_TIMEOUT_S, READ_INDEX_TIMEOUT_S, wait_until_caught_up
+from quorate.node.backup.coordinator import BackupCoordinator, Cut
 from quorate.node.backup.local_state import LocalStateExport
 from quorate.node.backup.shard_recovery import shards_of
 from quorate.node.config.address import parse_address, unreachable_reason
+from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason
+from quorate.node.groups.manager import GroupManager
+from quorate.node.leaders.transfer import LeaderTransfer
+from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.membership.peer_status import PeerTracker
+from quorate.node.monitoring.loop_lag import LoopLagMonitor
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.storage.snapshotter import SnapshotError
+from quorate.node.runtime import NodeRuntime
+from quorate.node.sharding.hosted_router import HostedRouter
+from quorate.node.sharding.local_log import HostedLocalLog
+from quorate.node.sharding.operations import ShardOperations
+from quorate.node.storage.snapshotter import SnapshotError, Snapshotter
 from quorate.services.api import ClusterChangeError, OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
-from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
+from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
 from quorate.services.membership.safety_check import ChangeAssessment, Transfer, assess_change
+from quorate.services.membership.store import ClusterStore
 from quorate.storage.backup import BackupEncoder, BackupHeader
 from quorate.storage.disk.api import File
 from quorate.storage.snapshots import SnapshotInfo
 
 PROBE_TIMEOUT_S: Final = 2.0
-CHANGE_WAIT_TIMEOUT_S: Final = 10.0
-READ_INDEX_TIMEOUT_S: Final = 10.0
 READ_INDEX_RETRY_S: Final = 0.1
 SNAPSHOT_TIMEOUT_S: Final = 600.0
 
@@ -112,18 +121,65 @@ class MembershipChangeResult(NamedTuple):
 class AdminOperations:
     """Performs membership changes, leadership transfers and backups on one node for the admin API."""
 
-    def __init__(self, node: AdministeredNode) -> None:
-        self._node = node
+    def __init__(
+        self,
+        *,
+        config: NodeConfig,
+        runtime: NodeRuntime,
+        members: ClusterStore,
+        cluster_frontend: Callable[[], ClusterFrontend | None],
+        admission: PeerAdmission,
+        handshake: Handshake,
+        peer_status: PeerTracker,
+        leader_transfer: LeaderTransfer,
+        group_manager: GroupManager,
+        routers: Mapping[int, HostedRouter],
+        local_logs: Mapping[int, HostedLocalLog],
+        snapshotter: Snapshotter,
+        backup_coordinator: BackupCoordinator,
+        shard_operations: ShardOperations,
+        service_operations: ServiceOperations,
+        loop_lag: LoopLagMonitor,
+    ) -> None:
+        self._config = config
+        self._runtime = runtime
+        self._members = members
+        self._cluster_frontend = cluster_frontend
+        self._admission = admission
+        self._handshake = handshake
+        self._peer_status = peer_status
+        self._leader_transfer = leader_transfer
+        self._group_manager = group_manager
+        self._routers = routers
+        self._local_logs = local_logs
+        self._snapshotter = snapshotter
+        self._backup_coordinator = backup_coordinator
+        self._shard_operations = shard_operations
+        self._service_operations = service_operations
+        self._loop_lag = loop_lag
+        self._write_loss = WriteLossCheck(
+            members=members, peer_status=peer_status, routers=routers, service_operations=service_operations
+        )
 
     def routes(self) -> dict[Route, Handler]:
         return {
             ("POST", "/members"): self._handle_members,
             ("POST", "/transfer"): self._handle_transfer,
             ("GET", "/backup"): self.backup,
-            ("POST", "/snapshot"): partial(_run_without_fields, self._node.start_snapshots),
+            ("POST", "/snapshot"): self._handle_snapshot,
             ("POST", "/outbound/enable"): self._handle_enable_outbound,
-            ("POST", "/reset-max-stall"): partial(_run_without_fields, self._node.reset_max_stall),
+            ("POST", "/reset-max-stall"): self._handle_reset_max_stall,
         }
+
+    def _handle_snapshot(self, body: Body) -> Response:
+        parse_body(body, NoFields)
+        return json_response({"started": self._snapshotter.request_all()})
+
+    def _handle_reset_max_stall(self, body: Body) -> Response:
+        parse_body(body, NoFields)
+        previous_ms = self._loop_lag.max_stall_ms
+        self._loop_lag.reset()
+        return json_response({"event_loop_max_stall_ms": previous_ms})
 
     # --- membership --------------------------------------------------------------------------
 
@@ -158,41 +214,41 @@ class AdminOperations:
         Raises:
             MembershipUnavailableError: This node is not a member, or the membership is fixed.
         """
-        node = self._node
-        if node.cluster_frontend is None:
+        frontend = self._cluster_frontend()
+        if frontend is None:
             raise MembershipUnavailableError(
                 "this node is not a member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE
             )
-        if (fixed_reason := fixed_membership_reason(node.local_identity().protocol)) is not None:
+        if (fixed_reason := fixed_membership_reason(self._admission.local_identity().protocol)) is not None:
             raise MembershipUnavailableError(fixed_reason)
         await self.wait_for_bootstrap()
-        if not node.members.version:
+        if not self._members.version:
             # After a restart, the store stays empty until a leader has confirmed the log.
             raise MembershipUnavailableError(
                 "the cluster group has no leader with a quorum that this node reaches: see `quorate status`"
             )
         risk = WriteLossRisk()
         if isinstance(change, Remove):
-            risk = await assess_write_loss(node, change.node, is_replaced=False, dry_run=dry_run)
+            risk = await self._write_loss.assess(change.node, is_replaced=False, dry_run=dry_run)
         elif isinstance(change, Add) and change.replaces != NO_NODE:
-            risk = await assess_write_loss(node, change.replaces, is_replaced=True, dry_run=dry_run)
+            risk = await self._write_loss.assess(change.replaces, is_replaced=True, dry_run=dry_run)
         verdict = await self._check_safety(change, 0.0 if dry_run or force else wait_timeout_s)
-        if risk.is_deferred and not node.members.shards_to_drain(change.node):
+        if risk.is_deferred and not self._members.shards_to_drain(change.node):
             return await self.change_membership(change, force=force, wait_timeout_s=wait_timeout_s)  # The drain ended.
         verdict = _with_risk(verdict, risk)
         rejection = verdict.rejection_reason(force)
         # Pin the membership version that was checked, because a concurrent change could invalidate the check.
-        change = msgspec.structs.replace(change, expected_version=change.expected_version or node.members.version)
+        change = msgspec.structs.replace(change, expected_version=change.expected_version or self._members.version)
         lines = list(verdict.lines)
         if rejection is None and isinstance(change, Add):
             rejection, notes = await self.probe_new_node(change)
             lines += notes
-        if rejection is None and isinstance(change, Remove) and node.members.shards_to_drain(change.node):
+        if rejection is None and isinstance(change, Remove) and self._members.shards_to_drain(change.node):
             return await self._drain_before_removal(change.node, verdict, dry_run)
-        version, is_outcome_unknown = node.members.version, False
+        version, is_outcome_unknown = self._members.version, False
         if rejection is None and not dry_run:
             try:
-                outcome = await node.cluster_frontend.submit(change)
+                outcome = await frontend.submit(change)
                 rejection, version = outcome.problem, outcome.version
             except (ChangeRejectedError, OutcomeUnknownError) as error:
                 rejection, is_outcome_unknown = str(error), True
@@ -201,11 +257,11 @@ class AdminOperations:
     async def _drain_before_removal(
         self, node: int, verdict: ChangeAssessment, dry_run: bool
     ) -> MembershipChangeResult:
-        members = self._node.members
+        members = self._members
         count = len(members.shards_to_drain(node))
         try:
             if node not in members.sharding.draining:
-                await self._node.shard_operations.drain(node, dry_run=dry_run)
+                await self._shard_operations.drain(node, dry_run=dry_run)
         except ClusterChangeError as error:
             return MembershipChangeResult(verdict, members.version, [], str(error), False)
         if dry_run:
@@ -216,21 +272,20 @@ class AdminOperations:
     async def wait_for_bootstrap(self) -> None:
         """Wait, up to a timeout, until a newly bootstrapped cluster has committed its initial membership."""
         deadline_s = asyncio.get_running_loop().time() + CHANGE_WAIT_TIMEOUT_S
-        while not self._node.members.version and asyncio.get_running_loop().time() < deadline_s:  # noqa: ASYNC110
+        while not self._members.version and asyncio.get_running_loop().time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
     async def _check_safety(self, change: Add | Promote | Remove, wait_timeout_s: float) -> ChangeAssessment:
         """Run the safety check, and retry while an earlier change is in progress or the learner may still catch up."""
-        node = self._node
         deadline_s = asyncio.get_running_loop().time() + wait_timeout_s
-        missing, peers = await node.find_missing_replicas(), node.peer_status
+        missing, peers = await self._service_operations.find_missing_replicas(), self._peer_status
         while True:
-            verdict = assess_change(node.members, change, peers.connected_nodes(), peers.lags(), missing)
+            verdict = assess_change(self._members, change, peers.connected_nodes(), peers.lags(), missing)
             if verdict.rejection_reason(forced=False) is None or asyncio.get_running_loop().time() >= deadline_s:
                 return verdict
-            member = node.members.member(change.node)
+            member = self._members.member(change.node)
             is_catching_up = isinstance(change, Promote) and member is not None and not member.voter
-            if missing or not (is_catching_up or node.members.pending_groups()):
+            if missing or not (is_catching_up or self._members.pending_groups()):
                 return verdict
             await asyncio.sleep(0.1)
 
@@ -240,9 +295,9 @@ class AdminOperations:
         Return the reason to reject it, if any, and notes for the operator. There is a note only if the node is not
         reachable.
         """
-        local = self._node.local_identity()
+        local = self._admission.local_identity()
         try:
-            node_info = await probe(_parse_endpoint(change.address), self._node.handshake, PROBE_TIMEOUT_S)
+            node_info = await probe(_parse_endpoint(change.address), self._handshake, PROBE_TIMEOUT_S)
         except HandshakeError as error:
             return f"the server at {change.address} cannot be added: {error}", []
         except (OSError, TimeoutError) as error:
@@ -254,14 +309,17 @@ class AdminOperations:
 
     async def _handle_transfer(self, body: Body) -> Response:
         request = parse_body(body, _TransferRequest)
-        node = self._node
-        groups = [group for group in node.groups() if request.service in (None, group.service_name, group.name)]
+        groups = [
+            group
+            for group in self._group_manager.sorted_groups()
+            if request.service in (None, group.service_name, group.name)
+        ]
         if not groups:
-            available = ", ".join(group.name for group in node.groups()) or "none yet"
+            available = ", ".join(group.name for group in self._group_manager.sorted_groups()) or "none yet"
             return _rejection_response(f"this node has no service {request.service!r}; available services: {available}")
         if request.node is not None:
             groups = [group for group in groups if group.has_replica_on(request.node)]
-            if request.node in node.members.data_nodes:
+            if request.node in self._members.data_nodes:
                 groups = [group for group in groups if group.replica_set is not None]
                 if not groups:
                     return _rejection_response(f"node {request.node} is a data node: it can lead only its own shards")
@@ -272,38 +330,40 @@ class AdminOperations:
         led_groups = [group for group in groups if group.is_ready_leader()]
         if not led_groups:
             leader = groups[0].leadership.leader
-            admin = node.admin_address(leader) if leader is not None else ""
+            admin = self._admission.admin_address(leader) if leader is not None else ""
             return json_response(
                 ChangeResponse(problem="this node is not the leader", leader=leader, leader_admin=admin),
                 HTTPStatus.CONFLICT,
             )
-        target = request.node if request.node is not None else node.peer_status.best_successor(led_groups[0])
+        target = request.node if request.node is not None else self._peer_status.best_successor(led_groups[0])
         if target is None:
             return _rejection_response("there is no other voter that could become leader")
-        if target == node.config.node:
+        if target == self._config.node:
             return _rejection_response(f"node {target} is already the leader")
         verdict = assess_change(
-            node.members, Transfer(target), node.peer_status.connected_nodes(), node.peer_status.lags()
+            self._members, Transfer(target), self._peer_status.connected_nodes(), self._peer_status.lags()
         )
         problem: str | None = verdict.problem
         lines = list(verdict.lines)
         if problem is None and not request.dry_run:
             for group in led_groups:
-                can_lead = group.has_replica_on(target) and (group.replica_set or target not in node.members.data_nodes)
-                successor = target if can_lead else node.peer_status.best_successor(group)
-                problem = problem or await node.leader_transfer.transfer(
+                can_lead = group.has_replica_on(target) and (
+                    group.replica_set or target not in self._members.data_nodes
+                )
+                successor = target if can_lead else self._peer_status.best_successor(group)
+                problem = problem or await self._leader_transfer.transfer(
                     group, "request", "a transfer was requested", successor
                 )
                 if problem is None:
                     lines.append(f"{group.name}: node {successor} is now the leader")
         done = problem is None and not request.dry_run
-        return _change_response(verdict, done, node.members.version, lines, problem, HTTPStatus.OK)
+        return _change_response(verdict, done, self._members.version, lines, problem, HTTPStatus.OK)
 
     async def _forward_transfer(self, groups: list[ReplicatedGroup], target: int, is_dry_run: bool) -> Response:
         """Ask each group's leader to hand over to `target`, and wait until it leads all of them."""
-        node, loop = self._node, asyncio.get_running_loop()
+        loop = asyncio.get_running_loop()
         verdict = assess_change(
-            node.members, Transfer(target), node.peer_status.connected_nodes(), node.peer_status.lags()
+            self._members, Transfer(target), self._peer_status.connected_nodes(), self._peer_status.lags()
         )
         problem, deadline_s = verdict.problem, loop.time() + CHANGE_WAIT_TIMEOUT_S
         asked_terms: dict[int, int] = {}
@@ -320,23 +380,23 @@ class AdminOperations:
                 if leader is None or asked_terms.get(group.group_id) == term:
                     continue
                 asked_terms[group.group_id] = term
-                if leader == node.config.node:
+                if leader == self._config.node:
                     reason = "a transfer was requested"
-                    problem = problem or await node.leader_transfer.transfer(group, "request", reason, target)
-                elif not node.request_leader_transfer(group, leader, target):
+                    problem = problem or await self._leader_transfer.transfer(group, "request", reason, target)
+                elif not self._leader_transfer.request(group, leader, target):
                     problem = f"node {leader} is not connected"
             await asyncio.sleep(0.02)
         done = problem is None and not is_dry_run
-        return _change_response(verdict, done, node.members.version, [*verdict.lines], problem, HTTPStatus.OK)
+        return _change_response(verdict, done, self._members.version, [*verdict.lines], problem, HTTPStatus.OK)
 
     # --- outbound requests -------------------------------------------------------------------
 
     async def _handle_enable_outbound(self, body: Body) -> Response:
         parse_body(body, NoFields)
-        if self._node.config.is_data_node:
+        if self._config.is_data_node:
             return _rejection_response("a data node does not host all services: send this request to a core node")
-        servers: list[object] = [group.frontend for group in self._node.groups() if group.shard is None]
-        servers += [hosted.router for hosted in self._node.routers()]
+        servers: list[object] = [group.frontend for group in self._group_manager.sorted_groups() if group.shard is None]
+        servers += [hosted.router for hosted in self._routers.values()]
         senders = [server for server in servers if isinstance(server, OutboundResumer)]
         if not senders:
             return _rejection_response("this node serves neither objects nor Consul, so it has no outbound requests")
@@ -353,11 +413,11 @@ class AdminOperations:
         if partial_text not in ("true", "false"):
             raise BadRequestError("the parameter partial must be true or false")
         is_partial = partial_text == "true"
-        if not self._node.groups():
+        if not self._group_manager.sorted_groups():
             return _rejection_response("this node is not a member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE)
         try:
             # A data node has no replicas of the unsharded services, so their leaders take the snapshots.
-            if not self._lacks_space() and not self._node.config.is_data_node:
+            if not self._lacks_space() and not self._config.is_data_node:
                 try:
                     return await self._prepare_backup(uses_local_disk=True, is_partial=is_partial)
                 except SnapshotError:
@@ -368,16 +428,16 @@ class AdminOperations:
             return _rejection_response(str(error), HTTPStatus.SERVICE_UNAVAILABLE)
 
     def _unsharded_groups(self) -> list[ReplicatedGroup]:
-        return [group for group in self._node.groups() if group.replica_set is None]
+        return [group for group in self._group_manager.sorted_groups() if group.replica_set is None]
 
     async def _unsharded_group_ids(self) -> list[int]:
-        if not self._node.config.is_data_node:
+        if not self._config.is_data_node:
             return [group.group_id for group in self._unsharded_groups()]
-        await _catch_up(self._node.groups()[-1])
-        return [group for group in self._node.members.groups if self._node.members.replica_set(group) is None]
+        await _catch_up(self._group_manager.sorted_groups()[-1])
+        return [group for group in self._members.groups if self._members.replica_set(group) is None]
 
     def _lacks_space(self) -> bool:
-        return self._node.snapshotter.lacks_space(self._unsharded_groups())
+        return self._snapshotter.lacks_space(self._unsharded_groups())
 
     async def _prepare_backup(self, *, uses_local_disk: bool, is_partial: bool) -> StreamingResponse:
         """Take the snapshots, and return a response that streams them. Raises `SnapshotError`."""
@@ -386,10 +446,10 @@ class AdminOperations:
             if uses_local_disk and not self._needs_cut():
                 snapshots = await self._snapshot_local_groups(None, resources)
                 # If the first reshard has begun meanwhile, slots may have left before their snapshot was taken.
-                await _catch_up(self._node.groups()[-1])
+                await _catch_up(self._group_manager.sorted_groups()[-1])
             if not uses_local_disk or self._needs_cut():
                 from_leaders = [] if uses_local_disk else await self._unsharded_group_ids()
-                cut = await self._node.backup_coordinator.take_cut(from_leaders, is_partial=is_partial)
+                cut = await self._backup_coordinator.take_cut(from_leaders, is_partial=is_partial)
                 resources.callback(cut.close)
                 snapshots = await self._snapshot_local_groups(cut, resources)
             omitted = [] if cut is None else [shards_of(cut.members)[group] for group in cut.omitted_groups]
@@ -401,29 +461,28 @@ class AdminOperations:
 
         The cluster group must have caught up, because a stale membership could hide the members that have such objects.
         """
-        node = self._node
-        connected = node.peer_status.connected_nodes()
-        reports = await collect_eventual_reports(node)
-        is_loaded = all(log.is_loaded or log.is_empty() for log in node.local_logs())
-        if not is_loaded or (reports and not node.routers()):
+        connected = self._peer_status.connected_nodes()
+        reports = await collect_eventual_reports(self._members, self._service_operations)
+        is_loaded = all(log.is_loaded or log.is_empty() for log in self._local_logs.values())
+        if not is_loaded or (reports and not self._routers):
             raise SnapshotError(
                 "this node is still starting or cannot serve objects, so the backup would lack the eventually "
                 "consistent objects; check `quorate status`"
             )
         if not reports:
             return None
-        joined = [member.node for member in node.members.members.values() if member.incarnation]
+        joined = [member.node for member in self._members.members.values() if member.incarnation]
         # A member that connects later may have no router either. One that is only slow to report is still asked.
         excluded = [
             member
             for member, report in reports.items()
             if member not in connected or (report is not None and not report.has_router)
         ]
-        return LocalStateExport(node.routers()[0], joined, excluded, omitted_shards)
+        return LocalStateExport(next(iter(self._routers.values())), joined, excluded, omitted_shards)
 
     def _needs_cut(self) -> bool:
         """Return whether the cluster has shards, or other groups that do not run on all members."""
-        return bool(self._node.members.directory.replica_sets())
+        return bool(self._members.directory.replica_sets())
 
     async def _snapshot_local_groups(self, cut: Cut | None, resources: ExitStack) -> list[tuple[SnapshotInfo, File]]:
         """Return current snapshots of the groups that are not part of `cut`. Raises `SnapshotError`.
@@ -431,15 +490,14 @@ class AdminOperations:
         Each file is opened at once and closed with `resources`, because a later snapshot or the removal of its group
         may delete it before it has been sent.
         """
-        node = self._node
-        groups = node.groups()
+        groups = self._group_manager.sorted_groups()
         if cut is not None:
             wanted = cut.members.directory.groups.keys() - {*cut.leaders, *cut.omitted_groups}
             groups = [group for group in groups if group.group_id in wanted]
         for group in groups:
             await _catch_up(group)
         if cut is None:
-            wanted = {*node.members.directory.groups}  # The directory is current now.
+            wanted = {*self._members.directory.groups}  # The directory is current now.
         # A group that is missing here would be restored as empty.
         if missing := wanted - {group.group_id for group in groups}:
             raise SnapshotError(f"this node does not run group {min(missing)} yet; try again")
@@ -448,7 +506,7 @@ class AdminOperations:
                 snapshots = []
                 for group in groups:
                     info = await self._fresh_snapshot(group)
-                    snapshots.append((info, resources.enter_context(closing(node.snapshotter.open(info)))))
+                    snapshots.append((info, resources.enter_context(closing(self._snapshotter.open(info)))))
                 return snapshots
         except TimeoutError:
             raise SnapshotError(
@@ -458,10 +516,10 @@ class AdminOperations:
 
     async def _fresh_snapshot(self, group: ReplicatedGroup) -> SnapshotInfo:
         """Return a snapshot that includes everything the group has applied so far. Raises `SnapshotError`."""
-        index, snapshotter = group.applied_index, self._node.snapshotter
+        index, snapshotter = group.applied_index, self._snapshotter
         has_started = False
         while True:
-            if group not in self._node.groups():
+            if group not in self._group_manager.sorted_groups():
                 raise SnapshotError(f"{group.service_name} was disabled during the backup; try again")
             info = snapshotter.newest(group.group_id)
             if info is not None and info.index >= index:
@@ -475,13 +533,12 @@ class AdminOperations:
     async def _stream_backup(
         self, snapshots: list[tuple[SnapshotInfo, File]], cut: Cut | None, export: LocalStateExport | None
     ) -> AsyncIterator[bytes]:
-        node = self._node
-        local = node.local_identity()
+        local = self._admission.local_identity()
         encoder = BackupEncoder(local.format)
-        members = (node.members if cut is None else cut.members).serialize()
+        members = (self._members if cut is None else cut.members).serialize()
         omitted = () if cut is None else tuple(sorted(cut.omitted_groups))
         header = BackupHeader(
-            node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, members, omitted
+            self._runtime.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, members, omitted
         )
         yield encoder.begin(header)
         try:
@@ -524,25 +581,6 @@ async def _catch_up(group: ReplicatedGroup) -> None:
             f"this node cannot confirm that it is up to date: no leader of {group.service_name} responded (if the "
             "quorum is permanently lost, use `quorate recover`)"
         ) from None
-
-
-async def wait_until_caught_up(group: ReplicatedGroup) -> bool:
-    """Wait until this node has applied every write acknowledged before this call.
-
-    Return False if that cannot be confirmed.
-    """
-    confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-    group.read_index(lambda is_confirmed: None if confirmed.done() else confirmed.set_result(is_confirmed))
-    try:
-        async with asyncio.timeout(READ_INDEX_TIMEOUT_S):
-            return await confirmed
-    except TimeoutError:
-        return False
-
-
-def _run_without_fields(action: Callable[[], dict[str, Any]], body: Body) -> Response:
-    parse_body(body, NoFields)
-    return json_response(action())
 
 
 def _to_command(request: _MembershipChangeRequest) -> Add | Promote | Remove:

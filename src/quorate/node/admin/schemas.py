@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final, Protocol, runtime_checkable
 
@@ -17,8 +18,8 @@ import msgspec
 from quorate.net.http1.messages import Response, json_response
 from quorate.net.http1.strict_input import parse_body
 from quorate.net.wire.admin import SchemaCheck
-from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body
+from quorate.node.sharding.hosted_router import HostedRouter
 
 TIMEOUT_S: Final = 20.0
 
@@ -34,10 +35,10 @@ class _CheckRequest(msgspec.Struct, forbid_unknown_fields=True):
     schema: str
 
 
-async def check_schema(node: AdministeredNode, body: Body) -> Response:
+async def check_schema(routers: Mapping[int, HostedRouter], body: Body) -> Response:
     """Handle `POST /schemas/check`."""
     schema_json = parse_body(body, _CheckRequest).schema
-    router = next((hosted.router for hosted in node.routers() if isinstance(hosted.router, SchemaChecker)), None)
+    router = next((hosted.router for hosted in routers.values() if isinstance(hosted.router, SchemaChecker)), None)
     if router is None:
         return json_response({"problem": "this node does not serve objects"}, HTTPStatus.BAD_REQUEST)
     with contextlib.suppress(TimeoutError):

@@ -12,7 +12,7 @@ machines. A leader that cannot serve its service uses the same queries to find a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
@@ -27,19 +27,27 @@ from quorate.net.http1.strict_input import parse_body
 from quorate.net.peer.requests import AwaitedRequests
 from quorate.net.peer.transport import PeerTransport
 from quorate.net.wire.admin import ChangeResponse, ServiceList, ServiceMemberStatus, ServiceStatus
-from quorate.node.admin.api import AdministeredNode
-from quorate.node.admin.operations import CHANGE_WAIT_TIMEOUT_S, wait_until_caught_up
 from quorate.node.admin.server import Body, Handler, Route
+from quorate.node.admin.waits import CHANGE_WAIT_TIMEOUT_S, wait_until_caught_up
 from quorate.node.config.address import parse_address
+from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import ServiceCatalog
 from quorate.node.groups.manager import GroupManager
+from quorate.node.leaders.placement import LeaderPlacement
+from quorate.node.leaders.transfer import LeaderTransfer
+from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import LedShard, ServiceQuery, ServiceReport
+from quorate.node.runtime import NodeRuntime
+from quorate.node.security.cluster_listeners import ClusterListeners
+from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import CreateGroup, DropGroup
 from quorate.services.membership.directory import GroupRecord
-from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
+from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
+from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
 
 REPORT_TIMEOUT_S: Final = 1.0
@@ -74,18 +82,35 @@ class ServiceOperations:
 
     def __init__(
         self,
-        node: AdministeredNode,
+        *,
+        config: NodeConfig,
+        runtime: NodeRuntime,
+        members: ClusterStore,
+        cluster_frontend: Callable[[], ClusterFrontend | None],
+        admission: PeerAdmission,
         links: PeerTransport,
-        schedule_flush: Callable[[], None],
+        driver: Driver,
         group_manager: GroupManager,
+        routers: Mapping[int, HostedRouter],
         catalog: ServiceCatalog,
+        leader_placement: LeaderPlacement,
+        leader_transfer: LeaderTransfer,
+        cluster_listeners: ClusterListeners,
         random: RandomSource,
     ) -> None:
-        self._node = node
+        self._config = config
+        self._runtime = runtime
+        self._members = members
+        self._cluster_frontend = cluster_frontend
+        self._admission = admission
         self._links = links
-        self._schedule_flush = schedule_flush
+        self._driver = driver
         self._group_manager = group_manager
+        self._routers = routers
         self._catalog = catalog
+        self._leader_placement = leader_placement
+        self._leader_transfer = leader_transfer
+        self._cluster_listeners = cluster_listeners
         self.queries: Final = AwaitedRequests[ServiceReport](random, self._is_connected)
         self._next_search_ms = 0
 
@@ -100,8 +125,8 @@ class ServiceOperations:
 
     async def _list(self, body: Body) -> Response:
         reports = await self.collect_reports()
-        directory = self._node.members.directory
-        if self._node.config.is_data_node and not self._node.members.version:
+        directory = self._members.directory
+        if self._config.is_data_node and not self._members.version:
             problem = "this data node has just started, and the cluster group has not confirmed the services yet"
             return json_response({"problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE)
         # Until this node has applied `FormCluster`, as after a restart without a quorum, it lists its own replicas.
@@ -110,7 +135,7 @@ class ServiceOperations:
             records.setdefault(record.service, record)  # A sharded service is identified by its first group.
         names = dict.fromkeys([*SERVICES, *(name for name in records if records[name].group != CLUSTER_GROUP)])
         sharded = {directory.groups[group].service for group in directory.replica_sets()}
-        data_nodes = self._node.members.data_nodes
+        data_nodes = self._members.data_nodes
         core_reports = {node: report for node, report in reports.items() if node not in data_nodes}
         services = (_describe(name, records.get(name), reports if name in sharded else core_reports) for name in names)
         return json_response(ServiceList(tuple(services)))
@@ -119,11 +144,11 @@ class ServiceOperations:
         name = request.service
         _check_name(name)
         await self._prepare_change()
-        if not self._node.members.directory.groups_of(name):
+        if not self._members.directory.groups_of(name):
             await self._wait_for_format(name)
-            version = self._node.members.version
+            version = self._members.version
             problems = self._enable_problems(name, await self._query_members(name, CHANGE_WAIT_TIMEOUT_S))
-            if self._node.members.version != version:
+            if self._members.version != version:
                 problems = ["the membership changed while the members were checked; try again"]
             problem = "; ".join(problems) or await self._submit(
                 CreateGroup(name, request.protocol or SERVICES[name].protocol)
@@ -131,9 +156,9 @@ class ServiceOperations:
             if problem is None:
                 return None
             # A concurrent request may have enabled the service, which also occupies its ports.
-            if not self._node.members.directory.groups_of(name):
+            if not self._members.directory.groups_of(name):
                 raise _RejectedError(f"{name} cannot be enabled: {problem}")
-        protocol = self._node.members.directory.groups_of(name)[0].protocol
+        protocol = self._members.directory.groups_of(name)[0].protocol
         if request.protocol not in (None, protocol):
             raise _RejectedError(f"{name} is already enabled with the protocol {protocol}, which cannot be changed")
         return f"{name} is already enabled"
@@ -141,7 +166,7 @@ class ServiceOperations:
     async def _disable(self, request: _DisableRequest) -> str | None:
         name = request.service
         await self._prepare_change()
-        directory = self._node.members.directory
+        directory = self._members.directory
         # The directory may list a service that this node does not know.
         records = [record for record in directory.groups_of(name) if record.group != CLUSTER_GROUP]
         if not records:
@@ -153,17 +178,19 @@ class ServiceOperations:
         if len(directory.groups) == len(records) + 1:
             raise _RejectedError(f"{name} is the cluster's last service: enable another one first")
         for record in records:
-            if self._node.members.directory.is_dropped(record.group):
+            if self._members.directory.is_dropped(record.group):
                 continue  # Dropping the first shard drops all of them.
             problem = await self._submit(DropGroup(record.group))
-            if problem is not None and not self._node.members.directory.is_dropped(record.group):
+            if problem is not None and not self._members.directory.is_dropped(record.group):
                 raise _RejectedError(f"{name} cannot be disabled: {problem}")
         return None
 
     async def _prepare_change(self) -> None:
         """Wait until this node has the current directory. Raises `_RejectedError`."""
-        node, loop = self._node, asyncio.get_running_loop()
-        cluster_group = next((group for group in node.groups() if group.group_id == CLUSTER_GROUP), None)
+        loop = asyncio.get_running_loop()
+        cluster_group = next(
+            (group for group in self._group_manager.sorted_groups() if group.group_id == CLUSTER_GROUP), None
+        )
         if cluster_group is None:
             raise _RejectedError("this node is not a member of a cluster yet")
         # Just after a start, the election may be unfinished, and some members may not have connected yet.
@@ -172,21 +199,21 @@ class ServiceOperations:
             if loop.time() >= deadline_s:
                 raise _RejectedError("the cluster group has no leader with a quorum that this node reaches")
             await asyncio.sleep(0.05)
-        while not all(map(self._is_connected, node.members.core_members)) and loop.time() < deadline_s:  # noqa: ASYNC110
+        while not all(map(self._is_connected, self._members.core_members)) and loop.time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         # A new cluster is formed shortly after its first election.
         deadline_s = loop.time() + CHANGE_WAIT_TIMEOUT_S
-        while not node.members.version:
+        while not self._members.version:
             if loop.time() >= deadline_s:
                 raise _RejectedError("the cluster is still starting: try again in a moment")
             await asyncio.sleep(0.05)
 
     async def _wait_for_format(self, name: str) -> None:
         """Wait until the cluster has adopted the first format that includes a service. Raises `_RejectedError`."""
-        node, loop, needed = self._node, asyncio.get_running_loop(), SERVICES[name].first_format
+        loop, needed = asyncio.get_running_loop(), SERVICES[name].first_format
         deadline_s = loop.time() + CHANGE_WAIT_TIMEOUT_S
-        while node.local_identity().format < needed:
-            obstacles = [text for member in node.members.members if (text := self._format_obstacle(member, needed))]
+        while self._admission.local_identity().format < needed:
+            obstacles = [text for member in self._members.members if (text := self._format_obstacle(member, needed))]
             if obstacles or loop.time() >= deadline_s:
                 raise _RejectedError(
                     f"{name} cannot be enabled until the cluster has adopted format {needed}: "
@@ -196,12 +223,12 @@ class ServiceOperations:
 
     def _is_connected(self, member: NodeId) -> bool:
         link = self._links.links.get(member)
-        return member == self._node.config.node or (link is not None and link.is_connected)
+        return member == self._config.node or (link is not None and link.is_connected)
 
     def _format_obstacle(self, member: NodeId, needed: int) -> str | None:
         if not self._is_connected(member):
             return f"node {member} is not connected"
-        if member != self._node.config.node and self._links.links[member].peer_formats[1] < needed:
+        if member != self._config.node and self._links.links[member].peer_formats[1] < needed:
             return f"node {member} runs a release that is too old, so upgrade it first"
         return None
 
@@ -209,7 +236,7 @@ class ServiceOperations:
         problems = []
         owners: dict[tuple[str, str], NodeId] = {}
         for node, report in reports.items():
-            member = self._node.members.member(node)
+            member = self._members.member(node)
             if report is None or member is None:
                 problems.append(f"node {node} {'did not respond' if self._is_connected(node) else 'is not connected'}")
             elif name in report.problems:
@@ -218,7 +245,7 @@ class ServiceOperations:
                 # Each node finds the port free, even if several nodes on one machine are about to use it.
                 host = parse_address(member.address).host
                 for listener in listeners_of([name]):
-                    for address in self._node.listen_addresses(node, listener):
+                    for address in self._cluster_listeners.addresses_of(node, listener):
                         owner = owners.setdefault(("" if is_loopback(host) else host, address), node)
                         if owner != node:
                             problems.append(
@@ -228,18 +255,19 @@ class ServiceOperations:
 
     async def _submit(self, command: CreateGroup | DropGroup) -> str | None:
         """Replicate a command, and return the reason if it was rejected. Raises `OutcomeUnknownError`."""
-        assert self._node.cluster_frontend is not None
+        frontend = self._cluster_frontend()
+        assert frontend is not None
         try:
-            return (await self._node.cluster_frontend.submit(command)).problem
+            return (await frontend.submit(command)).problem
         except ChangeRejectedError as error:
             return str(error)
 
     async def find_missing_replicas(self) -> dict[str, list[NodeId]]:
-        """See `AdministeredNode`."""
+        """Ask the members, and return those that hold no replica because they do not know a service, by service."""
         missing: dict[str, list[NodeId]] = {}
         for node, report in (await self.collect_reports()).items():
             for name in sorted(report.problems.keys() - report.groups.keys()) if report is not None else ():
-                if self._node.members.directory.groups_of(name):  # Otherwise the node is deleting its replica.
+                if self._members.directory.groups_of(name):  # Otherwise the node is deleting its replica.
                     missing.setdefault(name, []).append(node)
         return missing
 
@@ -251,17 +279,17 @@ class ServiceOperations:
             return
         if groups := [group for group in self._group_manager.unserved_groups() if group.is_ready_leader()]:
             self._next_search_ms = now_ms + SUCCESSOR_SEARCH_INTERVAL_MS
-            self._node.spawn(self._transfer_to_serving_voters(groups), "leader-transfer")
+            self._runtime.spawn(self._transfer_to_serving_voters(groups), "leader-transfer")
 
     async def _transfer_to_serving_voters(self, groups: list[ReplicatedGroup]) -> None:
         """Transfer each group to the best voter that serves it. If there is none, a new leader would not help."""
         reports = await self.collect_reports()
         for group in groups:
-            rank = partial(self._node.leader_placement.rank, group)
+            rank = partial(self._leader_placement.rank, group)
             for voter in sorted(group.replica.configuration().voters, key=rank, reverse=True):
                 if (report := reports.get(voter)) is not None and group.group_id in report.serving:
                     reason = f"this node cannot serve {group.service_name}"
-                    if await self._node.leader_transfer.transfer(group, "code", reason, voter) is None:
+                    if await self._leader_transfer.transfer(group, "code", reason, voter) is None:
                         break
 
     # --- queries between members -------------------------------------------------------------
@@ -281,11 +309,11 @@ class ServiceOperations:
         query = ServiceQuery(self.queries.next_id(), check, directory_version)
 
         async def ask(member: NodeId) -> ServiceReport | None:
-            if member == self._node.config.node:
+            if member == self._config.node:
                 return await self._build_report(query)
             return await self.queries.exchange(member, query.query_id, partial(self._send, member, query), timeout_s)
 
-        store = self._node.members
+        store = self._members
         # A service that is being enabled starts on the core nodes.
         members = sorted(
             store.core_members if check else {*store.members, *(store.leaving if directory_version else ())}
@@ -301,30 +329,30 @@ class ServiceOperations:
 
     async def _build_report(self, query: ServiceQuery) -> ServiceReport:
         problem = await self._catalog.hosting_problem(query.check) if query.check else None
-        node = self._node
-        routers = [router for router in node.routers() if router.shard_map().version]
-        serving = [g.group_id for g in node.groups() if g.opened.is_set() and g.leadership.leader is not None]
+        groups = self._group_manager.sorted_groups()
+        routers = [router for router in self._routers.values() if router.shard_map().version]
+        serving = [g.group_id for g in groups if g.opened.is_set() and g.leadership.leader is not None]
         return ServiceReport(
             query.query_id,
-            dict(node.config.advertised_addresses(CLIENT_LISTENERS)),
-            {group.service_name: group.group_id for group in node.groups()}
+            dict(self._config.advertised_addresses(CLIENT_LISTENERS)),
+            {group.service_name: group.group_id for group in groups}
             | {router.service_name: router.group_id for router in routers},
             [*dict.fromkeys([*serving, *(router.group_id for router in routers if router.is_open)])],
             self._catalog.problems() | ({query.check: problem} if problem else {}),
             tuple(
                 LedShard(group.group_id, group.leadership.term, self._shard_stats(group, group.shard))
-                for group in node.groups()
+                for group in groups
                 if group.shard is not None and group.is_ready_leader()
             ),
-            next(filter(None, (router.eventual_report() for router in node.routers())), None),
-            bool(node.routers()),
+            next(filter(None, (router.eventual_report() for router in self._routers.values())), None),
+            bool(self._routers),
             replicas=self._group_manager.describe_replicas(query.directory_version),
         )
 
     def _shard_stats(self, group: ReplicatedGroup, shard: ShardId) -> dict[str, int]:
         """Return a shard's counters. Its number of objects and its size include the eventually consistent ones."""
         stats = group.store.stats() | group.frontend.stats()
-        for hosted in self._node.routers():
+        for hosted in self._routers.values():
             count, size_bytes = hosted.router.local_usage(shard)
             if count and hosted.service_name == group.service_name:
                 stats["objects"] += count
@@ -335,7 +363,7 @@ class ServiceOperations:
     def _send(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:
         if (link := self._links.links.get(peer)) is not None:
             link.enqueue((CLUSTER_GROUP, message))
-            self._schedule_flush()
+            self._driver.schedule()
 
 
 def _check_name(name: str) -> None:

@@ -15,7 +15,7 @@ node holds all shards, so that listing asks each member about the shards that it
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from http import HTTPStatus
 from typing import Annotated, Final
 
@@ -25,15 +25,17 @@ from msgspec.structs import replace
 from quorate.net.http1.messages import Response, json_response
 from quorate.net.http1.strict_input import parse_body
 from quorate.net.wire.admin import ChangeResponse, ShardNodeStatus, ShardStatus
-from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body, Handler, Route
-from quorate.node.config.config import DEFAULT_REVISION_BUMP, MAX_REVISION_BUMP
+from quorate.node.admin.services import ServiceOperations
+from quorate.node.config.config import DEFAULT_REVISION_BUMP, MAX_REVISION_BUMP, NodeConfig
 from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
 from quorate.node.sharding.description import describe_placement
+from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.operations import SHARDED_SERVICE, START_TIMEOUT_S, ShardOperations
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
 from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.membership.placement import ReplicaMove
+from quorate.services.membership.store import ClusterStore
 
 RECOVERY_RISK: Final = (
     "acknowledged writes that only the lost nodes had stored will be lost, cross-shard transactions may be left "
@@ -80,9 +82,20 @@ class _RecoverRequest(msgspec.Struct, forbid_unknown_fields=True):
 class ShardRoutes:
     """Serves the admin API's `/shards` routes."""
 
-    def __init__(self, node: AdministeredNode, operations: ShardOperations) -> None:
-        self._node = node
-        self._operations = operations
+    def __init__(
+        self,
+        *,
+        config: NodeConfig,
+        members: ClusterStore,
+        routers: Mapping[int, HostedRouter],
+        shard_operations: ShardOperations,
+        service_operations: ServiceOperations,
+    ) -> None:
+        self._config = config
+        self._members = members
+        self._routers = routers
+        self._shard_operations = shard_operations
+        self._service_operations = service_operations
 
     def routes(self) -> dict[Route, Handler]:
         return {
@@ -97,21 +110,21 @@ class ShardRoutes:
 
     def _is_starting(self) -> bool:
         """Return whether the cluster store is empty, or behind the slot map that this node saved before a restart."""
-        store = self._node.members
+        store = self._members
         map_version = 0 if store.shard_map is None else store.shard_map.version
-        return not store.version or any(map_version < router.shard_map().version for router in self._node.routers())
+        return not store.version or any(map_version < router.shard_map().version for router in self._routers.values())
 
     async def _list(self, body: Body) -> Response:
         deadline_s = asyncio.get_running_loop().time() + START_TIMEOUT_S
         while self._is_starting() and asyncio.get_running_loop().time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
-        reports = await self._node.collect_reports()
-        store = self._node.members
-        router = next((router for router in self._node.routers() if router.service_name == SHARDED_SERVICE), None)
+        reports = await self._service_operations.collect_reports()
+        store = self._members
+        router = next((router for router in self._routers.values() if router.service_name == SHARDED_SERVICE), None)
         if router is None:
             problem = f"this node does not serve {SHARDED_SERVICE}, the only service that has shards"
             advice = "start the nodes with `quorate serve`, and check `quorate service list`"
-            if self._node.config.is_data_node:
+            if self._config.is_data_node:
                 advice = "a data node serves it only after the first reshard, so ask a core node"
             if zone := store.sharding.leader_zone:
                 advice += f". The leaders of all services are kept in the zone {zone}"
@@ -123,7 +136,7 @@ class ShardRoutes:
         # A deposed leader may not know it yet, so the highest term wins.
         claims = [(node, led) for node, report in reports.items() if report is not None for led in report.led_shards]
         leaders = {led.group: (node, led.stats) for node, led in sorted(claims, key=lambda claim: claim[1].term)}
-        health = self._operations.health()
+        health = self._shard_operations.health()
         to_repair = shards_to_repair(store, health)
 
         def complete_shard(shard: ShardStatus) -> ShardStatus:
@@ -153,27 +166,27 @@ class ShardRoutes:
     def _reshard(self, body: Body) -> Awaitable[Response]:
         request = parse_body(body, _ReshardRequest)
         if request.shards is None:
-            return _respond(self._operations.cancel_reshard())
-        return _respond(self._operations.reshard(request.shards, request.replicas))
+            return _respond(self._shard_operations.cancel_reshard())
+        return _respond(self._shard_operations.reshard(request.shards, request.replicas))
 
     def _move(self, body: Body) -> Awaitable[Response]:
         request = parse_body(body, _MoveRequest)
-        return _respond(self._operations.move(request.shard, request.source, request.target))
+        return _respond(self._shard_operations.move(request.shard, request.source, request.target))
 
     def _rebalance(self, body: Body) -> Awaitable[Response]:
         dry_run = parse_body(body, _RebalanceRequest).dry_run
-        return _respond(self._operations.rebalance(dry_run), dry_run=dry_run)
+        return _respond(self._shard_operations.rebalance(dry_run), dry_run=dry_run)
 
     def _drain(self, body: Body) -> Awaitable[Response]:
         request = parse_body(body, _DrainRequest)
-        return _respond(self._operations.drain(request.node, cancel=request.cancel))
+        return _respond(self._shard_operations.drain(request.node, cancel=request.cancel))
 
     def _set_leader_zone(self, body: Body) -> Awaitable[Response]:
-        return _respond(self._operations.set_leader_zone(parse_body(body, _LeaderZoneRequest).zone))
+        return _respond(self._shard_operations.set_leader_zone(parse_body(body, _LeaderZoneRequest).zone))
 
     async def _recover(self, request: _RecoverRequest) -> Response:
         try:
-            plan = await self._operations.recover(request.nodes, request.bump_revision, dry_run=not request.force)
+            plan = await self._shard_operations.recover(request.nodes, request.bump_revision, dry_run=not request.force)
         except ClusterChangeError as error:
             return _respond_to_error(error)
         danger = None if plan.command is None else RECOVERY_RISK

@@ -19,8 +19,8 @@ import msgspec
 from quorate.net.http1.messages import Response, json_response
 from quorate.net.http1.strict_input import parse_body
 from quorate.net.wire.admin import ChangeResponse
-from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body, Handler, Route
+from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.objects.protocol.messages import Problem
 from quorate.objects.protocol.task_info import TaskPage
 
@@ -46,8 +46,8 @@ class _TaskRequest(msgspec.Struct, forbid_unknown_fields=True):
 class TaskRoutes:
     """Serves the admin API's `/tasks` routes."""
 
-    def __init__(self, node: AdministeredNode) -> None:
-        self._node = node
+    def __init__(self, routers: Mapping[int, HostedRouter]) -> None:
+        self._routers = routers
 
     def routes(self) -> dict[Route, Handler]:
         return {
@@ -57,7 +57,9 @@ class TaskRoutes:
         }
 
     def _router(self) -> TaskOperator | None:
-        return next((hosted.router for hosted in self._node.routers() if isinstance(hosted.router, TaskOperator)), None)
+        return next(
+            (hosted.router for hosted in self._routers.values() if isinstance(hosted.router, TaskOperator)), None
+        )
 
     async def _list(self, query: Body) -> Response:
         router = self._router()

@@ -13,12 +13,16 @@ only gets a warning.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from quorate.consensus.api.replica import NodeId
-from quorate.node.admin.api import AdministeredNode
+from quorate.node.admin.services import ServiceOperations
+from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.messages import EventualReport, ServiceReport
+from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.operations import SHARDED_SERVICE
+from quorate.services.membership.store import ClusterStore
 
 WAIT_TIMEOUT_S: Final = 5.0
 DRY_RUN_TIMEOUT_S: Final = 2.5
@@ -36,63 +40,86 @@ class WriteLossRisk(NamedTuple):
     """Nothing was checked, because the member must be drained first."""
 
 
-async def collect_eventual_reports(node: AdministeredNode) -> dict[NodeId, ServiceReport | None]:
+async def collect_eventual_reports(
+    members: ClusterStore, service_operations: ServiceOperations
+) -> dict[NodeId, ServiceReport | None]:
     """Return the members' reports, or an empty dictionary if none of them has eventually consistent classes or data.
 
     This node alone cannot tell, because it may run older code and have received no such data.
     """
-    if not node.members.directory.groups_of(SHARDED_SERVICE):
+    if not members.directory.groups_of(SHARDED_SERVICE):
         return {}
-    reports = await node.collect_reports()
+    reports = await service_operations.collect_reports()
     return reports if any(report is not None and report.eventual is not None for report in reports.values()) else {}
 
 
-async def assess_write_loss(
-    node: AdministeredNode, leaving: NodeId, *, is_replaced: bool, dry_run: bool
-) -> WriteLossRisk:
-    """Wait briefly until the member's writes have reached the other replicas, and return the remaining risk."""
-    member = node.members.member(leaving)
-    if member is None or not member.incarnation or not await collect_eventual_reports(node):
-        return WriteLossRisk()
-    is_only_replica = any(
-        [*hosted.replicas(shard)] == [leaving] for hosted in node.routers() for shard in hosted.shard_map().groups
-    )
-    if is_replaced and is_only_replica:
-        # The replacement takes over once the consensus groups have caught up, whatever anti-entropy has copied.
-        return WriteLossRisk(
-            f"node {leaving} is the only replica of some eventually consistent objects, which a replacement may lose: "
-            f"add and promote the new node instead, and then remove node {leaving}"
-        )
-    loop = asyncio.get_running_loop()
-    started_s, timeout_s = loop.time(), DRY_RUN_TIMEOUT_S if dry_run else WAIT_TIMEOUT_S
-    condition = "cannot be reached"
-    while leaving in node.peer_status.connected_nodes():
-        needs_drain = not is_replaced and bool(node.members.shards_to_drain(leaving))
-        if needs_drain and not dry_run:
-            return WriteLossRisk(is_deferred=True)
-        waited_s = loop.time() - started_s
-        report = (await node.collect_reports()).get(leaving)
-        if report is None:
-            obstacle: str | None = "it does not report its state"
-        elif not report.has_router:
-            condition = "cannot serve objects"
-            break
-        else:
-            is_drained = not is_replaced and not needs_drain
-            obstacle = None if report.eventual is None else _find_obstacle(report.eventual, waited_s, is_drained)
-        if obstacle is None:
+class WriteLossCheck:
+    """Finds out whether a member can leave without losing writes to eventually consistent objects."""
+
+    def __init__(
+        self,
+        *,
+        members: ClusterStore,
+        peer_status: PeerTracker,
+        routers: Mapping[int, HostedRouter],
+        service_operations: ServiceOperations,
+    ) -> None:
+        self._members = members
+        self._peer_status = peer_status
+        self._routers = routers
+        self._service_operations = service_operations
+
+    async def assess(self, leaving: NodeId, *, is_replaced: bool, dry_run: bool) -> WriteLossRisk:
+        """Wait briefly until the member's writes have reached the other replicas, and return the remaining risk."""
+        member = self._members.member(leaving)
+        if (
+            member is None
+            or not member.incarnation
+            or not await collect_eventual_reports(self._members, self._service_operations)
+        ):
             return WriteLossRisk()
-        if waited_s >= timeout_s:
+        is_only_replica = any(
+            [*hosted.replicas(shard)] == [leaving]
+            for hosted in self._routers.values()
+            for shard in hosted.shard_map().groups
+        )
+        if is_replaced and is_only_replica:
+            # The replacement takes over once the consensus groups have caught up, whatever anti-entropy has copied.
             return WriteLossRisk(
-                f"node {leaving} may hold the only copy of writes to eventually consistent objects, which would be "
-                f"lost: {obstacle}. Check `quorate status`, start or replace any node that is down, and try again"
+                f"node {leaving} is the only replica of some eventually consistent objects, which a replacement may "
+                f"lose: add and promote the new node instead, and then remove node {leaving}"
             )
-        await asyncio.sleep(POLL_INTERVAL_S)
-    lost = "the objects of which it is the only replica, and " if is_only_replica else ""
-    return WriteLossRisk(
-        warning=f"warning: node {leaving} {condition}. Its removal loses {lost}any writes to eventually "
-        "consistent objects that it has not replicated, such as those that it accepted while partitioned"
-    )
+        loop = asyncio.get_running_loop()
+        started_s, timeout_s = loop.time(), DRY_RUN_TIMEOUT_S if dry_run else WAIT_TIMEOUT_S
+        condition = "cannot be reached"
+        while leaving in self._peer_status.connected_nodes():
+            needs_drain = not is_replaced and bool(self._members.shards_to_drain(leaving))
+            if needs_drain and not dry_run:
+                return WriteLossRisk(is_deferred=True)
+            waited_s = loop.time() - started_s
+            report = (await self._service_operations.collect_reports()).get(leaving)
+            if report is None:
+                obstacle: str | None = "it does not report its state"
+            elif not report.has_router:
+                condition = "cannot serve objects"
+                break
+            else:
+                is_drained = not is_replaced and not needs_drain
+                obstacle = None if report.eventual is None else _find_obstacle(report.eventual, waited_s, is_drained)
+            if obstacle is None:
+                return WriteLossRisk()
+            if waited_s >= timeout_s:
+                return WriteLossRisk(
+                    f"node {leaving} may hold the only copy of writes to eventually consistent objects, which would "
+                    f"be lost: {obstacle}. Check `quorate status`, start or replace any node that is down, and try "
+                    "again"
+                )
+            await asyncio.sleep(POLL_INTERVAL_S)
+        lost = "the objects of which it is the only replica, and " if is_only_replica else ""
+        return WriteLossRisk(
+            warning=f"warning: node {leaving} {condition}. Its removal loses {lost}any writes to eventually "
+            "consistent objects that it has not replicated, such as those that it accepted while partitioned"
+        )
 
 
 def _find_obstacle(report: EventualReport, waited_s: float, is_drained: bool) -> str | None:

@@ -26,7 +26,7 @@ from quorate.consensus.api.replica import NodeId, Role, TransferLeadership
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.messages import PauseForwarding, ResumeForwarding
+from quorate.node.replication.messages import PauseForwarding, ResumeForwarding, TransferRequest
 from quorate.node.replication.outbox import Outbox
 from quorate.node.runtime import NodeRuntime
 
@@ -61,6 +61,12 @@ class LeaderTransfer:
         self._links = links
         self._on_transferred = on_transferred
         self._max_election_timeout_ms = max_election_timeout_ms
+
+    def request(self, group: ReplicatedGroup, leader: NodeId, target: NodeId) -> bool:
+        """Ask `leader` to transfer the group's leadership to `target`. Return False if `leader` is not connected."""
+        sent = self._outbox.send(group.group_id, leader, TransferRequest(target))
+        self._driver.schedule()
+        return sent
 
     def start_for_service(self, group_id: int, reason: str) -> None:
         """Start transferring a group's leadership to any available node, because its service has asked for that."""

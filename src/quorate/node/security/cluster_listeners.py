@@ -39,6 +39,11 @@ class ClusterListeners:
         self.own = config.listen.to_text()
         """This node's addresses by listener. The test server replaces those that have port 0 once they are bound."""
 
+    def addresses_of(self, node: int, listener: str) -> list[str]:
+        """Return the addresses that this node or a connected member has configured for a listener."""
+        stated = self.own if node == self._config.node else self._admission.peer_listeners.get(node, {})
+        return stated[listener].split(",") if stated.get(listener) else []
+
     def policy(self) -> OutboundPolicy:
         """Return the policy for a connection that is opened now."""
         config, store = self._config, self._store

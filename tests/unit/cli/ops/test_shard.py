@@ -13,7 +13,6 @@ from click.testing import CliRunner, Result
 from quorate.cli.main import main
 from quorate.cli.ops import shard as shard_module
 from quorate.net.http1.messages import Response
-from quorate.node.admin.shards import ShardRoutes
 from quorate.services.objects.execution.quota import Quota
 from tests.support.cli.fake_admin_servers import fake_listener, http_response, make_node_status
 from tests.support.objects_cluster import Cluster, sharded_cluster
@@ -32,7 +31,7 @@ def shard(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shard]:
     monkeypatch.setattr(shard_module, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(shard_module, "LOAD_SAMPLE_S", 0)
     node = cluster.nodes.nodes[0]
-    routes = ShardRoutes(node, node.shard_operations).routes()
+    routes = node._shard_routes.routes()
 
     async def handle(method: str, path: str, body: Any) -> bytes:
         pending = routes[method, path](body)

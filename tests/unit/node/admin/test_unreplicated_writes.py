@@ -17,9 +17,7 @@ from quorate import crdt
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.messages import StreamingResponse
-from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.admin.operations import MembershipChangeResult
-from quorate.node.admin.shards import ShardRoutes
 from quorate.node.disaster_recovery import inspect_backup
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.storage.snapshotter import SnapshotError
@@ -85,7 +83,7 @@ class PageCluster(Cluster):
     def nodes_in_handoff(self) -> list[int]:
         """Return the nodes for which `quorate shard drain` would still wait."""
         node = self.nodes.nodes[0]
-        listing = json.loads(self.run(0, ShardRoutes(node, node.shard_operations)._list(None)).body)
+        listing = json.loads(self.run(0, node._shard_routes._list(None)).body)
         return [member["node"] for member in listing["nodes"] if member["is_handing_off"]]
 
     def save(self, path: Path) -> None:
@@ -134,7 +132,7 @@ def test_etcd_api_does_not_force_a_removal_that_loses_writes() -> None:
     cluster = PageCluster()
     cluster.muted = {2}
     cluster.call(2, "home", "view")
-    api = ClusterApi(cluster.nodes.nodes[0], "objects", Mock())
+    api = cluster.nodes.nodes[0]._create_cluster_api("objects")
     with pytest.raises(ClusterChangeError, match=r"no further failure.*only copy of writes"):
         cluster.run(0, api.remove(2))
     cluster.muted = set()

@@ -10,7 +10,6 @@ from unittest.mock import Mock
 import pytest
 
 from quorate.lab.simulation.harness.cluster import node_host
-from quorate.node.admin.shards import ShardRoutes
 from quorate.node.config.config import NodeConfig, PlacementConfig
 from quorate.node.leaders import placement
 from quorate.node.replication.group import ReplicatedGroup
@@ -292,5 +291,5 @@ def test_listing_of_shards_names_the_leader_zone_of_a_cluster_without_objects() 
     cluster = ZonedCluster()
     cluster.prefer(1)
     node = cluster.nodes[1]
-    response = cluster.simulation.run(cluster.machine(1), ShardRoutes(node, node.shard_operations)._list(None))
+    response = cluster.simulation.run(cluster.machine(1), node._shard_routes._list(None))
     assert b"leaders of all services are kept in the zone 1" in response.body

@@ -11,7 +11,6 @@ import pytest
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ServerError, ZooKeeperError
 from quorate.net.http1.messages import Response, StreamingResponse
-from quorate.node.admin.operations import AdminOperations
 from quorate.node.rejoin import can_resync
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of, retry
 
@@ -92,7 +91,7 @@ def test_membership_cannot_change_with_fixed_quorum_sizes() -> None:
     responses: list[Response | StreamingResponse] = []
 
     async def request_change() -> None:
-        change = AdminOperations(cluster.nodes[leader]).routes()["POST", "/members"]
+        change = cluster.nodes[leader].operations.routes()["POST", "/members"]
         pending = change({"change": "add", "node": 3, "address": cluster.peer_address(3)})
         assert isinstance(pending, Awaitable)
         responses.append(await pending)

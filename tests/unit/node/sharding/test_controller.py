@@ -10,12 +10,10 @@ from typing import Any, TypeVar
 
 import pytest
 
-from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.config.config import LimitsConfig, NodeConfig, PlacementConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import HostedService
 from quorate.node.membership.reconciler import MembershipReconciler
-from quorate.node.security.authorizer import Authorizer
 from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
 from quorate.services.api import ClusterChangeError
 from quorate.services.membership.commands import Add, CreateGroup, FinishSlotMove, Remove
@@ -67,7 +65,7 @@ class PlacedCluster(Cluster):
         """Remove a member as etcd's MemberRemove does."""
         self.wait_for(lambda: self.leader(CLUSTER_GROUP))
         other = self.nodes[min(self.nodes.keys() - {node})]
-        api = ClusterApi(other, "zookeeper", Authorizer(other.config))
+        api = other._create_cluster_api("zookeeper")
         self.simulation.run(self.machine(other.config.node), api.remove(node))
 
     def shard_groups(self) -> list[int]:

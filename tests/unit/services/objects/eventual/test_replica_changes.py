@@ -8,7 +8,6 @@ import pytest
 
 from quorate.net.peer.handshake_messages import RejectionCode
 from quorate.node.admin.health import readyz_eventual
-from quorate.node.admin.shards import ShardRoutes
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.membership.commands import Add, Remove
@@ -52,7 +51,7 @@ def test_new_replicas_count_only_once_they_hold_the_data() -> None:
 
     cluster.wait_until(cluster.has_caught_up)
     admin = cluster.nodes.nodes[0]
-    shards = json.loads(cluster.run(0, ShardRoutes(admin, admin.shard_operations)._list(None)).body)["shards"]
+    shards = json.loads(cluster.run(0, admin._shard_routes._list(None)).body)["shards"]
     counts = [sum(key_slot(key) // 8_192 == shard for key in KEYS if key != first) for shard in (0, 1)]
     assert [shard["stats"]["objects"] for shard in shards] == counts
 
