@@ -60,6 +60,8 @@ from quorate.node.groups.catalog import HostedService, ServiceCatalog, ServiceFi
 from quorate.node.groups.epoch import EpochStarter
 from quorate.node.groups.manager import GroupManager
 from quorate.node.groups.metadata import GroupMetadata
+from quorate.node.groups.replica_factory import ReplicaFactory
+from quorate.node.groups.replica_runner import ReplicaRunner
 from quorate.node.groups.router_set import RouterSet
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import extra_peer_fds
@@ -166,7 +168,7 @@ class Node:
         )
         monitor = self._monitor = NodeMonitor(config, [*catalog.seeds], runtime.now_ms, runtime.wall_ms)
         self.event_log, self.loop_lag = monitor.event_log, monitor.loop_lag
-        # These stay empty until the node belongs to a cluster. `GroupManager` and `RouterSet` then fill them.
+        # These stay empty until the node belongs to a cluster. `ReplicaRunner` and `RouterSet` then fill them.
         groups: dict[int, ReplicatedGroup] = {}
         local_logs: dict[int, HostedLocalLog] = {}
         self._groups = groups
@@ -338,46 +340,67 @@ class Node:
             ),
             frontend_config=self._create_frontend_config,
         )
-        manager = self._group_manager = GroupManager(
-            config=config,
+        host = GroupHost(
             runtime=runtime,
+            driver=driver,
+            outbox=outbox,
+            payload_codec=payload_codec,
+            formats=formats,
+            space=disk_space,
+            snapshots=snapshot_transfers,
+            peers=peer_status,
+            leader_transfer=leader_transfer,
+            monitor=monitor,
+            on_diverged=self._on_diverged,
+        )
+        factory = ReplicaFactory(
+            config=config,
             environment=environment,
             data_dir=data_dir,
-            members=members,
             admission=admission,
-            groups=groups,
             protocols=protocols,
             catalog=catalog,
             metadata=metadata,
             router_set=router_set,
-            epochs=EpochStarter(
-                runtime=runtime,
-                data_dir=data_dir,
-                metadata=metadata,
-                driver=driver,
-                snapshotter=snapshotter,
-                snapshot_transfers=snapshot_transfers,
-            ),
-            host=GroupHost(
-                runtime=runtime,
-                driver=driver,
-                outbox=outbox,
-                payload_codec=payload_codec,
-                formats=formats,
-                space=disk_space,
-                snapshots=snapshot_transfers,
-                peers=peer_status,
-                leader_transfer=leader_transfer,
-                monitor=monitor,
-                on_diverged=self._on_diverged,
-            ),
-            driver=driver,
-            outbox=outbox,
-            frame_decoder=frame_decoder,
+            host=host,
             snapshot_transfers=snapshot_transfers,
             memory=memory,
             quotas=quotas,
             frontend_config=self._create_frontend_config,
+        )
+        runner = ReplicaRunner(
+            config=config,
+            runtime=runtime,
+            groups=groups,
+            catalog=catalog,
+            metadata=metadata,
+            router_set=router_set,
+            factory=factory,
+            driver=driver,
+            outbox=outbox,
+            frame_decoder=frame_decoder,
+            snapshot_transfers=snapshot_transfers,
+        )
+        epochs = EpochStarter(
+            runtime=runtime,
+            data_dir=data_dir,
+            metadata=metadata,
+            driver=driver,
+            snapshotter=snapshotter,
+            snapshot_transfers=snapshot_transfers,
+        )
+        manager = self._group_manager = GroupManager(
+            config=config,
+            runtime=runtime,
+            data_dir=data_dir,
+            members=members,
+            admission=admission,
+            catalog=catalog,
+            metadata=metadata,
+            router_set=router_set,
+            epochs=epochs,
+            factory=factory,
+            runner=runner,
         )
 
         # Stage 4: administration.

@@ -29,11 +29,11 @@ MUTANTS: Final = (
         "Election Safety: a replica that starts late takes the group's current target as its initial configuration",
         (
             Change(
-                _GROUP_MANAGER,
+                "quorate.node.groups.replica_factory",
                 "initial = record.initial_configuration\n",
                 """initial = record.initial_configuration
-        if initial.voters and record.group in self._members.directory.groups:
-            initial = self._members.group_configuration(record.group)
+        if initial.voters and record.group in self._admission._store.directory.groups:
+            initial = self._admission._store.group_configuration(record.group)
 """,
             ),
         ),

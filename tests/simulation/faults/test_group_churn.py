@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from quorate.lab.simulation.faults.groups import choose_late_service
 from quorate.lab.simulation.runner.run import run
 from quorate.lab.simulation.runtime.plan import Injection, Plan
-from quorate.node.groups.manager import GroupManager
+from quorate.node.groups.replica_runner import ReplicaRunner
 from quorate.storage.snapshots import SnapshotStore
 
 pytestmark = pytest.mark.integration
@@ -50,10 +50,10 @@ def test_service_is_enabled_during_the_run(position: int) -> None:
 
 
 def test_enabled_service_that_never_listens_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    open_group = GroupManager._open
+    open_group = ReplicaRunner.open
     monkeypatch.setattr(
-        GroupManager,
-        "_open",
+        ReplicaRunner,
+        "open",
         lambda self, group, is_bound: (
             open_group(self, group, is_bound=is_bound) if is_bound or group.service_name == "scratch" else None
         ),

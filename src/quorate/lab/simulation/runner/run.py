@@ -75,7 +75,7 @@ from quorate.lab.simulation.workloads.objects.observed_store import ObservedStor
 from quorate.lab.simulation.workloads.registry import SERVICES
 from quorate.node.config.config import MAX_CORE_NODES, StorageConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols, quorum_sizes
-from quorate.node.groups.manager import resolve_protocol
+from quorate.node.groups.replica_factory import resolve_protocol
 from quorate.node.sharding.operations import SHARDED_SERVICE
 from quorate.services.sharded import AnyService, ShardedService
 
