@@ -112,7 +112,7 @@ class NodeMonitor:
             requests = self._requests = self._requests | {name: stats[name].get("requests", 0) for name in stats}
             fsyncs = self.metrics.wal_fsync
             self.event_log.samples.append(LoadSample(self._wall_ms(), requests, fsyncs.count, fsyncs.sum_s))
-            longest_ms, self.stall_detector.longest_sync_ms = self.stall_detector.longest_sync_ms, 0.0
+            longest_ms = self.stall_detector.take_longest_sync_ms()
             if longest_ms >= self.stall_detector.dangerous_ms:
                 self.event_log.record(EVENT_STALL, reason=StallCause.DISK.value, duration_ms=int(longest_ms))
 

@@ -211,6 +211,7 @@ class Node:
             environment.connections.reserved = lambda: extra_peer_fds(len(links.links) + 1)
         payload_codec = PayloadCodec()
         frame_decoder = PeerFrameDecoder(protocols.values(), payload_codec)
+        audit = security.audit
         listener = self._listener = PeerListener(
             handshake=handshake,
             events=self,
@@ -223,6 +224,7 @@ class Node:
             decode_items=frame_decoder.read,
             max_frame_bytes=MAX_PEER_FRAME_BYTES,
             input_scheduler=InputScheduler(runtime.scheduler, memory.child("peer")),
+            on_rejected=None if audit is None else partial(audit.record_rejected_connection, "peer"),
         )
         connectivity = self.connectivity = Connectivity(
             node_id=config.node,
@@ -657,7 +659,7 @@ class Node:
         config, budget = self.config, self._environment.connections
         connections = budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare()
         if self._security.audit is not None and hosted.host:
-            self._security.audit.listeners[hosted.service.name] = connections
+            self._security.audit.add_service(hosted.service.name, connections)
         return FrontendConfig(
             host=hosted.host,
             port=hosted.port,
@@ -711,8 +713,6 @@ class Node:
         if is_member:
             await self._start_groups()
         listen = self.config.listen
-        if self._security.audit is not None:
-            self._listener.on_rejected = partial(self._security.audit.record_rejected_connection, "peer")
         if listen.peer != NO_ADDRESS:
             await self._listener.start(*listen.peer, listen.secondary.get("peer", ()))
         if listen.admin != NO_ADDRESS:
@@ -771,7 +771,7 @@ class Node:
             self._backup_task.cancel()
         if self._serving and not self.failed.done():
             for link in self._links.links.values():
-                link.is_local_node_stopping = True
+                link.on_local_node_stopping()
                 link.enqueue((CLUSTER_GROUP, Stopping()))
             # Flush immediately, because a node that leads no group closes its links right away.
             self._links.flush()
@@ -903,7 +903,7 @@ class Node:
         if self._admission.recovered_members is not None:
             group = self._groups[CLUSTER_GROUP]
             if group.applied_index >= group.replica.status().last_index:
-                self._admission.recovered_members = None
+                self._admission.set_recovered_members(None)
                 self._notify_routers()
 
     def request_leader_transfer(self, group: ReplicatedGroup, leader: int, target: int) -> bool:

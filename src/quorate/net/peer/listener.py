@@ -153,7 +153,8 @@ class _IncomingConnection(FramedConnection):
         if self.hello is None:
             if self.listener.log_throttle.should_log(address, str(error)):
                 _log.warning("rejected a peer connection from %s: %s", address, error)
-                self.listener.on_rejected(address, str(error))
+                if self.listener.on_rejected is not None:
+                    self.listener.on_rejected(address, str(error))
             self._reply_and_close(self.listener.handshake.make_rejection(error) if self._is_authenticated else None)
         else:
             level = logging.WARNING if isinstance(error, TimeoutError) else logging.ERROR
@@ -195,11 +196,12 @@ class PeerListener:
         decode_items: Callable[[bytes], list[Any]],
         max_frame_bytes: int,
         input_scheduler: InputScheduler,
+        on_rejected: Callable[[object, str], None] | None = None,
     ) -> None:
         """Create the listener. `input_scheduler` schedules accepts and TLS handshakes."""
         self.handshake = handshake
         self._listener = Listener(self._accept, input_scheduler, HANDSHAKE_TIMEOUT_S, backlog=BACKLOG)
-        self.on_rejected: Callable[[object, str], None] = lambda address, reason: None
+        self.on_rejected = on_rejected
         """Called with the address and reason of a rejected connection, whenever the rejection is logged."""
         self.events = events
         self.transfers = transfers

@@ -161,6 +161,12 @@ class PeerLink:
         if self.is_connected:
             self.queue.append(item)
 
+    def on_peer_stopping(self) -> None:
+        self.is_stopping = True
+
+    def on_local_node_stopping(self) -> None:
+        self.is_local_node_stopping = True
+
     def flush(self) -> None:
         """Send all queued items as one frame."""
         if not self.queue:

@@ -87,7 +87,7 @@ class StatusStream:
         """Subscribers are numbered from 1. Each one needs the history once."""
         self._history_ready_id = 0
         """`_history_frame` is recent enough for the subscribers up to this ID."""
-        event_log.on_event = self.poll_now
+        event_log.add_listener(self.poll_now)
 
     # --- subscribers -------------------------------------------------------------------------
 

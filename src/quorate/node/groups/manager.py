@@ -86,7 +86,7 @@ class GroupManager:
         data_dir, metadata, router_set = self._data_dir, self._metadata, self._router_set
         cluster = await self._factory.load(self._cluster_record)
         if metadata.topology is not None:
-            self._admission.lost_incarnations |= metadata.topology.lost_incarnations
+            self._admission.fence(metadata.topology.lost_incarnations)
         self._check_role()
         records = self._first_records() if metadata.is_first_start else metadata.sorted_records()
         if self._catalog.has_fixed_services and records:
@@ -100,7 +100,7 @@ class GroupManager:
         ]
         await router_set.load(data_dir.local_logs, first_shards)
         if router_set.routers:
-            self._admission.recovered_members = data_dir.latest_members(self._members)
+            self._admission.set_recovered_members(data_dir.latest_members(self._members))
         # Modify the data directory only after everything has loaded successfully.
         data_dir.enable_writes()
         if metadata.is_first_start:

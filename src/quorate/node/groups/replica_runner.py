@@ -100,7 +100,7 @@ class ReplicaRunner:
                 router.stop_waiting_for(group_id)
             self.divide_limits(group.service_name)
             self.release_if_unused(group.service_name)
-            self._outbox.replica_ids.pop(group_id, None)
+            self._outbox.remove_group(group_id)
 
     async def stop_all(self) -> None:
         """Stop all groups and close their frontends, because the node is shutting down."""
@@ -132,4 +132,5 @@ class ReplicaRunner:
     def _address_replicas(self, record: GroupRecord) -> None:
         """Tell the outbox which replica IDs the group's messages must carry."""
         if (replica_set := record.replica_set) is not None:
-            self._outbox.replica_ids[record.group] = replica_set.replica_ids[self._config.node], replica_set.replica_ids
+            replica_ids = replica_set.replica_ids
+            self._outbox.set_replica_ids(record.group, replica_ids[self._config.node], replica_ids)

@@ -144,7 +144,7 @@ class LeaderPlacement:
     def tick(self, now_ms: int) -> None:
         """Announce this node's best core and, if it has a broken link, pass its leaderships to better nodes."""
         without_code = [hosted.service_name for hosted in self._routers.values() if hosted.router.gives_up_leadership()]
-        self._connectivity.failing_services = (*self._service_problems(), *without_code)
+        self._connectivity.announce_failing_services((*self._service_problems(), *without_code))
         self._update_ranks()
         if not any(peer in self._store.members for peer in self._connectivity.broken_links(now_ms)):
             if self._has_found_better_node and self._is_break_short(now_ms):
@@ -175,7 +175,7 @@ class LeaderPlacement:
         reports = {node: report for node, report in connectivity.reports().items() if node in members}
         voter_sets = {tuple(store.voters), *(replica_set.nodes for replica_set in replica_sets(store).values())}
         own_core = best_core(find_cores({node: report.unreachable for node, report in reports.items()}), voter_sets)
-        connectivity.outside_core = tuple(sorted(members - own_core))
+        connectivity.announce_outside_core(tuple(sorted(members - own_core)))
         announced = {report.outside_core for node, report in reports.items() if node != self._node_id}
         core = best_core([own_core, *map(members.difference, announced)], voter_sets)
         ranks = {node: (node in core, len(members.difference(report.unreachable))) for node, report in reports.items()}

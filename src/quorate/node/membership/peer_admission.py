@@ -200,6 +200,17 @@ class PeerAdmission:
         addresses.pop(self.node, None)
         return dict(sorted(addresses.items()))
 
+    def set_recovered_members(self, members: ClusterStore | None) -> None:
+        """Use the membership at the end of the recovered log, or with None, rely on the store alone again."""
+        self.recovered_members = members
+
+    def fence(self, lost_incarnations: Mapping[str, NodeId]) -> None:
+        """Reject all future handshakes of these data directories."""
+        self.lost_incarnations.update(lost_incarnations)
+
+    def drop_join_request(self, node: NodeId) -> None:
+        del self.join_requests[node]
+
     def _newest_store(self) -> ClusterStore:
         recovered = self.recovered_members
         return recovered if recovered is not None and recovered.version > self._store.version else self._store

@@ -88,7 +88,7 @@ class PeerTracker:
         """Reject the data directories that a shard recovery has declared lost, and close any connections to them."""
         for incarnation, peer in lost_incarnations.items():
             if incarnation not in self._admission.lost_incarnations:
-                self._admission.lost_incarnations[incarnation] = peer
+                self._admission.fence({incarnation: peer})
                 self._disconnect(peer)
 
     def _disconnect(self, peer: NodeId) -> None:
@@ -141,7 +141,7 @@ class PeerTracker:
     def on_peer_stopping(self, peer: NodeId) -> None:
         """Record that a peer is shutting down, so that it is not chosen as the next leader."""
         if (link := self._links.links.get(peer)) is not None:
-            link.is_stopping = True
+            link.on_peer_stopping()
             self._on_stopping(peer)
 
     def on_applied_indexes(self, peer: NodeId, incarnation: str, report: AppliedIndexes) -> None:

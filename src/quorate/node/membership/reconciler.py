@@ -203,7 +203,7 @@ class MembershipReconciler:
     def _process_join_requests(self, now_ms: int) -> None:
         for request in [*self._admission.join_requests.values()]:
             if now_ms - request.received_ms > JOIN_REQUEST_TTL_MS:
-                del self._admission.join_requests[request.node]
+                self._admission.drop_join_request(request.node)
             elif request.is_new_data_node:
                 self._submit(JoinDataNode(request.node, request.incarnation, request.address, request.admin), now_ms)
             else:

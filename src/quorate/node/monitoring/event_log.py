@@ -94,8 +94,7 @@ class EventLog:
         self._wall_ms = wall_ms
         self.events: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
         self.samples: deque[LoadSample] = deque(maxlen=MAX_SAMPLES)
-        self.on_event: Callable[[], None] = lambda: None
-        """Called after each event is recorded."""
+        self._listeners: list[Callable[[], None]] = []
         self._leaders: dict[str, tuple[NodeId, int]] = {}
         """The last known leader and its term, by service."""
         self._leaderless_since_ms: dict[str, int] = {}
@@ -103,6 +102,10 @@ class EventLog:
         """Maps each absent peer to `REASON_LEADER_DISCONNECTED` or `REASON_LEADER_STOPPED`, in case it was a leader."""
         self._members: dict[NodeId, bool] = {}
         """Maps each member to whether it is a voter."""
+
+    def add_listener(self, listener: Callable[[], None]) -> None:
+        """Call `listener` after each event is recorded."""
+        self._listeners.append(listener)
 
     def record(
         self,
@@ -114,11 +117,12 @@ class EventLog:
         reason: str = "",
         duration_ms: int = 0,
     ) -> None:
-        """Append a `ClusterEvent` with a unique timestamp, and call `on_event`."""
+        """Append a `ClusterEvent` with a unique timestamp, and call the listeners."""
         last_ms = self.events[-1].at_ms if self.events else 0
         at_ms = max(self._wall_ms(), last_ms + 1)
         self.events.append(ClusterEvent(at_ms, kind, service, node, term, previous_leader, reason, duration_ms))
-        self.on_event()
+        for listener in self._listeners:
+            listener()
 
     def events_since(self, at_ms: int) -> list[ClusterEvent]:
         return [event for event in self.events if event.at_ms > at_ms]

@@ -119,8 +119,7 @@ class StallDetector:
         """The end time and duration of each slow fsync in the window, and how long another voter was ahead during
         it.
         """
-        self.longest_sync_ms = 0.0
-        """The longest slow fsync since the owner last reset this field."""
+        self._longest_sync_ms = 0.0
         self._loop_throttle = _StallLogThrottle()
         self._disk_throttle = _StallLogThrottle()
         self.is_sync_in_flight = False
@@ -135,6 +134,11 @@ class StallDetector:
         self._cooldown_until_ms = 0.0
         self._cooldown_ms = TRANSFER_COOLDOWN_MS
         self._healthy_since_ms: float | None = None
+
+    def take_longest_sync_ms(self) -> float:
+        """Return the duration of the longest slow fsync since the previous call."""
+        longest_ms, self._longest_sync_ms = self._longest_sync_ms, 0.0
+        return longest_ms
 
     # --- events ------------------------------------------------------------------------------
 
@@ -283,7 +287,7 @@ class StallDetector:
 
     def _record_slow_sync(self, now_ms: float, duration_ms: float, waited_ms: float) -> None:
         self._metrics.slow_syncs += 1
-        self.longest_sync_ms = max(self.longest_sync_ms, duration_ms)
+        self._longest_sync_ms = max(self._longest_sync_ms, duration_ms)
         self._disk_throttle.add(duration_ms)
         self._slow_syncs.append((now_ms, duration_ms, waited_ms))
 

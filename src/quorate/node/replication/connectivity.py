@@ -63,10 +63,8 @@ class Connectivity:
         self.one_way: set[NodeId] = set()
         """The peers whose messages keep arriving, although they receive none from this node."""
         self._unheard_intervals: Counter[NodeId] = Counter()
-        self.outside_core: tuple[NodeId, ...] = ()
-        """The value for `NodeHeartbeat.outside_core`, which `LeaderPlacement` sets."""
-        self.failing_services: tuple[str, ...] = ()
-        """The value for `NodeHeartbeat.failing_services`, which `LeaderPlacement` sets."""
+        self._outside_core: tuple[NodeId, ...] = ()
+        self._failing_services: tuple[str, ...] = ()
         self.version = 0
         """Increases whenever `reachable` or a peer's report changes."""
         self._unreachable: tuple[NodeId, ...] = ()
@@ -80,6 +78,14 @@ class Connectivity:
         self._silent: set[NodeId] = set()
         self._down_ms: dict[NodeId, int] = {}
         """The last time at which no other peer reached an unreachable peer either."""
+
+    def announce_outside_core(self, nodes: tuple[NodeId, ...]) -> None:
+        """Send `nodes` as `NodeHeartbeat.outside_core` from now on."""
+        self._outside_core = nodes
+
+    def announce_failing_services(self, services: tuple[str, ...]) -> None:
+        """Send `services` as `NodeHeartbeat.failing_services` from now on."""
+        self._failing_services = services
 
     def reaches(self, node: NodeId) -> bool:
         """Return whether messages currently pass in both directions between this node and `node`."""
@@ -106,7 +112,9 @@ class Connectivity:
 
     def heartbeat_for(self, peer: NodeId, *, is_slow: bool) -> NodeHeartbeat:
         hears_peer, cut_off = peer not in self._silent, self._cut_off.get(peer, ())
-        return NodeHeartbeat(is_slow, hears_peer, self._unreachable, cut_off, self.outside_core, self.failing_services)
+        return NodeHeartbeat(
+            is_slow, hears_peer, self._unreachable, cut_off, self._outside_core, self._failing_services
+        )
 
     def on_heartbeat(self, peer: NodeId, heartbeat: NodeHeartbeat) -> None:
         if heartbeat != self._heartbeats.get(peer):

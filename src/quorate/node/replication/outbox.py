@@ -46,15 +46,22 @@ class Outbox:
         self._waiting_since_s: float | None = None
         """The time since which queued messages have been waiting for `_flush_timer`."""
         self._closed = False
-        self.replica_ids: dict[int, tuple[int, Mapping[NodeId, int]]] = {}
+        self._replica_ids: dict[int, tuple[int, Mapping[NodeId, int]]] = {}
         """For each group with an explicit replica set, the ID of the local replica and that of each node's replica."""
+
+    def set_replica_ids(self, group_id: int, own_id: int, replica_ids: Mapping[NodeId, int]) -> None:
+        """Make the group's messages carry the replica IDs of their sender and recipient."""
+        self._replica_ids[group_id] = own_id, replica_ids
+
+    def remove_group(self, group_id: int) -> None:
+        self._replica_ids.pop(group_id, None)
 
     def put(self, group_id: int, send: Send, now_ms: int) -> None:
         """Queue a replica's message. It is dropped if there is no link to the recipient."""
         link = self._links.links.get(send.to)
         if link is None:
             return
-        link.enqueue((group_id, self._address(group_id, send.to, send.message) if self.replica_ids else send.message))
+        link.enqueue((group_id, self._address(group_id, send.to, send.message) if self._replica_ids else send.message))
         if not send.message.is_commit_notification():
             self.urgency = IMMEDIATE
         elif self.urgency == LATER and now_ms < self._expedite_until_ms:
@@ -87,7 +94,7 @@ class Outbox:
 
     def _address(self, group_id: int, to: NodeId, message: Message) -> Message:
         """Put the message in a `ReplicaEnvelope`, unless both replica IDs are 0."""
-        ids = self.replica_ids.get(group_id)
+        ids = self._replica_ids.get(group_id)
         if ids is None:
             return message
         sender_id, recipient_id = ids[0], ids[1].get(to, 0)

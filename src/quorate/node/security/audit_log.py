@@ -133,6 +133,10 @@ class AuditLog:
             except OSError as error:
                 raise OSError(f"audit.file: {self._path} cannot be written: {error.strerror}") from error
 
+    def add_service(self, service: str, connections: ConnectionShare) -> None:
+        """Register a service's connections, replacing those of its previous frontend."""
+        self.listeners[service] = connections
+
     def record(
         self, listener: str, principal: Principal, remote_address: str, operation: str, details: object, outcome: str
     ) -> None:
