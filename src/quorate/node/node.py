@@ -1,7 +1,7 @@
 """The `Node` class, which assembles a node's components and starts and stops them in the right order.
 
-`Node.__init__` builds the components in four stages: storage, peers, replication and administration. Each component
-receives the ones before it. It reaches a later one only through an event handler of `Node`, after `Node.start`.
+`stages` builds the components. Each one receives those before it, and reaches a later one only through an event
+handler of `Node`, after `Node.start`.
 
 A node that does not belong to a cluster yet has no groups and only performs peer handshakes. It starts its groups once
 it has met the other initial members or an existing member has admitted it (see `membership.peer_admission`).
@@ -15,95 +15,35 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from quorate._version import __version__
-from quorate.common.runtime.memory import MemoryBudget
-from quorate.consensus.api.replica import (
-    ConsensusProtocol,
-    Message,
-    PeerDisconnected,
-    Role,
-)
+from quorate.consensus.api.replica import ConsensusProtocol, Message, PeerDisconnected, Role
 from quorate.consensus.registry import PROTOCOLS
 from quorate.net.peer.connection import Direction
-from quorate.net.peer.handshake import Handshake, LocalIdentity
-from quorate.net.peer.listener import PeerListener
-from quorate.net.peer.shared_secret_auth import SharedSecret
-from quorate.net.peer.snapshot_transfer import SnapshotOffer, SnapshotTransferHandler
-from quorate.net.peer.transport import PeerTransport
+from quorate.net.peer.handshake import LocalIdentity
+from quorate.net.peer.snapshot_transfer import SnapshotOffer
 from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.errors import ContainedError
-from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.wire.admin import NodeStatus
-from quorate.node.admin.cluster_api import ClusterApi
-from quorate.node.admin.console import Console
-from quorate.node.admin.operations import AdminOperations
-from quorate.node.admin.schemas import check_schema
-from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse, Handler, Route, read_only_routes
-from quorate.node.admin.services import ServiceOperations
-from quorate.node.admin.shards import ShardRoutes
-from quorate.node.admin.status_stream import StatusStream
-from quorate.node.admin.tasks import TaskRoutes
-from quorate.node.backup.coordinator import BackupCoordinator
-from quorate.node.backup.participant import BackupParticipant
-from quorate.node.backup.schedule import BackupSchedule
 from quorate.node.config.address import NO_ADDRESS, format_addresses
 from quorate.node.config.config import NodeConfig
-from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
-from quorate.node.data_dir import open_data_dir, schedule_quarantine
-from quorate.node.dispatcher import MessageDispatcher
-from quorate.node.format_recorder import FormatRecorder
-from quorate.node.groups.catalog import HostedService, ServiceCatalog, ServiceFinder
-from quorate.node.groups.epoch import EpochStarter
-from quorate.node.groups.manager import GroupManager
-from quorate.node.groups.metadata import GroupMetadata
-from quorate.node.groups.replica_factory import ReplicaFactory
-from quorate.node.groups.replica_runner import ReplicaRunner
-from quorate.node.groups.router_set import RouterSet
+from quorate.node.config.protocols import CLUSTER_GROUP, commit_quorums
+from quorate.node.data_dir import schedule_quarantine
+from quorate.node.groups.catalog import HostedService, ServiceFinder
 from quorate.node.host.environment import NodeEnvironment
-from quorate.node.host.fd_limit import extra_peer_fds
-from quorate.node.host.memory_limit import client_memory_bytes
-from quorate.node.leaders.placement import LeaderPlacement
-from quorate.node.leaders.transfer import LeaderTransfer
-from quorate.node.membership.peer_admission import JoinState, PeerAdmission
-from quorate.node.membership.peer_status import PeerTracker, find_unrelated_peers
+from quorate.node.membership.peer_admission import JoinState
 from quorate.node.membership.reconciler import MembershipReconciler
-from quorate.node.monitor import NodeMonitor
-from quorate.node.monitoring.diagnostics import DiagnosticsReporter
-from quorate.node.monitoring.metrics import PrometheusExporter
-from quorate.node.quotas import QuotaTracker
-from quorate.node.replication.connectivity import Connectivity
-from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.messages import (
-    BackupRequest,
-    BackupResponse,
-    PayloadCodec,
-    PeerFrameDecoder,
-    Stopping,
-)
-from quorate.node.replication.outbox import Outbox
-from quorate.node.runtime import NodeRuntime
-from quorate.node.security.authorizer import Authorizer
-from quorate.node.security.cluster_listeners import ClusterListeners
+from quorate.node.replication.messages import BackupRequest, BackupResponse, Stopping
 from quorate.node.security.context import SecurityContext
-from quorate.node.sharding.controller import PlacementController
-from quorate.node.sharding.hosted_router import HostedRouter, RouterEnvironment
-from quorate.node.sharding.local_log import HostedLocalLog, LocalStorage
-from quorate.node.sharding.operations import ShardOperations
-from quorate.node.sharding.recovery import RecoveryCoordinator
-from quorate.node.status import StatusReporter
-from quorate.node.storage.disk_space import DiskSpace
-from quorate.node.storage.snapshot_transfers import SnapshotTransfers
-from quorate.node.storage.snapshotter import CorruptDataError, Snapshotter
-from quorate.services.api import FrontendConfig, Group, Service
+from quorate.node.sharding.hosted_router import HostedRouter
+from quorate.node.stages import AdminStage, BaseStage, PeerStage, ReplicationStage
+from quorate.node.storage.snapshotter import CorruptDataError
+from quorate.services.api import FrontendConfig, Group
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
-from quorate.storage.datadir.quarantine import has_quarantined_member
 from quorate.storage.disk.api import DiskFullError
 
 _log = logging.getLogger(__name__)
@@ -111,8 +51,6 @@ _log = logging.getLogger(__name__)
 TICK_INTERVAL_S = 0.05
 LINK_UPDATE_INTERVAL_MS = 250
 SHUTDOWN_TRANSFER_TIMEOUT_MS = 800
-MAX_PEER_FRAME_BYTES = 256 << 20
-"""Larger than the most that one flush can send to a peer, which is `limits.max_in_flight_bytes` plus one entry."""
 
 
 class Node:
@@ -155,23 +93,6 @@ class Node:
         self.config = config
         self._environment = environment
         self._loop = asyncio.get_running_loop()
-        started_s = self._loop.time()
-        runtime = self._runtime = NodeRuntime(environment)
-        self.failed = runtime.failed
-        security = self._security = security or SecurityContext(Authorizer(config))
-        memory = self.memory = MemoryBudget(client_memory_bytes(config, environment.memory_limit_bytes))
-        members = self.members = ClusterStore()
-        """The cluster's membership, as far as this node has applied it."""
-        cluster = HostedService(CLUSTER_GROUP, Service(CLUSTER_SERVICE, lambda: members, self._create_cluster_frontend))
-        catalog = self._catalog = ServiceCatalog(
-            [*services, cluster], find_service, has_real_ports=environment.process_id != 0
-        )
-        monitor = self._monitor = NodeMonitor(config, [*catalog.seeds], runtime.now_ms, runtime.wall_ms)
-        self.event_log, self.loop_lag = monitor.event_log, monitor.loop_lag
-        # These stay empty until the node belongs to a cluster. `ReplicaRunner` and `RouterSet` then fill them.
-        groups: dict[int, ReplicatedGroup] = {}
-        local_logs: dict[int, HostedLocalLog] = {}
-        self._groups = groups
         self.cluster_frontend: ClusterFrontend | None = None
         """Accepts membership changes. None until this node belongs to a cluster."""
         self._reconciler: MembershipReconciler | None = None
@@ -181,433 +102,88 @@ class Node:
         self._serving = False
         self._next_link_update_ms = 0
 
-        # Stage 1: storage.
-        data_dir = self._data_dir = open_data_dir(environment.disk, config, catalog.seeds.keys(), self._random_hex)
-        identity, wal, snapshots = data_dir.identity, data_dir.wal, data_dir.snapshots
-        self._identity, self._wal, self._snapshots = identity, wal, snapshots
-        quotas = self.quotas = QuotaTracker(config, environment.memory_limit_bytes, groups)
-
-        # Stage 2: peers.
-        admission = self._admission = PeerAdmission(
+        base = BaseStage(
             config=config,
-            identity=identity,
-            store=members,
-            services=[hosted.service.name for hosted in services],
-            release=__version__,
-            joining=has_quarantined_member(environment.disk),
-            now_ms=runtime.now_ms,
-            on_member=self._on_became_member,
-            on_removed=runtime.fail,
-            cluster_leader=self._cluster_leader,
-            has_fixed_services=catalog.has_fixed_services,
-            is_disk_hung=monitor.stall_detector.is_disk_hung,
+            environment=environment,
+            services=services,
+            security=security,
+            find_service=find_service,
+            create_cluster_frontend=self._create_cluster_frontend,
         )
-        secret_auth = SharedSecret(security.secret, environment.random) if security.secret is not None else None
-        handshake = self.handshake = Handshake(admission, secret_auth, security.tls.get("peer"))
-        links = self._links = PeerTransport(
-            handshake=handshake, events=self, max_frame_bytes=MAX_PEER_FRAME_BYTES, random=environment.random
-        )
-        if environment.connections is not None:
-            environment.connections.reserved = lambda: extra_peer_fds(len(links.links) + 1)
-        payload_codec = PayloadCodec()
-        frame_decoder = PeerFrameDecoder(protocols.values(), payload_codec)
-        audit = security.audit
-        listener = self._listener = PeerListener(
-            handshake=handshake,
-            events=self,
-            transfers=SnapshotTransferHandler(
-                snapshots=snapshots,
-                service_of=self._service_of,
-                on_received=self._on_snapshot_received,
-                is_member=admission.is_member,
-            ),
-            decode_items=frame_decoder.read,
-            max_frame_bytes=MAX_PEER_FRAME_BYTES,
-            input_scheduler=InputScheduler(runtime.scheduler, memory.child("peer")),
-            on_rejected=None if audit is None else partial(audit.record_rejected_connection, "peer"),
-        )
-        connectivity = self.connectivity = Connectivity(
-            node_id=config.node,
-            timing=config.timing,
-            links=links,
-            last_received_s=listener.last_received_s,
-            on_change=self._notify_routers,
-            on_one_way=self._on_one_way_link,
-        )
-        outbox = self._outbox = Outbox(links, runtime.clock)
+        self.failed = base.runtime.failed
+        self.memory = base.memory
+        self.members = base.members
+        self.quotas = base.quotas
+        self.event_log = base.monitor.event_log
+        self.loop_lag = base.monitor.loop_lag
+        self._runtime = base.runtime
+        self._security = base.security
+        self._catalog = base.catalog
+        self._monitor = base.monitor
+        self._groups = base.groups
+        self._identity = base.data_dir.identity
+        self._wal = base.data_dir.wal
 
-        # Stage 3: replication.
-        driver = self._driver = Driver(
-            runtime=runtime,
-            wal=wal,
-            outbox=outbox,
-            stall_detector=monitor.stall_detector,
-            timing=config.timing,
-            links=links,
-            connectivity=connectivity,
-            unrelated_peers=partial(find_unrelated_peers, config.node, members, groups),
+        peers = PeerStage(
+            base,
+            services=services,
+            protocols=protocols,
+            events=self,
+            cluster_leader=self._cluster_leader,
+            on_became_member=self._on_became_member,
+            on_snapshot_received=self._on_snapshot_received,
+            on_connectivity_changed=self._notify_routers,
+            on_one_way_link=self._on_one_way_link,
         )
-        quiescence = self._quiescence = driver.quiescence
-        formats = self.format_recorder = FormatRecorder(
-            identity=identity, runtime=runtime, on_attempted=driver.schedule
-        )
-        disk_space = self.disk_space = DiskSpace(
-            disk=environment.disk,
-            wal=wal,
-            snapshots=snapshots,
-            links=links,
-            groups=groups,
-            estimate_local_snapshots=lambda: [log.estimate_snapshot() for log in local_logs.values()],
-            schedule=driver.schedule,
-        )
-        snapshotter = self.snapshotter = Snapshotter(
-            groups=groups,
-            snapshots=snapshots,
-            wal=wal,
-            space=disk_space,
-            driver=driver,
-            scheduler=runtime.scheduler,
-            clock=runtime.clock,
-            threshold_bytes=config.storage.snapshot_threshold_bytes,
-        )
-        snapshot_transfers = self.snapshot_transfers = SnapshotTransfers(
-            groups=groups,
-            snapshotter=snapshotter,
-            snapshots=snapshots,
-            wal=wal,
-            space=disk_space,
-            driver=driver,
-            outbox=outbox,
-            links=links,
-            handshake=handshake,
-            metrics=monitor.metrics,
-            scheduler=runtime.scheduler,
-            on_failure=runtime.fail,
-        )
-        peer_status = self.peer_status = PeerTracker(
-            driver=driver,
-            outbox=outbox,
-            formats=formats,
-            space=disk_space,
-            admission=admission,
-            store=members,
-            links=links,
-            listener=listener,
-            groups=groups,
-            awake_groups=quiescence.awake,
-            quotas=quotas,
-            on_stopping=monitor.event_log.on_peer_stopping,
-        )
-        leader_transfer = self.leader_transfer = LeaderTransfer(
-            runtime=runtime,
-            groups=groups,
-            driver=driver,
-            outbox=outbox,
-            links=links,
-            on_transferred=self._on_leadership_transferred,
-            max_election_timeout_ms=config.timing.longest_election_timeout_ms,
-        )
-        metadata = GroupMetadata(data_dir, driver)
-        router_set = self._router_set = RouterSet(
-            runtime=runtime,
-            catalog=catalog,
-            metadata=metadata,
-            local_logs=local_logs,
-            storage=LocalStorage(
-                wal=wal,
-                snapshots=snapshots,
-                driver=driver,
-                space=disk_space,
-                runtime=runtime,
-                snapshot_threshold_bytes=config.storage.snapshot_threshold_bytes,
-                had_torn_tail=data_dir.torn_tail is not None,
-            ),
-            environment=RouterEnvironment(
-                node_id=config.node,
-                random=environment.random,
-                timing=config.timing,
-                runtime=runtime,
-                driver=driver,
-                outbox=outbox,
-                connectivity=connectivity,
-                peers=admission.addresses,
-                members=admission.known_members,
-                voters=admission.known_voters,
-                data_nodes=admission.known_data_nodes,
-                incarnations=admission.known_incarnations,
-                zone_of=admission.known_zone,
-                is_leaving=admission.is_leaving,
-                exclusion_reason=admission.exclusion_reason,
-                cluster_frontend=self._get_cluster_frontend,
-            ),
+        self.handshake = peers.handshake
+        self.connectivity = peers.connectivity
+        self._admission = peers.admission
+        self._links = peers.links
+        self._listener = peers.listener
+        self._outbox = peers.outbox
+
+        replication = ReplicationStage(
+            base,
+            peers,
+            protocols=protocols,
+            cluster_frontend=self._get_cluster_frontend,
             frontend_config=self._create_frontend_config,
-        )
-        host = GroupHost(
-            runtime=runtime,
-            driver=driver,
-            outbox=outbox,
-            payload_codec=payload_codec,
-            formats=formats,
-            space=disk_space,
-            snapshots=snapshot_transfers,
-            peers=peer_status,
-            leader_transfer=leader_transfer,
-            monitor=monitor,
+            on_leadership_transferred=self._on_leadership_transferred,
             on_diverged=self._on_diverged,
         )
-        factory = ReplicaFactory(
-            config=config,
-            environment=environment,
-            data_dir=data_dir,
-            admission=admission,
-            protocols=protocols,
-            catalog=catalog,
-            metadata=metadata,
-            router_set=router_set,
-            host=host,
-            snapshot_transfers=snapshot_transfers,
-            memory=memory,
-            quotas=quotas,
-            frontend_config=self._create_frontend_config,
-        )
-        runner = ReplicaRunner(
-            config=config,
-            runtime=runtime,
-            groups=groups,
-            catalog=catalog,
-            metadata=metadata,
-            router_set=router_set,
-            factory=factory,
-            driver=driver,
-            outbox=outbox,
-            frame_decoder=frame_decoder,
-            snapshot_transfers=snapshot_transfers,
-        )
-        epochs = EpochStarter(
-            runtime=runtime,
-            data_dir=data_dir,
-            metadata=metadata,
-            driver=driver,
-            snapshotter=snapshotter,
-            snapshot_transfers=snapshot_transfers,
-        )
-        manager = self._group_manager = GroupManager(
-            config=config,
-            runtime=runtime,
-            data_dir=data_dir,
-            members=members,
-            admission=admission,
-            catalog=catalog,
-            metadata=metadata,
-            router_set=router_set,
-            epochs=epochs,
-            factory=factory,
-            runner=runner,
-        )
+        self.format_recorder = replication.format_recorder
+        self.disk_space = replication.disk_space
+        self.snapshotter = replication.snapshotter
+        self.snapshot_transfers = replication.snapshot_transfers
+        self.peer_status = replication.peer_status
+        self.leader_transfer = replication.leader_transfer
+        self._driver = replication.driver
+        self._quiescence = replication.quiescence
+        self._router_set = replication.router_set
+        self._group_manager = replication.group_manager
 
-        # Stage 4: administration.
-        self.cluster_listeners = ClusterListeners(
-            config=config,
-            store=members,
-            admission=admission,
-            links=links,
-            served=lambda: [hosted.service.name for hosted in manager.served()],
-        )
-        leader_placement = self.leader_placement = LeaderPlacement(
-            node_id=config.node,
-            runtime=runtime,
-            store=members,
-            connectivity=connectivity,
-            leader_transfer=leader_transfer,
-            routers=router_set.routers,
-            driver=driver,
-            outbox=outbox,
-            groups=groups,
-            disks=disk_space,
-            service_problems=catalog.problems,
-        )
-        placement = self._placement = PlacementController(
-            config=config,
-            store=members,
+        admin = self._admin = AdminStage(
+            base,
+            peers,
+            replication,
             cluster_frontend=self._get_cluster_frontend,
-            leader_placement=leader_placement,
-            peer_status=peer_status,
-            quotas=quotas,
-            driver=driver,
-            outbox=outbox,
-            groups=groups,
-            disks=disk_space,
-            live_peers=quiescence.live_peers,
+            is_cluster_leader=self._is_cluster_leader,
+            send_for_backup=self._send_for_backup,
         )
-        service_operations = self._service_operations = ServiceOperations(
-            config=config,
-            runtime=runtime,
-            members=members,
-            cluster_frontend=self._get_cluster_frontend,
-            admission=admission,
-            links=links,
-            driver=driver,
-            group_manager=manager,
-            routers=router_set.routers,
-            catalog=catalog,
-            leader_placement=leader_placement,
-            leader_transfer=leader_transfer,
-            cluster_listeners=self.cluster_listeners,
-            random=environment.random,
-        )
-        self._recovery = RecoveryCoordinator(
-            runtime=runtime,
-            store=members,
-            cluster_frontend=self._get_cluster_frontend,
-            routers=router_set.routers,
-            health=placement.health,
-            collect_reports=service_operations.collect_replica_reports,
-        )
-        self.shard_operations = ShardOperations(
-            frontend=self._get_cluster_frontend,
-            health=placement.health,
-            collect_reports=service_operations.collect_replica_reports,
-        )
-        """The operations that reshard the cluster and move replicas."""
-        self._shard_routes = ShardRoutes(
-            config=config,
-            members=members,
-            routers=router_set.routers,
-            shard_operations=self.shard_operations,
-            service_operations=service_operations,
-        )
-        backup_coordinator = self.backup_coordinator = BackupCoordinator(
-            members=members,
-            random=environment.random,
-            send=self._send_for_backup,
-            is_reachable=lambda node: node == config.node or outbox.is_connected(node),
-        )
-        operations = self.operations = AdminOperations(
-            config=config,
-            runtime=runtime,
-            members=members,
-            cluster_frontend=self._get_cluster_frontend,
-            admission=admission,
-            handshake=handshake,
-            peer_status=peer_status,
-            leader_transfer=leader_transfer,
-            group_manager=manager,
-            routers=router_set.routers,
-            local_logs=local_logs,
-            snapshotter=snapshotter,
-            backup_coordinator=backup_coordinator,
-            shard_operations=self.shard_operations,
-            service_operations=service_operations,
-            loop_lag=monitor.loop_lag,
-        )
-        """The administrative operations, which the admin listener and the client ports share."""
-        backup_schedule = self._backup_schedule = BackupSchedule(
-            config=config,
-            cluster_id=lambda: identity.cluster_id,
-            is_leader=lambda: self._serving and groups[CLUSTER_GROUP].is_ready_leader(),
-            open_backup=partial(operations.backup, None),
-            wall_ms=runtime.wall_ms,
-            random=environment.random,
-        )
-        reporter = self._reporter = StatusReporter(
-            config=config,
-            runtime=runtime,
-            members=members,
-            peer_status=peer_status,
-            connectivity=connectivity,
-            memory=memory,
-            quotas=quotas,
-            disk_space=disk_space,
-            environment=environment,
-            data_dir=data_dir,
-            sync_policy=driver.sync_policy,
-            admission=admission,
-            group_manager=manager,
-            catalog=catalog,
-            router_set=router_set,
-            backup_schedule=backup_schedule,
-            security=security,
-            monitor=monitor,
-            started_s=started_s,
-        )
-        status_stream = self.status_stream = StatusStream(
-            node=config.node,
-            local_status=reporter.console_status,
-            event_log=monitor.event_log,
-            links=links,
-            schedule_flush=driver.schedule,
-        )
-        self._dispatcher = MessageDispatcher(
-            node_id=config.node,
-            runtime=runtime,
-            peer_status=peer_status,
-            snapshot_transfers=snapshot_transfers,
-            leader_transfer=leader_transfer,
-            leader_placement=leader_placement,
-            status_stream=status_stream,
-            backup_coordinator=backup_coordinator,
-            connectivity=connectivity,
-            groups=groups,
-            routers=router_set.routers,
-            driver=driver,
-            disk_space=disk_space,
-            quiescence=quiescence,
-            admission=admission,
-            service_operations=service_operations,
-            placement=placement,
-            backup_participant=BackupParticipant(
-                groups=groups, snapshotter=snapshotter, spawn=runtime.spawn, send=self._send_for_backup
-            ),
-        )
-        self.admin_router = self._build_admin_router()
-        self._admin = AdminListener(self.admin_router, runtime.scheduler, memory.child("admin"))
+        self.cluster_listeners = admin.cluster_listeners
+        self.leader_placement = admin.leader_placement
+        self.operations = admin.operations
+        self.shard_operations = admin.shard_operations
+        self.backup_coordinator = admin.backup_coordinator
+        self.status_stream = admin.status_stream
+        self.admin_router = admin.router
+        self._service_operations = admin.service_operations
+        self._recovery = admin.recovery
+        self._reporter = admin.reporter
+        self._dispatcher = admin.dispatcher
 
-    def _build_admin_router(self) -> AdminRouter:
-        authorizer, audit = self._security.authorizer, self._security.audit
-        if self.config.listen.admin == NO_ADDRESS:
-            return AdminRouter({}, authorizer)  # avoids the slow import of prometheus-client
-        self._monitor.metrics.peer_round_trips = self._links.round_trips
-        # A simulated node has no process metrics.
-        metrics = PrometheusExporter(
-            self.status,
-            self._monitor.metrics,
-            self._runtime.scheduler,
-            self.memory,
-            include_process_metrics=self._environment.process_id != 0,
-        )
-        node_info = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
-        connections = ConnectionShare()
-        console = Console(
-            authorizer,
-            self.status_stream,
-            self.groups,
-            self.routers,
-            node_info,
-            self._runtime.now_ms,
-            audit,
-            connections,
-        )
-        diagnostics = DiagnosticsReporter(self._environment, self._quiescence.live_peers)
-        routes: dict[Route, Handler] = {
-            **read_only_routes(self.status, CachedResponse(metrics.render, self._runtime.now_ms)),
-            **self.operations.routes(),
-            **self._service_operations.routes(),
-            **self._shard_routes.routes(),
-            **TaskRoutes(self._router_set.routers).routes(),
-            ("POST", "/schemas/check"): partial(check_schema, self._router_set.routers),
-            ("GET", "/diagnostics"): diagnostics.respond,
-            ("POST", "/put"): console.put,
-            ("POST", "/delete"): console.delete,
-            ("POST", "/unlock"): console.unlock,
-        }
-        return AdminRouter(routes, authorizer, audit, console, connections)
-
-    def _service_of(self, group_id: int) -> str | None:
-        group = self._groups.get(group_id)
-        return None if group is None else group.service_name
-
-    def _random_hex(self) -> str:
-        return f"{self._environment.random.getrandbits(128):032x}"
+    def _is_cluster_leader(self) -> bool:
+        return self._serving and self._groups[CLUSTER_GROUP].is_ready_leader()
 
     def _cluster_leader(self) -> int | None:
         return self.cluster_frontend.leadership.leader if self.cluster_frontend is not None else None
@@ -640,21 +216,6 @@ class Node:
         frontend.change_listeners.append(self._on_members_changed)
         return frontend
 
-    def _create_cluster_api(self, service: str) -> ClusterApi:
-        return ClusterApi(
-            service=service,
-            authorizer=self._security.authorizer,
-            members=self.members,
-            cluster_frontend=self._get_cluster_frontend,
-            admission=self._admission,
-            handshake=self.handshake,
-            peer_status=self.peer_status,
-            leader_transfer=self.leader_transfer,
-            group_manager=self._group_manager,
-            snapshotter=self.snapshotter,
-            operations=self.operations,
-        )
-
     def _create_frontend_config(self, hosted: HostedService) -> FrontendConfig:
         config, budget = self.config, self._environment.connections
         connections = budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare()
@@ -672,7 +233,7 @@ class Node:
             lease_margin_ms=2 * config.timing.election_timeout_ms,
             cluster_id=self._identity.cluster_id,
             cluster_name=config.cluster,
-            cluster=self._create_cluster_api(hosted.service.name),
+            cluster=self._admin.create_cluster_api(hosted.service.name),
             metrics=self._monitor.metrics,
             request_metrics=self._monitor.metrics.requests[hosted.service.name],
             scheduler=self._runtime.scheduler,
@@ -717,7 +278,9 @@ class Node:
             await self._listener.start(*listen.peer, listen.secondary.get("peer", ()))
         if listen.admin != NO_ADDRESS:
             credentials = self._security.credentials("admin")
-            await self._admin.listener.bind(*listen.admin, credentials, secondary=listen.secondary.get("admin", ()))
+            await self._admin.server.listener.bind(
+                *listen.admin, credentials, secondary=listen.secondary.get("admin", ())
+            )
         if is_member:
             await self._group_manager.open_frontends()
         else:
@@ -730,7 +293,7 @@ class Node:
             self.loop_lag.start()
         self._tick()
         if self.config.backup.destination:
-            self._backup_task = self._runtime.spawn(self._backup_schedule.run(), "backup-schedule")
+            self._backup_task = self._runtime.spawn(self._admin.backup_schedule.run(), "backup-schedule")
         if self._admission.state is JoinState.MEMBER and not is_member:
             # The node became a member while the listeners were opening.
             await self._start_after_join()
@@ -792,7 +355,7 @@ class Node:
         await self._links.stop()
         await self._listener.stop()
         self.status_stream.stop()
-        await self._admin.stop()
+        await self._admin.server.stop()
         if self._security.audit is not None:
             await self._security.audit.close()
         try:
@@ -834,7 +397,7 @@ class Node:
                 self._reconciler.tick(now_ms)
                 self._service_operations.tick(now_ms)
                 self.leader_placement.tick(now_ms)
-                self._placement.tick(now_ms)
+                self._admin.placement.tick(now_ms)
                 self._recovery.tick(now_ms)
                 self.peer_status.tick(now_ms)
                 self._check_stalls(now_ms, groups)
@@ -990,7 +553,7 @@ class Node:
     def on_peer_error(self, peer: int) -> None:
         self._monitor.metrics.peer_failures["link"] += 1
 
-    # --- tasks -------------------------------------------------------------------------------
+    # --- backups -----------------------------------------------------------------------------
 
     def _send_for_backup(self, node: int, message: BackupRequest | BackupResponse) -> bool:
         """Send a message to a member, which may be this node. Return False if it is not connected."""
@@ -999,10 +562,6 @@ class Node:
             return True
         self._driver.schedule()
         return self._outbox.send(CLUSTER_GROUP, node, message)
-
-    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Run a background task. If it raises an exception, the node fails."""
-        return self._runtime.spawn(coroutine, name)
 
     # --- admin -------------------------------------------------------------------------------
 

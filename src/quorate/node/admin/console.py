@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Annotated, Any, Final
 
@@ -123,7 +123,7 @@ class Console:
         authorizer: Authorizer,
         status_stream: StatusStream,
         groups: Callable[[], Sequence[ReplicatedGroup]],
-        routers: Callable[[], Sequence[HostedRouter]],
+        routers: Callable[[], Iterable[HostedRouter]],
         node_info: Mapping[str, Any],
         now_ms: Callable[[], int],
         audit: AuditLog | None,

@@ -29,9 +29,7 @@ from quorate.node.storage.snapshot_transfers import SnapshotTransfers
 from quorate.services.api import Frontend, FrontendConfig
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.frontends import NoFrontend
-from quorate.services.membership.directory import (
-    GroupRecord,
-)
+from quorate.services.membership.directory import GroupRecord
 from quorate.services.registry import SERVICES
 from quorate.services.sharded import ShardedService
 from quorate.storage.snapshots import SnapshotInfo

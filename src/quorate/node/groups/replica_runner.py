@@ -16,9 +16,7 @@ from quorate.node.replication.messages import PeerFrameDecoder
 from quorate.node.replication.outbox import Outbox
 from quorate.node.runtime import NodeRuntime
 from quorate.node.storage.snapshot_transfers import SnapshotTransfers
-from quorate.services.membership.directory import (
-    GroupRecord,
-)
+from quorate.services.membership.directory import GroupRecord
 
 
 class ReplicaRunner:

@@ -31,7 +31,7 @@ def shard(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shard]:
     monkeypatch.setattr(shard_module, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(shard_module, "LOAD_SAMPLE_S", 0)
     node = cluster.nodes.nodes[0]
-    routes = node._shard_routes.routes()
+    routes = node._admin.shard_routes.routes()
 
     async def handle(method: str, path: str, body: Any) -> bytes:
         pending = routes[method, path](body)

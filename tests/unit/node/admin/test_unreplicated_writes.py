@@ -83,7 +83,7 @@ class PageCluster(Cluster):
     def nodes_in_handoff(self) -> list[int]:
         """Return the nodes for which `quorate shard drain` would still wait."""
         node = self.nodes.nodes[0]
-        listing = json.loads(self.run(0, node._shard_routes._list(None)).body)
+        listing = json.loads(self.run(0, node._admin.shard_routes._list(None)).body)
         return [member["node"] for member in listing["nodes"] if member["is_handing_off"]]
 
     def save(self, path: Path) -> None:
@@ -132,7 +132,7 @@ def test_etcd_api_does_not_force_a_removal_that_loses_writes() -> None:
     cluster = PageCluster()
     cluster.muted = {2}
     cluster.call(2, "home", "view")
-    api = cluster.nodes.nodes[0]._create_cluster_api("objects")
+    api = cluster.nodes.nodes[0]._admin.create_cluster_api("objects")
     with pytest.raises(ClusterChangeError, match=r"no further failure.*only copy of writes"):
         cluster.run(0, api.remove(2))
     cluster.muted = set()

@@ -291,5 +291,5 @@ def test_listing_of_shards_names_the_leader_zone_of_a_cluster_without_objects() 
     cluster = ZonedCluster()
     cluster.prefer(1)
     node = cluster.nodes[1]
-    response = cluster.simulation.run(cluster.machine(1), node._shard_routes._list(None))
+    response = cluster.simulation.run(cluster.machine(1), node._admin.shard_routes._list(None))
     assert b"leaders of all services are kept in the zone 1" in response.body

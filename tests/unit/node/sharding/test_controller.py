@@ -65,7 +65,7 @@ class PlacedCluster(Cluster):
         """Remove a member as etcd's MemberRemove does."""
         self.wait_for(lambda: self.leader(CLUSTER_GROUP))
         other = self.nodes[min(self.nodes.keys() - {node})]
-        api = other._create_cluster_api("zookeeper")
+        api = other._admin.create_cluster_api("zookeeper")
         self.simulation.run(self.machine(other.config.node), api.remove(node))
 
     def shard_groups(self) -> list[int]:

@@ -51,7 +51,7 @@ def test_new_replicas_count_only_once_they_hold_the_data() -> None:
 
     cluster.wait_until(cluster.has_caught_up)
     admin = cluster.nodes.nodes[0]
-    shards = json.loads(cluster.run(0, admin._shard_routes._list(None)).body)["shards"]
+    shards = json.loads(cluster.run(0, admin._admin.shard_routes._list(None)).body)["shards"]
     counts = [sum(key_slot(key) // 8_192 == shard for key in KEYS if key != first) for shard in (0, 1)]
     assert [shard["stats"]["objects"] for shard in shards] == counts
 
