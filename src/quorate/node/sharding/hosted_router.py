@@ -19,6 +19,7 @@ from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import RouterStatus
 from quorate.node.config.config import TimingConfig
+from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
@@ -54,16 +55,8 @@ class RouterEnvironment:
     driver: Driver
     outbox: Outbox
     connectivity: Connectivity
-    peers: Callable[[], Collection[NodeId]]
-    """Returns the other members, as far as they are known without the cluster group."""
-    members: Callable[[], Sequence[NodeId]]
-    """Returns all members in order, without the former members and other nodes that `peers` may include."""
-    voters: Callable[[], Collection[NodeId]]
-    data_nodes: Callable[[], Collection[NodeId]]
-    incarnations: Callable[[], Mapping[NodeId, str]]
-    zone_of: Callable[[NodeId], str]
-    is_leaving: Callable[[], bool]
-    exclusion_reason: Callable[[], str | None]
+    admission: PeerAdmission
+    """Knows the members even while the cluster group has no quorum."""
     cluster_frontend: Callable[[], ClusterFrontend | None]
 
 
@@ -217,33 +210,33 @@ class HostedRouter:
         return self.members() if shard in self._shard_map.groups else ()
 
     def voters(self, shard: ShardId) -> Sequence[NodeId]:
-        voters, incoming = self._environment.voters(), self._incoming.get(shard, ())
+        voters, incoming = self._environment.admission.known_voters(), self._incoming.get(shard, ())
         replicas = self.replicas(shard)
         return [node for node in replicas if node in voters and node not in incoming] or replicas
 
     def incarnations(self) -> Mapping[NodeId, str]:
-        incarnations = self._environment.incarnations()
+        incarnations = self._environment.admission.known_incarnations()
         return {node: incarnations[node] for node in self._with_router(incarnations)}
 
     def peers(self) -> Collection[NodeId]:
-        return self._with_router(self._environment.peers())
+        return self._with_router(self._environment.admission.addresses())
 
     def members(self) -> Sequence[NodeId]:
-        return self._with_router(self._environment.members())
+        return self._with_router(self._environment.admission.known_members())
 
     def _with_router(self, nodes: Collection[NodeId]) -> list[NodeId]:
         """Return those of the nodes that run a router. Data nodes start theirs with the first reshard."""
-        idle = () if self._shard_map.version else self._environment.data_nodes()
+        idle = () if self._shard_map.version else self._environment.admission.known_data_nodes()
         return [node for node in nodes if node not in idle]
 
     def zone_of(self, node: NodeId) -> str:
-        return self._environment.zone_of(node)
+        return self._environment.admission.known_zone(node)
 
     def is_leaving(self) -> bool:
-        return self._environment.is_leaving()
+        return self._environment.admission.is_leaving()
 
     def exclusion_reason(self) -> str | None:
-        return self._environment.exclusion_reason()
+        return self._environment.admission.exclusion_reason()
 
     def is_dropped(self, shard: ShardId) -> bool:
         return shard not in self._shard_map.groups and shard < self._next_shard
