@@ -16,8 +16,8 @@ import msgspec
 
 from quorate._version import __version__
 
-OLDEST: Final = 18
-NEWEST: Final = 18
+OLDEST: Final = 19
+NEWEST: Final = 19
 """Until the first release, raise `OLDEST` and `NEWEST` together. Never reuse a number: development data may have it."""
 
 
