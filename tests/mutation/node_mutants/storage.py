@@ -10,6 +10,8 @@ _WAL_LOG: Final = "quorate.storage.wal.log"
 _WAL_RETENTION: Final = "quorate.storage.wal.retention"
 _WAL_FORMAT: Final = "quorate.storage.wal.format"
 _WAL_RECOVERY: Final = "quorate.storage.wal.recovery"
+_DISK_SPACE: Final = "quorate.node.storage.disk_space"
+_SPACE_TESTS: Final = "tests/unit/node/storage/test_disk_space.py"
 _SNAPSHOTS: Final = "quorate.storage.snapshots"
 
 MUTANTS: Final = (
@@ -182,5 +184,29 @@ MUTANTS: Final = (
             ),
         ),
         check="node failed",
+    ),
+    Mutant(
+        "optional_entries_use_the_reserves",
+        "Deletions work on full disks: a follower stores the entries of other shards until nothing fits",
+        (Change(_DISK_SPACE, "if not is_needed:", "if not is_needed and not size_bytes:"),),
+        check=f"{_SPACE_TESTS}::test_growing_shards_leave_the_reserves_for_the_deletions_of_another[raft]",
+    ),
+    Mutant(
+        "backlog_needs_no_space",
+        "Deletions work on full disks: the leader ignores the backlog of a follower",
+        (Change(_DISK_SPACE, "limit_bytes - backlog_bytes", "limit_bytes - 0 * backlog_bytes"),),
+        check=f"{_SPACE_TESTS}::test_follower_has_no_space_for_new_writes_if_its_backlog_needs_all_of_it",
+    ),
+    Mutant(
+        "full_follower_relies_on_peers_forever",
+        "Deletions work on full disks: a follower leaves them to a peer that never stores them",
+        (Change(_DISK_SPACE, "waited_ms >= COMMIT_WAIT_MS or ", ""),),
+        check=f"{_SPACE_TESTS}::test_full_follower_stores_a_deletion_that_the_others_fail_to_commit",
+    ),
+    Mutant(
+        "voters_change_without_space",
+        "Deletions work on full disks: voters that cannot catch up become the quorum",
+        (Change(_DISK_SPACE, "2 * len(lacking_space) < len(voters)", "len(lacking_space) <= len(voters)"),),
+        check=f"{_SPACE_TESTS}::test_first_reshard_waits_until_the_remaining_voters_can_catch_up",
     ),
 )

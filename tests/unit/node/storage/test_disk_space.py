@@ -25,6 +25,12 @@ def limit_disks(cluster: Cluster, nodes: Iterable[int], segments: int = 8) -> No
     cluster.sleep(1)
 
 
+def drop_entries(cluster: Cluster, node: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a follower lag in the first shard, without finding out whether the entries would fit."""
+    space, group_id = cluster.nodes.nodes[node].disk_space, cluster.frontend(node).locator.map.groups[0]
+    monkeypatch.setattr(space, "admit", lambda group, message: group.group_id != group_id or not message.payloads())
+
+
 def cells_of(cluster: Cluster, shard: int, count: int) -> list[ObjectName]:
     shard_map = cluster.frontend(cluster.leader_of(shard)).locator.map
     keys = [key for key in map(str, range(1000)) if shard_map.owner(key_slot(key)) == shard]
@@ -49,8 +55,11 @@ def assert_deletes(cluster: Cluster, shard: int, count: int) -> None:
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_growing_shards_leave_the_reserves_for_the_deletions_of_another(protocol: str) -> None:
+def test_growing_shards_leave_the_reserves_for_the_deletions_of_another(
+    protocol: str, caplog: pytest.LogCaptureFixture
+) -> None:
     cluster = sharded_cluster(4, 4, storage=STORAGE, protocol=protocol)
+    caplog.set_level("INFO")
     small = sorted(cluster.replicas(0))[:2]
     write(cluster, 0, 15)
     limit_disks(cluster, small)
@@ -59,15 +68,16 @@ def test_growing_shards_leave_the_reserves_for_the_deletions_of_another(protocol
             write(cluster, shard, 80)
     cluster.sleep(4)
     assert all(cluster.nodes.nodes[node].disk_space.is_full() for node in small)
+    assert "could not be taken" not in caplog.text
     assert_deletes(cluster, 0, 15)
 
 
 def test_follower_has_no_space_for_new_writes_if_its_backlog_needs_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(storage=STORAGE)
-    leader = cluster.leader()
+    leader = cluster.leader
     lagging, other = sorted({0, 1, 2} - {leader})
     limit_disks(cluster, [lagging])
-    monkeypatch.setattr(cluster.nodes.nodes[lagging].disk_space, "admit", lambda _, message: not message.payloads())
+    drop_entries(cluster, lagging, monkeypatch)
     write(cluster, 0, 60)
     limit_disks(cluster, [other])
     assert not cluster.nodes.nodes[lagging].disk_space.is_full()
@@ -77,21 +87,24 @@ def test_follower_has_no_space_for_new_writes_if_its_backlog_needs_all_of_it(mon
 
 def test_full_follower_stores_a_deletion_that_the_others_fail_to_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(storage=STORAGE)
-    stalled, full = sorted({0, 1, 2} - {cluster.leader()})
+    stalled, full = sorted({0, 1, 2} - {cluster.leader})
     write(cluster, 0, 1)
     limit_disks(cluster, [full], 2)
-    monkeypatch.setattr(cluster.nodes.nodes[stalled].disk_space, "admit", lambda _, message: not message.payloads())
+    drop_entries(cluster, stalled, monkeypatch)
     assert_deletes(cluster, 0, 1)
 
 
-def test_first_reshard_waits_until_the_remaining_voters_can_catch_up(caplog: pytest.LogCaptureFixture) -> None:
+def test_first_reshard_waits_until_the_remaining_voters_can_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first shard goes from five voters to nodes 0 to 2, two of which have no space for its data."""
-    caplog.set_level("INFO")
     cluster = Cluster(node_count=5, storage=STORAGE)
-    limit_disks(cluster, [1, 2])
+    small = sorted({0, 1, 2} - {cluster.leader})[:2]
+    limit_disks(cluster, small)
+    for node in small:
+        drop_entries(cluster, node, monkeypatch)
     write(cluster, 0, 60)
-    cluster.start_reshard(2)
-    cluster.sleep(3)
-    assert "too few of its voters have the disk space" in caplog.text
+    cluster.start_reshard(1, 3)
+    cluster.sleep(1)
+    monkeypatch.undo()
+    cluster.sleep(1)
     assert_deletes(cluster, 0, 60)
-    cluster.wait_until(lambda: cluster.is_resharded(2))
+    cluster.wait_until(lambda: cluster.replicas(0).keys() == {0, 1, 2})
