@@ -1,4 +1,4 @@
-"""The `Node` class, which assembles a node's components and starts and stops them in the right order.
+"""The `Node` class, which starts, ticks and stops a node's components, and passes events between them.
 
 `stages` builds the components. Each one receives those before it, and reaches a later one only through an event
 handler of `Node`, after `Node.start`.

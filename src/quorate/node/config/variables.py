@@ -1,4 +1,4 @@
-"""Reads a node's settings from environment variables.
+"""Reads a node's settings from environment variables, and merges them with the configuration file and `--set`.
 
 A setting's variable is `QUORATE_` and its dotted key in upper case, with `_` for each dot: `tls.etcd.client_ca` is
 `QUORATE_TLS_ETCD_CLIENT_CA`. The names are derived from the keys, so a new setting needs no code here. A value is

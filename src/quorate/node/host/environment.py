@@ -1,4 +1,4 @@
-"""Bundles the disk, clocks and randomness that a node depends on.
+"""Bundles the disk, clocks and randomness that a node depends on, and the resource limits of its process.
 
 Injecting them lets the same node code run in production and in the simulator.
 """

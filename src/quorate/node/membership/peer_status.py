@@ -1,4 +1,8 @@
-"""Maintains the links to the other nodes, and tracks which of them are connected and how far they have applied."""
+"""Maintains the links to the other nodes, and tracks which of them are connected and how far they have applied.
+
+The periodic report to the peers (`PeerTracker.tick`) also starts the corruption checks, exchanges the quotas, and
+raises the cluster's format once every member reads a newer one.
+"""
 
 from __future__ import annotations
 

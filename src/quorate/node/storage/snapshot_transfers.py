@@ -1,5 +1,7 @@
 """Sends snapshots to peers, and loads them into a group's store, at startup or after a peer has sent one.
 
+`snapshotter` takes the snapshots, and `net.peer.snapshot_transfer` implements the wire protocol.
+
 A follower that fills up before the others cannot store the entries that it has missed, so it never sees the deletions
 that follow them. It therefore asks the leader for a snapshot that fits, and installs it like any other.
 """

@@ -7,7 +7,7 @@
     GET    /stock?items.lt=5      query by indexed fields (see `list_query`)
     DELETE /stock/apples          delete an object
     GET    /openapi.json          the OpenAPI description
-    GET    /-/tasks               list, retry and cancel tasks (see `http_tasks`)
+    GET    /-/tasks               list, retry and cancel tasks (see `http.tasks`)
     GET    /-/nodes               the URLs of all nodes, and their zones
     GET    /-/shards              the slot map and the known leaders, for clients that route directly
     GET    /                      an interactive page for trying the API
@@ -24,7 +24,7 @@ A POST must have `content-type: application/json`. The other request headers are
 A successful response includes `quorate-token`, and `quorate-consistency` with the level that was achieved and the
 maximum staleness in seconds. The `etag` of an object is its revision. The token includes that of the request, so a
 client can simply send the last one that it has received. Eventually consistent classes use the same routes, with the
-consistency levels and retry rules of `http_eventual`.
+consistency levels and retry rules of `http.eventual`.
 
 Unless this node has all slots, a response for one object or transaction says where to send the next such request:
 

@@ -30,6 +30,7 @@ def _find_owned_task(store: State, command: Postpone | StartAttempt) -> StoredTa
 
 
 def start_attempt(store: State, command: StartAttempt) -> ApplyResult:
+    """Record the start of a task's attempt, or renew its lease. It is unrelated to two-phase commit's `Attempt`."""
     key, task = command.task_id.encode(), _find_owned_task(store, command)
     if isinstance(task, Aborted):
         return task

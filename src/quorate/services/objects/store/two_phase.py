@@ -5,9 +5,10 @@
 3. Each participant logs `Resolve`, which applies or discards its part and releases the locks.
 4. The primary logs `Forget`.
 
-A participant that gets no `Resolve` sends `Decide` to the primary, which records an abort unless it has committed. The
-record rejects a `Commit` that arrives later. It expires at the attempt's deadline, because from then on the `Commit` is
-rejected as late. An attempt without a record is therefore presumed to be aborted (Mohan et al., 1986).
+A participant that gets no `Resolve` sends `AskOutcome` to the primary. The primary logs `Decide`, which records an
+abort unless the attempt has committed. The record rejects a `Commit` that arrives later. It expires at the attempt's
+deadline, because from then on the `Commit` is rejected as late. An attempt without a record is therefore
+presumed to be aborted (Mohan et al., 1986).
 """
 
 from __future__ import annotations
