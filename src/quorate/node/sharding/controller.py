@@ -15,7 +15,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorate.consensus.api.replica import NodeId, Role
 from quorate.node.config.config import NodeConfig
@@ -41,6 +41,18 @@ MOVE_TARGET_TIMEOUT_MS: Final = 10_000
 """A move is reverted once its target has been unreachable for this long. A restart should be faster."""
 REPEAT_REPORT_MS: Final = 5_000
 """An unchanged report is sent to an unrelated peer only this often, in case that peer has discarded it."""
+FULL_TARGET_DELAY_MS: Final = 10_000
+"""How long automatic moves avoid a node whose disk a move has filled. Reverting the move frees that space again, so the
+node's state does not show that the next move would fail too. The delay doubles with each failure.
+"""
+MAX_FULL_TARGET_DELAY_MS: Final = 600_000
+
+
+class _MoveBackoff(NamedTuple):
+    """The end and the length of a period in which automatic moves avoid a node."""
+
+    until_ms: int
+    delay_ms: int
 
 
 class PlacementController:
@@ -81,6 +93,7 @@ class PlacementController:
         """The last report of each live member, including this node."""
         self._sent_reports: dict[NodeId, tuple[ShardReport, int]] = {}
         """The last report that each live peer was sent, and when."""
+        self._backoffs: dict[NodeId, _MoveBackoff] = {}
         self._submission: asyncio.Future[MembershipResult] | None = None
         self._idle_inputs: object = None
         """The inputs for which there was nothing to do, so that a large cluster does not plan at every step."""
@@ -98,7 +111,7 @@ class PlacementController:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
             self._send_report(now_ms)
         if frontend.leadership.role is Role.LEADER and frontend.leadership.ready:
-            self._move_replicas(frontend)
+            self._move_replicas(frontend, now_ms)
             self._leader_placement.balance(self._reports, self._live_since_ms, now_ms)
 
     # --- health ------------------------------------------------------------------------------
@@ -146,8 +159,26 @@ class PlacementController:
 
     # --- replicas ----------------------------------------------------------------------------
 
-    def _move_replicas(self, frontend: ClusterFrontend) -> None:
-        store, health = self._store, self.health()
+    def _avoid_full_targets(self, health: NodeHealth, now_ms: int) -> NodeHealth:
+        """Return `health`, in which a node also counts as full if a recent move has filled its disk."""
+        for node in sorted(health.full & health.stuck):
+            until_ms, delay_ms = self._backoffs.get(node, (0, 0))
+            if now_ms >= until_ms and any(
+                node in each.nodes and node not in each.reached_nodes for each in replica_sets(self._store).values()
+            ):
+                is_repeated = delay_ms and now_ms < until_ms + MAX_FULL_TARGET_DELAY_MS
+                delay_ms = min(2 * delay_ms, MAX_FULL_TARGET_DELAY_MS) if is_repeated else FULL_TARGET_DELAY_MS
+                self._backoffs[node] = _MoveBackoff(now_ms + delay_ms, delay_ms)
+                _log.warning(
+                    "node %d has no space for another replica: grow its volume; automatic moves avoid it for %d s",
+                    node,
+                    delay_ms // 1000,
+                )
+        avoided = [node for node, backoff in self._backoffs.items() if now_ms < backoff.until_ms]
+        return health._replace(full=health.full.union(avoided))
+
+    def _move_replicas(self, frontend: ClusterFrontend, now_ms: int) -> None:
+        store, health = self._store, self._avoid_full_targets(self.health(), now_ms)
         versions = store.version, store.directory.version, store.sharding.version
         # A new data node becomes available by publishing its name, which changes no version.
         inputs = versions, [member.name for member in store.members.values()], store.pending_groups(), health

@@ -185,6 +185,24 @@ def test_move_is_reverted_if_the_disk_of_its_target_is_too_small(cache_bytes: in
     cluster.pass_time(0.1)  # Start the tasks that the change has created, or Python warns about them later.
 
 
+def test_rebalance_backs_off_from_a_disk_that_is_too_small(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = PlacedCluster(3, 2, spares=1)
+    for group in cluster.shard_groups():
+        for number in range(10):
+            cluster.append(group, Random(number).randbytes(20_000) + b"data")
+    cluster.execute(Add(0, 3, cluster.peer_address(3), auto_promote=True))
+    cluster.start_and_wait(3)
+    disk = cluster.disks[3]
+    disk.capacity_bytes = disk.used_bytes() + 50_000
+    with caplog.at_level("INFO", "quorate.node.sharding.controller"):
+        cluster.pass_time(25)
+    assert caplog.text.count("moving from nodes [0, 1, 2]") == 2
+    disk.capacity_bytes = None
+    cluster.settle(lambda: 3 in cluster.store.sharding.balanced)
+    cluster.pass_time(0.1)
+    assert cluster.loads()[3] == 1
+
+
 def test_data_directory_is_not_retired_while_a_shard_needs_it_for_its_quorum() -> None:
     """A node may start with an empty directory only because its volume was not mounted."""
     cluster = PlacedCluster(5, 2)
