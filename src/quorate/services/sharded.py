@@ -66,6 +66,10 @@ class LocalLog(Protocol):
         """Return whether the router must refuse new data, because the disk is full or far behind."""
         ...
 
+    def is_disk_full(self) -> bool:
+        """Return whether `is_full` is true for lack of space."""
+        ...
+
     def has_space_for(self, size_bytes: int) -> bool:
         """Return whether the log, even if it is full, can take a record of this size that adds no data."""
         ...

@@ -206,14 +206,14 @@ class HostedLocalLog:
             callback()
 
     def is_full(self) -> bool:
-        return not self._is_writable() or self._is_disk_full()
+        return not self._is_writable() or self.is_disk_full()
 
     def has_space_for(self, size_bytes: int) -> bool:
         unsynced_bytes = self._appended_bytes - self._durable_bytes
         limit_bytes = self._storage.space.limits(self.group_id).cleanup_bytes
         return self._is_writable() and unsynced_bytes + size_bytes <= limit_bytes
 
-    def _is_disk_full(self) -> bool:
+    def is_disk_full(self) -> bool:
         return not self._storage.space.limits(self.group_id).write_bytes
 
     def _is_writable(self) -> bool:
@@ -252,7 +252,7 @@ class HostedLocalLog:
 
         On a full disk, any new record may have been a deletion, after which a snapshot frees space.
         """
-        wal, is_disk_full = self._storage.wal, self._is_disk_full()
+        wal, is_disk_full = self._storage.wal, self.is_disk_full()
         retry_at_ms = self._full_disk_retry_at_ms if is_disk_full else self._retry_at_ms
         if self._last_index == self._snapshot_index or self._snapshot_task is not None or now_ms < retry_at_ms:
             return

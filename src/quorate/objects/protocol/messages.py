@@ -47,6 +47,8 @@ NO_DEDUPLICATION: Final = "NoDeduplication"
 """The `Problem.name` for a write to an eventually consistent object that may be a retry, and is therefore rejected."""
 SESSION_TOO_LARGE: Final = "SessionTooLarge"
 """The `Problem.name` for a request whose session has seen more eventually consistent data than a token can record."""
+DISK_FULL: Final = "DiskFull"
+"""The `Problem.name` for a write that was not executed, because it does not fit on the disks."""
 REQUEST_REUSED: Final = "RequestReused"
 """The `Problem.name` for a request whose id belongs to another request or caller."""
 

@@ -1,10 +1,12 @@
-"""Tests which commands of the objects service a full disk accepts, and how it refuses a transaction."""
+"""Tests which commands of the objects service a full disk accepts, and how it refuses the others."""
 
 from __future__ import annotations
 
 import msgspec
 import pytest
 
+from quorate.node.replication.space_limits import SpaceLimits
+from quorate.objects.protocol.messages import DISK_FULL, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import RejectReason
 from quorate.services.objects.store.commands import (
@@ -18,8 +20,10 @@ from quorate.services.objects.store.commands import (
     StartAttempt,
     is_cleanup,
 )
-from tests.support.objects_cluster import sharded_cluster
+from tests.support.eventual_cluster import EventualCluster
+from tests.support.objects_cluster import Cluster, sharded_cluster
 
+TARGET = ObjectName("cell", "key")
 ATTEMPT = Attempt(b"attempt", 0, 0)
 READS = ((b"key", 1),)
 WRITE, DELETION = Commit(READS, ((b"key", b"state"),)), Commit(READS, ((b"key", None),))
@@ -31,6 +35,7 @@ WRITE, DELETION = Commit(READS, ((b"key", b"state"),)), Commit(READS, ((b"key", 
         pytest.param(WRITE, False, id="write"),
         pytest.param(DELETION, True, id="deletion"),
         pytest.param(Commit(READS, results=((b"id", b"result"),)), False, id="call that stores only its result"),
+        pytest.param(Commit(((b"key", 0),), DELETION.writes), False, id="deletion of a missing object"),
         pytest.param(Prepare(ATTEMPT, WRITE), False, id="prepared write"),
         pytest.param(Prepare(ATTEMPT, DELETION), True, id="prepared deletion"),
         pytest.param(msgspec.structs.replace(WRITE, attempt=ATTEMPT), False, id="decision that writes"),
@@ -68,3 +73,34 @@ def test_transaction_with_a_full_shard_is_refused_and_logs_nothing(full_shard: i
         assert problem is not None and RejectReason.DISK_FULL.value in problem.message
     cluster.sleep(1)
     assert group.applied_index == index
+
+
+def test_full_disk_is_reported_and_stores_nothing_for_a_missing_object(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    node = cluster.leader
+    assert cluster.add(node, TARGET, 1).problem is None
+    monkeypatch.setattr(cluster.nodes.nodes[node].disk_space, "limits", lambda _: SpaceLimits(0, 10_000))
+    for result in (cluster.add(node, TARGET, 1), cluster.move(node, "key", "other", 1)):
+        assert result.problem is not None and result.problem.name == DISK_FULL
+    assert cluster.run(node, cluster.frontend(node).delete(TARGET)).value == b"true"
+    index = cluster.shard(node).group.applied_index
+    assert cluster.run(node, cluster.frontend(node).delete(TARGET)).value == b"false"
+    problem = cluster.run(node, cluster.frontend(node).delete(TARGET, request_id="own-key-1", is_retry=True)).problem
+    assert problem is not None and problem.code == "unknown" and RejectReason.DISK_FULL.value in problem.message
+    assert cluster.shard(node).group.applied_index == index
+
+
+def test_follower_without_any_space_forwards_a_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    node = cluster.follower
+    assert cluster.add(node, TARGET, 1).problem is None
+    cluster.sleep(1)
+    monkeypatch.setattr(cluster.nodes.nodes[node].disk_space, "limits", lambda _: SpaceLimits(0, 0))
+    assert cluster.run(node, cluster.frontend(node).delete(TARGET)).value == b"true"
+
+
+def test_refusal_of_an_eventual_write_says_what_to_free(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = EventualCluster(1)
+    monkeypatch.setattr(cluster.nodes.nodes[0].disk_space, "limits", lambda _: SpaceLimits(0, 10_000))
+    problem = cluster.call(0, "key", "view").problem
+    assert problem is not None and problem.name == DISK_FULL and "delete data" in problem.message

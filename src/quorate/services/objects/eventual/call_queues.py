@@ -23,7 +23,7 @@ from quorate.services.objects.eventual.merkle import row_hash
 from quorate.services.objects.eventual.monitor import ReplicationMonitor
 from quorate.services.objects.eventual.placement import Placement, ReplicatedRange
 from quorate.services.objects.eventual.records import ObjectDelta
-from quorate.services.objects.eventual.requests import EventualResult, not_executed, outcome_unknown
+from quorate.services.objects.eventual.requests import EventualResult, log_full, not_executed, outcome_unknown
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.eventual.writer import Writer
 from quorate.services.objects.execution.result import over_quota, too_large
@@ -231,7 +231,7 @@ class CallQueues:
         """Commit changes, or return the reason why they are refused."""
         update = self._writer.prepare(queue.key, slots, changes)
         if not self._writer.has_room_for(update):
-            return not_executed("this node's disk is full or too slow")
+            return log_full(self._host.local_log.is_disk_full())
         problem = self._check_size(update.objects[0], slots)
         if problem is None:
             self._writer.commit(slots, update)

@@ -38,6 +38,7 @@ from quorate.services.objects.eventual.requests import (
     EventualOptions,
     EventualPage,
     Replicas,
+    log_full,
     not_executed,
     outcome_unknown,
     session_lost,
@@ -178,7 +179,7 @@ class Quorums:
                     if not isinstance(response, ReplicaState) or not await self._merge(node, response, deadline_s):
                         continue
                 except LogFullError:
-                    return not_executed("this node's disk is full or too slow")
+                    return log_full(self._host.local_log.is_disk_full())
                 members = dict.fromkeys(response.peers, False) | members | {node: True}
                 votes[node], digests[node] = response.view, response.digest
                 if self._has_enough(slot, level, votes) and self.satisfies_session(key, options):

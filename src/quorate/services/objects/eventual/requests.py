@@ -8,8 +8,9 @@ from collections.abc import Collection
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
-from quorate.objects.protocol.messages import Problem
+from quorate.objects.protocol.messages import DISK_FULL, Problem
 from quorate.objects.protocol.slot_contexts import SlotContext
+from quorate.services.api import RejectReason
 from quorate.services.objects.eventual.views import View
 
 
@@ -67,6 +68,13 @@ class EventualPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def not_executed(reason: str) -> Problem:
     return Problem("unavailable", "Unavailable", f"not executed: {reason}")
+
+
+def log_full(is_disk_full: bool) -> Problem:
+    """Return the error for a request whose data the local log cannot take."""
+    if is_disk_full:
+        return Problem("unavailable", DISK_FULL, f"not executed: {RejectReason.DISK_FULL.value}")
+    return not_executed("this node's disk is too slow")
 
 
 def outcome_unknown(reason: str) -> Problem:

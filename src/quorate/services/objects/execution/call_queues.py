@@ -40,6 +40,7 @@ from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
     RequestResult,
     locked_reason,
+    not_logged,
     not_run,
     outcome_unknown,
     over_quota,
@@ -50,7 +51,6 @@ from quorate.services.objects.execution.result import (
     shard_failure,
     too_large,
     too_old,
-    unavailable,
     wrong_shard,
 )
 from quorate.services.objects.execution.speculative_state import SpeculativeState
@@ -620,7 +620,9 @@ class CallQueues:
         if reason is RejectReason.NO_LEADER:
             self.retry_batch(batch, immediately=False)
         else:
-            self._reject_batch(batch, unavailable(reason.value))
+            for queued in batch.calls:
+                self._respond(queued, not_logged(reason, queued.is_retry))
+            self._finish_batch(batch)
 
     def _reject_batch(self, batch: _Batch, rejection: RequestResult) -> None:
         for queued in batch.calls:

@@ -16,6 +16,7 @@ from quorate.services.objects.execution.result import (
     RequestResult,
     locked_reason,
     no_quorum_reason,
+    not_logged,
     outcome_unknown,
     replay_cached_result,
     session_token,
@@ -28,6 +29,7 @@ from quorate.services.objects.store.commands import (
     Commit,
     make_result_key,
     object_key,
+    object_slot,
     request_fingerprint,
 )
 from quorate.services.objects.store.state import Aborted, AbortReason
@@ -55,7 +57,8 @@ async def delete_object(
 ) -> RequestResult:
     """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid.
 
-    Unless `local_only`, a replica that knows no leader or is stopping refuses the slot, and the caller forwards it.
+    Unless `local_only`, a replica that knows no leader, is stopping or has no space refuses the slot, and the caller
+    forwards it.
     """
     key, result_key, in_doubt, reason = (
         object_key(target),
@@ -107,10 +110,29 @@ async def delete_object(
                     reason = locked_reason(store.shard, key)
                     if store.locks.is_locked(result.key):
                         await next_release(store.locks, result.key)
-                elif result is RejectReason.STOPPING and not local_only:
+                elif result in (RejectReason.STOPPING, RejectReason.DISK_FULL) and not local_only:
                     return wrong_shard(in_doubt)
+                elif result is RejectReason.DISK_FULL and not revision:
+                    # Only the result would be stored. A first attempt that changes nothing does not need that.
+                    if in_doubt or is_retry:
+                        return not_logged(result, True)
+                    if await _is_missing(store, group, key) and store.results.rows.get(result_key) is None:
+                        return RequestResult(existed, token=session_token(store, group))
+                    await asyncio.sleep(REJECTION_BACKOFF_S)
                 elif isinstance(result, RejectReason):
                     reason = result.value
                     await asyncio.sleep(REJECTION_BACKOFF_S)
     except TimeoutError:
         return outcome_unknown() if in_doubt or is_retry else unavailable(reason or "the request timed out")
+
+
+async def _is_missing(store: ObjectsStore, group: Group, key: bytes) -> bool:
+    """Return whether a linearizable read finds no object, and no prepared transaction that could create it."""
+    confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+    group.read_index(confirmed.set_result)
+    return (
+        await asyncio.shield(confirmed)
+        and store.ownership.owns(object_slot(key))
+        and not store.locks.is_locked(key)
+        and store.objects.get(key) is None
+    )

@@ -11,9 +11,9 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate.objects.protocol.messages import REQUEST_REUSED, UNKNOWN_TARGET, Problem
+from quorate.objects.protocol.messages import DISK_FULL, REQUEST_REUSED, UNKNOWN_TARGET, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
-from quorate.services.api import ConsistencyLevel, Group
+from quorate.services.api import ConsistencyLevel, Group, RejectReason
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import CachedResult, parse_object_key
 from quorate.services.objects.store.store import ObjectsStore
@@ -170,6 +170,14 @@ def too_large(message: str) -> RequestResult:
 
 def unavailable(reason: str) -> RequestResult:
     return _error_result("unavailable", "Unavailable", f"not executed: {reason}")
+
+
+def not_logged(reason: RejectReason, in_doubt: bool) -> RequestResult:
+    """Return the error for a commit that the group has rejected. If `in_doubt`, an earlier attempt may take effect."""
+    if in_doubt:
+        return _error_result("unknown", "OutcomeUnknown", f"{reason.value}; {_OUTCOME_UNKNOWN}")
+    name = DISK_FULL if reason is RejectReason.DISK_FULL else "Unavailable"
+    return _error_result("unavailable", name, f"not executed: {reason.value}")
 
 
 def needs_newer_code(reason: str) -> Problem:

@@ -421,7 +421,7 @@ def is_cleanup(command: object) -> bool:
     if isinstance(command, Commit):
         if command.completed_tasks and not (command.reads or command.writes or command.results):
             return True  # The outcome of an activity, whose successors replace its task.
-        return adds_nothing(command) and (bool(command.writes) or command.attempt is not None)
+        return adds_nothing(command) and (command.attempt is not None or _may_delete_object(command))
     if isinstance(command, StartAttempt):
         return command.is_renewal
     if isinstance(command, Postpone):
@@ -429,6 +429,12 @@ def is_cleanup(command: object) -> bool:
     return isinstance(
         command, Resolve | Decide | Forget | Drain | Release | Adopt | Purge | Reconcile | Sweep | CancelTask | SetFence
     )
+
+
+def _may_delete_object(commit: Commit) -> bool:
+    """Return False if the deleted objects are all missing. The results of such commits could use up the reserve."""
+    versions = dict(commit.reads)
+    return any(versions.get(key) != 0 for key, _ in commit.writes)
 
 
 def adds_nothing(commit: Commit) -> bool:

@@ -39,6 +39,7 @@ from quorate.services.objects.execution.result import (
     is_retryable,
     locked_reason,
     no_quorum_reason,
+    not_logged,
     not_run,
     outcome_unknown,
     over_quota,
@@ -465,7 +466,7 @@ class TransactionExecutor:
             # A replica also stops when it moves to another node.
             if result in (RejectReason.NO_LEADER, RejectReason.STOPPING):
                 raise AttemptFailed
-            return outcome_unknown() if txn.in_doubt else unavailable(result.value)
+            return not_logged(result, txn.in_doubt)
         if isinstance(result, Aborted):
             if result.reason is AbortReason.TOO_OLD:
                 return too_old(self._store)

@@ -488,6 +488,9 @@ class ObservedReplica:
             self._coverage["local log full"] += 1
         return is_full
 
+    def is_disk_full(self) -> bool:
+        return self._host.local_log.is_disk_full()
+
     def has_space_for(self, size_bytes: int) -> bool:
         return self._host.local_log.has_space_for(size_bytes)
 
