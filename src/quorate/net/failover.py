@@ -53,6 +53,8 @@ MAX_UNSERVED_S: Final = 5.0
 """A node that passes its probes is left nevertheless once all its calls have failed for this long."""
 REDIAL_INTERVAL_S: Final = 1.0
 """How often a client tries a new connection while the only address that responds has no leader."""
+AVOID_FULL_NODE_S: Final = 10.0
+"""`Failover.leave_full_node` tries each node only once in this time, because the whole cluster may be full."""
 
 
 class Health(enum.IntEnum):
@@ -83,6 +85,8 @@ class Node(ABC):
         """Whether an attempt has ended without a response since the last probe began."""
         self.ticks_since_probe = 0
         self.silent_ticks = 0
+        self.avoided_until_s = -inf
+        """See `AVOID_FULL_NODE_S`."""
         self.served_at_s = -inf
         self.unserved_since_s = inf
         """Since when calls have waited in vain, without a served one in between."""
@@ -260,6 +264,24 @@ class Failover(Generic[N]):
             node.unserved_since_s = min(node.unserved_since_s, max(started_s, node.served_at_s))
             if asyncio.get_running_loop().time() - node.unserved_since_s >= MAX_UNSERVED_S:
                 self.report_failure(node, f"no call has succeeded for {MAX_UNSERVED_S:g} s")
+
+    async def leave_full_node(self, node: N, deadline_s: float = inf) -> bool:
+        """Look for an alternative to a node that has no space for a write. Return whether another one is `current`.
+
+        The node stays healthy, because it passes its probes and serves reads and deletions.
+        """
+        loop = asyncio.get_running_loop()
+        node.avoided_until_s = loop.time() + AVOID_FULL_NODE_S
+        for other in self.nodes:
+            if self.current is node and other.avoided_until_s <= loop.time() < deadline_s:
+                probe = self.probe(other)
+                await asyncio.wait([probe], timeout=min(SILENCE_TICKS * TICK_S, deadline_s - loop.time()))
+                if not probe.done() or probe.cancelled() or other.health is not Health.HEALTHY:
+                    other.avoided_until_s = loop.time() + AVOID_FULL_NODE_S
+                elif self.current is node:
+                    self._log.info("moving from %s to %s: no space for a write", node.name, other.name)
+                    self.move_to(other)
+        return self.current is not node
 
     def move_to(self, node: N) -> None:
         """Make a node `current`. Attempts on the previous node continue while that is healthy."""

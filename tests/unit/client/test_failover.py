@@ -13,7 +13,7 @@ import pytest
 
 import quorate
 from quorate.client.zookeeper.client import SessionState, ZooKeeperClient
-from quorate.client.zookeeper.errors import ConnectionLoss
+from quorate.client.zookeeper.errors import ConnectionLoss, ServerError
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock
 from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
@@ -49,7 +49,7 @@ class World:
             if zookeeper
             else etcd_service.create_service(EtcdConfig())
         )
-        cluster = SimulatedCluster(simulation, ClusterSettings(size, [service], "raft"))
+        self.cluster = cluster = SimulatedCluster(simulation, ClusterSettings(size, [service], "raft"))
         for source, target in product([CLIENT, *map(node_host, range(size))], repeat=2):
             simulation.network.link(source, target).delay_s = (round_trip_s / 2, round_trip_s / 2)
         for node in range(size):
@@ -57,6 +57,7 @@ class World:
         simulation.step_while(lambda: cluster.leader() is None)
         simulation.run_until(simulation.now_s + 1)
         nodes = sorted(range(size), key=lambda node: (node == cluster.leader()) != leader_first)
+        self.nodes = nodes
         self._clients: list[quorate.AsyncClient] = []
         self.hosts = [node_host(node) for node in nodes]
         self.addresses = [cluster.client_addresses()[node] for node in nodes]
@@ -79,6 +80,11 @@ class World:
     def isolate(self, count: int, *, is_silent: bool = True) -> None:
         """Cut the first nodes off from the other nodes and, if they are silent, from the client."""
         self.cut(self.hosts[:count], self.hosts[count:] + [CLIENT] * is_silent)
+
+    def fill(self, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Make the first nodes refuse the writes that add data."""
+        for node in self.nodes[:count]:
+            monkeypatch.setattr(self.cluster.nodes[node].disk_space, "is_full", lambda: True)
 
     def pause(self, host: str, duration_s: float) -> None:
         self.simulation.after(0, self.simulation.machines[host].pause)
@@ -584,3 +590,47 @@ def test_only_zookeeper_address_is_not_called_reachable_when_it_is_down(is_silen
 
 def zookeeper_client(addresses: list[str]) -> ZooKeeperKVClient:
     return ZooKeeperKVClient(f"zookeeper://{','.join(addresses)}", "test", random=InOrder(0))
+
+
+def test_etcd_client_leaves_a_full_member_and_fails_at_once_if_all_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+
+    async def scenario() -> None:
+        client, loop = world.client(), asyncio.get_running_loop()
+        world.fill(1, monkeypatch)
+        await asyncio.gather(client.put("a", "value"), client.put("b", "value"))
+        world.fill(3, monkeypatch)
+        start_s = loop.time()
+        for _ in range(20):
+            with pytest.raises(quorate.Refused, match="delete keys and compact"):
+                await client.put("c", "value")
+        assert loop.time() - start_s < 0.3
+        assert await client.delete("a")
+
+    world.run(scenario())
+
+
+def test_zookeeper_session_leaves_a_full_server_without_losing_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(zookeeper=True)
+
+    async def scenario() -> None:
+        async with ZooKeeperClient(world.addresses, InOrder(0)) as client:
+            assert client.server == world.addresses[0]
+            await client.create("/a", ephemeral=True)
+
+            async def write_in_vain() -> None:
+                with pytest.raises(ServerError, match="delete data"):
+                    await client.set("/a", b"refused")
+                for _ in range(10):
+                    await client.get("/a")
+
+            world.fill(1, monkeypatch)
+            await write_in_vain()
+            await client.set("/a", b"accepted")
+            world.fill(3, monkeypatch)
+            for _ in range(4):
+                await write_in_vain()
+            assert client.connections == 3
+            await client.delete("/a")
+
+    world.run(scenario())

@@ -25,6 +25,7 @@ from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.client import HttpClient
 from quorate.net.resolver import AddressOrder
+from quorate.net.wire.consul import DISK_FULL_PREFIX
 from quorate.node.config.address import Address
 from quorate.services.consul.agent.protocol import PATH_PREFIX
 from quorate.services.consul.client_agent.servers import Call, ServerPool
@@ -55,6 +56,7 @@ class Servers:
         self.simulation = Simulation(0)
         self.receivers: list[int] = []
         self.leaderless: set[int] = set()
+        self.full: set[int] = set()
         self.delays_s = [0.0] * 5
         self.zones = [""] * 5
         self.hint = ""
@@ -73,7 +75,8 @@ class Servers:
                     writer.write(b'HTTP/1.1 200 OK\r\n\r\nid: %d\ndata: {"node": %d}\n\n' % (node + 1, node))
                     continue
                 status, document = await self._respond(node, head.split()[1], "require-leader" in head)
-                body, hint = json.dumps(document), f"quorate-shard: 1; {self.hint}; map=1\r\n" if self.hint else ""
+                body = document.decode() if isinstance(document, bytes) else json.dumps(document)
+                hint = f"quorate-shard: 1; {self.hint}; map=1\r\n" if self.hint else ""
                 fields = f'{hint}etag: "1"\r\ncontent-type: application/problem+json\r\ncontent-length: {len(body)}'
                 writer.write(f"HTTP/1.1 {status} OK\r\n{fields}\r\n\r\n{body}".encode())
 
@@ -90,6 +93,9 @@ class Servers:
         if path in documents:
             return 503 if needs_leader and not has_leader else 200, documents[path]
         self.receivers.append(node)
+        if node in self.full:
+            problem = {"code": "unavailable", "error": "DiskFull", "detail": "the disk is full"}
+            return (500, DISK_FULL_PREFIX.encode()) if path.startswith("/v1/") else (503, problem)
         await asyncio.sleep(self.delays_s[node] if has_leader else 60)
         return 200, {"/tally/a": {}, "/v1/txn": {"Results": []}}.get(path, [] if path.startswith("/v1/") else None)
 
@@ -311,6 +317,15 @@ def test_one_stuck_call_among_served_ones_causes_no_failover(servers: Servers) -
 
     servers.run(scenario(), within_s=8)
     assert servers.receivers == [0, 0, 0]
+
+
+@pytest.mark.parametrize("kind", ["call", "eventual-write", "consul-write"])
+def test_write_finds_the_node_with_space_or_fails_early(servers: Servers, kind: str) -> None:
+    request, servers.full = make_request(kind), {0, 1, 2, 3}
+    servers.run(request())
+    servers.full.add(4)
+    with pytest.raises(quorate.Unavailable, match="the disk is full"):
+        servers.run(request(), within_s=2)
 
 
 def test_isolated_node_behind_load_balancer_is_left(servers: Servers) -> None:

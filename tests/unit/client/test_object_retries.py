@@ -187,3 +187,19 @@ def test_own_key_that_cannot_be_enforced_is_rejected(server: quorate.Server) -> 
                 bank.call(Account.add, "invalid", 1, idempotency_key=key)
         with pytest.raises(quorate.InvalidCommand, match="cannot recognize a retry"):
             bank.call(Visits.visit, "home", idempotency_key="a")
+
+
+def test_full_disk_ends_the_retries_unless_the_outcome_is_in_doubt(
+    server: quorate.Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.net.http1.failover.FULL_DISK_RETRY_S", 0.001)
+    refusals = [rejection(503, "unavailable", error="DiskFull")] * 4
+    with quorate.Objects(server.objects) as bank:
+        with monkeypatch.context() as patch, pytest.raises(quorate.Unavailable):
+            intercept(patch, *refusals)
+            bank.call(Account.add, "full", 1)
+        with monkeypatch.context() as patch:
+            intercept(patch, refusals[0])
+            assert bank.call(Account.add, "full", 1) == 1
+        intercept(monkeypatch, None, *refusals)
+        assert bank.call(Account.add, "full", 1) == 2

@@ -24,7 +24,7 @@ from quorate.errors import Conflict, OutcomeUnknown, Refused, Unavailable
 from quorate.net.failover import Failover
 from quorate.net.http1.client import ClientResponse, HttpClient, was_sent
 from quorate.net.http1.failover import HttpNode, NodeRotation, track_service
-from quorate.net.wire.consul import LEADER_PATH, reports_no_leader
+from quorate.net.wire.consul import DISK_FULL_PREFIX, LEADER_PATH, reports_no_leader
 
 LOG: Final = logging.getLogger("quorate.client.consul")
 SCHEME: Final = "consul://"
@@ -196,6 +196,8 @@ class ConsulKVClient:
                 return _check_status(response, is_read)
             except Unavailable as error:
                 rotation.on_refusal(server, str(error))
+                if str(error).startswith(DISK_FULL_PREFIX) and rotation.stays_full(server):
+                    raise
             except OSError as error:  # includes TimeoutError
                 rotation.on_error(server, error)
                 if not is_read and was_sent(error):
@@ -210,7 +212,7 @@ def _check_status(response: ClientResponse, is_read: bool) -> ClientResponse:
     if response.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
         return response
     problem = response.body[:500].decode(errors="replace").strip() or f"status {response.status}"
-    if problem == NO_LEADER or response.status == HTTPStatus.TOO_MANY_REQUESTS:
+    if problem == NO_LEADER or problem.startswith(DISK_FULL_PREFIX) or response.status == HTTPStatus.TOO_MANY_REQUESTS:
         raise Unavailable(problem)
     if response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
         raise Refused(problem)

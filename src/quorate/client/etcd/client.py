@@ -33,6 +33,7 @@ from quorate.client.etcd.errors import (
     error_for,
     is_member_failure,
     is_no_leader,
+    is_no_space,
     is_outage,
     not_executed_error,
 )
@@ -448,12 +449,17 @@ class EtcdClient:
             self._on_error(connection, rejection, now_s)
             if self._authenticator is not None and is_token_error(rejection):
                 await self._renew_token(connection, sent_metadata, method, deadline_s - loop.time())
+            elif needs_leader and is_no_space(rejection):
+                if not await self.failover.leave_full_node(member, retry_deadline_s):
+                    raise error_for(rejection, method) from rejection
             elif not isinstance(rejection, NotSentError) and not (needs_leader and is_no_leader(rejection)):
                 raise self._convert_error(rejection, method, len(message)) from rejection
             # A retry is safe, because no member has executed the request.
             backoff = backoff or self.backoff()
             await backoff.sleep(retry_deadline_s)
             now_s = loop.time()
+        if rejection is not None and is_no_space(rejection):
+            raise error_for(rejection, method) from rejection
         await asyncio.sleep(deadline_s - now_s)
         raise self._unavailable_error(method, rejection) from rejection
 

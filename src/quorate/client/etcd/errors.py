@@ -101,6 +101,8 @@ def error_for(error: GrpcError, operation: str) -> EtcdClientError:
     """Convert a gRPC error to the client exception that says whether the request may have been executed."""
     etcd_error = _BY_STATUS.get((error.code, error.message))
     message = f"{operation}: {error.message}"
+    if etcd_error is EtcdError.NO_SPACE:
+        message += "; the quota or a disk is full: delete keys and compact the history, or see `quorate doctor`"
     if etcd_error is None and error.code in _PERMANENT_CODES:
         return Rejected(message)
     is_definite = isinstance(error, NotSentError) or (etcd_error is not None and etcd_error not in AMBIGUOUS_ERRORS)
@@ -125,3 +127,7 @@ def is_member_failure(error: GrpcError) -> bool:
 
 def is_no_leader(error: GrpcError) -> bool:
     return (error.code, error.message) == EtcdError.NO_LEADER.value
+
+
+def is_no_space(error: GrpcError) -> bool:
+    return (error.code, error.message) == EtcdError.NO_SPACE.value

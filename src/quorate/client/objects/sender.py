@@ -40,7 +40,7 @@ from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
 from quorate.net.http1.client import ClientResponse, was_sent
 from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation, track_service
 from quorate.objects.protocol.causal_token import parse_client_token
-from quorate.objects.protocol.messages import NO_DEDUPLICATION, SESSION_TOO_LARGE
+from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, SESSION_TOO_LARGE
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
@@ -181,6 +181,8 @@ class RequestSender:
                 outage = error_from_problem(problem)
                 if self._prepare_retry(request, problem, outage) is not NextStep.CORRECT_CLOCK:
                     rotation.on_refusal(node, problem.code)
+                    if problem.error == DISK_FULL and not retries.is_in_doubt and rotation.stays_full(node):
+                        break
                     if slot is not None and attempts == 1:
                         self._nodes.slots.on_unavailable(slot)
             # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
@@ -294,6 +296,8 @@ class RequestSender:
                 if problem.code == "unknown" and method != "GET":
                     raise _unknown_eventual_write(method, path, problem.detail)
                 rotation.on_refusal(node, problem.code)
+                if problem.error == DISK_FULL and rotation.stays_full(node):
+                    break
             node = await rotation.next_node(deadline_s - self._margin_s)
         raise _unavailable(outage, rotation)
 

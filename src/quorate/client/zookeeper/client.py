@@ -195,6 +195,7 @@ class ZooKeeperClient:
         self._xid = 0
         self._connection: ZooKeeperConnection | None = None
         self._task: asyncio.Task[None] | None = None
+        self._move_task: asyncio.Task[None] | None = None
         self._may_connect = asyncio.Event()
         self._may_connect.set()
         self._state_changed = asyncio.Event()
@@ -248,8 +249,9 @@ class ZooKeeperClient:
         self._terminate(SessionState.CLOSED, ZooKeeperClientClosed("the client was closed"))
         if self._connection is not None:
             self._connection.abort("the client was closed")
-        if self._task is not None:
-            self._task.cancel()
+        for task in (self._move_task, self._task):
+            if task is not None:
+                task.cancel()
 
     async def __aenter__(self) -> ZooKeeperClient:
         await self.start()
@@ -497,6 +499,8 @@ class ZooKeeperClient:
         if server is not None:
             server.on_served()
         if code:
+            if code == ErrorCode.SYSTEM_ERROR and (self._move_task is None or self._move_task.done()):
+                self._move_task = loop.create_task(self._leave_full_server())
             raise error_for(code, operation)
         return body
 
@@ -636,6 +640,19 @@ class ZooKeeperClient:
                 await asyncio.wait([connection.lost], timeout=0.05)
         connection.abort(reason)
         await connection.lost
+
+    async def _leave_full_server(self) -> None:
+        """Move the session to a server that may have space. Resending the refused write would reorder requests."""
+        server, connection = self.failover.current, self._connection
+        if server is None or connection is None or not await self.failover.leave_full_node(server):
+            return
+        if connection is self._connection and self.state is SessionState.CONNECTED:
+            self._set_state(SessionState.CONNECTING)
+            loop = asyncio.get_running_loop()
+            deadline_s = loop.time() + min(OUTCOME_WAIT_S, self.timeout_ms / 4000)
+            while not (connection.is_idle or connection.lost.done()) and loop.time() < deadline_s:
+                await asyncio.wait([connection.lost], timeout=0.05)
+            connection.abort("the disk is full")
 
     def _authenticate(self, connection: ZooKeeperConnection, credentials: str) -> None:
         packet = AuthPacket(b"digest", credentials.encode(errors="surrogateescape")).encode()

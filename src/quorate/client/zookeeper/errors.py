@@ -33,7 +33,10 @@ class ServerError(ZooKeeperError):
     """The server returned an error code that has no exception class of its own."""
 
     def __init__(self, code: int, operation: str) -> None:
-        super().__init__(f"{operation}: error {code}")
+        message = f"{operation}: error {code}"
+        if code == ErrorCode.SYSTEM_ERROR:
+            message += "; on a Quorate server, this means that the disk is full: delete data, or grow the volume"
+        super().__init__(message)
         self.code = code
 
 

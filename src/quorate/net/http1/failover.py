@@ -24,6 +24,8 @@ MAX_SILENCE_S: Final = 1.0
 """After this long without data from a node, a probe precedes a retry or a write that cannot be repeated."""
 INITIAL_BACKOFF_S: Final = 0.02
 MAX_BACKOFF_S: Final = 0.5
+FULL_DISK_RETRY_S: Final = 1.25
+"""A disk can be full just until a snapshot finishes, and a full leader transfers its leadership after one second."""
 _OUTAGE_STATUSES: Final = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 
 
@@ -115,7 +117,7 @@ async def track_service(failover: Failover[N], node: N, request: Awaitable[Clien
 class NodeRotation(Generic[N]):
     """Chooses the nodes for the attempts of one request, in passes with a backoff between them."""
 
-    __slots__ = ("_backoff", "_failover", "_needs_leader", "_refusers", "_tried", "problems")
+    __slots__ = ("_backoff", "_failover", "_full_since_s", "_needs_leader", "_refusers", "_tried", "problems")
 
     def __init__(self, failover: Failover[N], *, needs_leader: bool = True) -> None:
         self._failover = failover
@@ -124,6 +126,7 @@ class NodeRotation(Generic[N]):
         self._tried: tuple[N, ...] = ()
         """The nodes that have failed the request in this pass."""
         self._refusers: tuple[N, ...] = ()
+        self._full_since_s: dict[N, float] | None = None
         self.problems: Final[dict[N, str]] = {}
         """The latest problem of each node that has failed the request."""
 
@@ -174,6 +177,14 @@ class NodeRotation(Generic[N]):
         if node not in self._refusers:
             self._refusers += (node,)
         self._on_failure(node, problem)
+
+    def stays_full(self, node: N) -> bool:
+        """Record that a node has no space for the request, and return whether the client should give up.
+
+        That takes two refusals by the same node, between which the other nodes were tried.
+        """
+        now_s, self._full_since_s = asyncio.get_running_loop().time(), self._full_since_s or {}
+        return now_s - self._full_since_s.setdefault(node, now_s) >= FULL_DISK_RETRY_S
 
     def on_error(self, node: N, error: Exception) -> None:
         """Record that an attempt has ended without a response."""

@@ -1,4 +1,4 @@
-"""The probe of a Consul server, which the Consul client and the client agent share."""
+"""The responses of a Consul server by which a client decides to use another one."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from quorate.net.http1.client import ClientResponse
 
 LEADER_PATH: Final = "/v1/status/leader"
 """Returns the leader's address or an empty string. It needs no token, and a server responds from its own memory."""
+DISK_FULL_PREFIX: Final = "the write was rejected: the disk is full"
+"""Begins the body of a Quorate server's response with the status 500 to a write that it has not executed."""
 
 
 def reports_no_leader(response: ClientResponse) -> bool:
