@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from quorate.net.wire.consul import DISK_FULL_PREFIX
 from quorate.services.consul.store import catalog, sessions
 from quorate.services.consul.store.catalog_rows import CRITICAL, PASSING, Check, Node
 from quorate.services.consul.store.state import Command, encode
@@ -39,6 +40,26 @@ def test_session_expires_twice_its_ttl_after_the_last_renewal() -> None:
     assert query.result().json == [] and cluster.get("/v1/kv/lock").status == 404
     assert cluster.put(f"/v1/session/renew/{session}").status == 404
     assert cluster.put(f"/v1/kv/other?acquire={session}").text.startswith("invalid session")
+
+
+def test_locks_are_released_and_sessions_expire_on_full_disks(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = create_cluster()
+    session = create_session(cluster, TTL="10s", Behavior="delete")
+    for key in "abc":
+        assert cluster.put(f"/v1/kv/{key}?acquire={session}", b"owner").json is True
+    for node in cluster.nodes.nodes.values():
+        monkeypatch.setattr(node.disk_space, "is_full", lambda: True)
+    assert cluster.put(f"/v1/kv/a?release={session}", b"more data").text.startswith(DISK_FULL_PREFIX)
+    assert cluster.put(f"/v1/kv/a?release={session}", b"owner").json is True
+    unlock = {"Verb": "unlock", "Key": "b", "Session": session}
+    assert cluster.put("/v1/txn", [{"KV": unlock | {"Value": "AAAAAAAA"}}]).text.startswith(DISK_FULL_PREFIX)
+    assert cluster.put("/v1/txn", [{"KV": unlock}]).status == 200
+    cluster.sleep(2)
+    assert cluster.put(f"/v1/session/renew/{session}", node=cluster.follower).status == 200
+    cluster.sleep(19)
+    assert cluster.get("/v1/kv/c").status == 200
+    cluster.sleep(2)
+    assert cluster.get("/v1/kv/c").status == 404
 
 
 def test_lock_delay_follows_invalidation_and_survives_an_election() -> None:

@@ -35,15 +35,21 @@ decode_command: Final = msgspec.msgpack.Decoder(AnyCommand).decode
 _DELETIONS: Final = (
     kv.DeleteKey,
     kv.DeleteTree,
+    kv.DropTombstones,
     sessions.DestroySession,
+    sessions.ExpireTimers,
     catalog.Deregister,
     catalog.RemoveService,
     catalog.RemoveCheck,
+    catalog.RemoveAgent,
     catalog.RemoveClientAgent,
     acl.DeletePolicy,
     acl.DeleteRole,
     acl.DeleteToken,
+    acl.ExpireTokens,
+    restore.AbortRestore,
 )
+"""`RemoveCriticalService` is not among them, because a full disk cannot record that the service has recovered."""
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
@@ -115,8 +121,20 @@ class ConsulStore(State):
         except msgspec.MsgspecError:
             return False
         if isinstance(command, txn.Transaction):
-            return not any(operation.verb in ("set", "cas", "lock", "unlock") for operation in command.operations)
+            return not command.sets_rows() and not any(
+                isinstance(each, txn.Operation) and each.verb == "unlock" and self._is_larger(each.key, each.value)
+                for each in command.operations
+            )
+        if isinstance(command, sessions.ReleaseLock):
+            return not self._is_larger(command.key, command.value)
+        if isinstance(command, catalog.UpdateClientAgent):
+            return command.service is None and not command.checks
         return isinstance(command, _DELETIONS)
+
+    def _is_larger(self, key: str, value: bytes) -> bool:
+        """Return whether `value` is larger than the key's current one."""
+        entry = kv_rows.get_entry(self, key)
+        return len(value) > (0 if entry is None else len(entry.value))
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
         for data in commands:
