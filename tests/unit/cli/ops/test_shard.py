@@ -99,9 +99,16 @@ def test_reshard_follows_the_same_one_that_started_after_its_listing(
     assert shard("reshard", "--shards", "3").stdout.endswith("the cluster has 3 shards\n")
 
 
-def test_waiting_reshard_is_cancelled(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("are_disks_full", [False, pytest.param(True, marks=pytest.mark.integration)])
+def test_waiting_reshard_is_cancelled(
+    are_disks_full: bool, cluster: Cluster, shard: Shard, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Quota, "has_room_for", lambda *_: False)
     assert shard("reshard", "--shards", "3", "--no-wait").exit_code == 0
+    if are_disks_full:
+        for node in cluster.nodes.nodes.values():
+            monkeypatch.setattr(node.disk_space, "is_full", lambda: True)
+        cluster.sleep(2)
     assert shard("reshard", "--cancel", "--shards", "3").exit_code == 2
     assert shard("reshard", "--cancel").stdout == "the reshard was cancelled; the cluster has 2 shards\n"
     assert "no reshard is in progress" in shard("reshard", "--cancel").stderr
