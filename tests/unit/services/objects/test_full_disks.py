@@ -83,11 +83,11 @@ def test_full_disk_is_reported_and_stores_nothing_for_a_missing_object(monkeypat
     for result in (cluster.add(node, TARGET, 1), cluster.move(node, "key", "other", 1)):
         assert result.problem is not None and result.problem.name == DISK_FULL
     assert cluster.run(node, cluster.frontend(node).delete(TARGET)).value == b"true"
-    index = cluster.shard(node).group.applied_index
+    revision = cluster.shard(node).store.revision
     assert cluster.run(node, cluster.frontend(node).delete(TARGET)).value == b"false"
     problem = cluster.run(node, cluster.frontend(node).delete(TARGET, request_id="own-key-1", is_retry=True)).problem
     assert problem is not None and problem.code == "unknown" and RejectReason.DISK_FULL.value in problem.message
-    assert cluster.shard(node).group.applied_index == index
+    assert cluster.shard(node).store.revision == revision
 
 
 def test_follower_without_any_space_forwards_a_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
