@@ -64,6 +64,11 @@ class DataDirectory:
         if not self.is_writable:
             self.is_writable = True
             _prepare_for_writes(self.wal, self.snapshots, self.torn_tail)
+            # A crash can leave a snapshot that the WAL has not recorded, or its predecessor. On a small disk, that file
+            # would take the space of every later snapshot.
+            for group, log in (self.recovered | self.local_logs).items():
+                with suppress(OSError):  # The group's next snapshot tries again.
+                    self.snapshots.remove_others(group, log.compacted.index)
 
 
 def open_data_dir(

@@ -190,6 +190,12 @@ class SnapshotStore:
             if info.index < keep_index:
                 self._disk.remove(info.path)
 
+    def remove_others(self, group: int, keep_index: int) -> None:
+        """Remove the group's snapshots whose index is not `keep_index`, whether they are older or newer."""
+        for info in self.list_snapshots(group):
+            if info.index != keep_index:
+                self._disk.remove(info.path)
+
     def remove_all(self, group: int) -> None:
         """Remove all snapshots of a group."""
         for info in self.list_snapshots(group):

@@ -528,6 +528,8 @@ class ReplicatedGroup:
                 self._current_entry = self._apply_entry(self._unapplied_entries.popleft())
         if self._confirmed_reads:
             self._complete_reads()
+            if self._confirmed_reads and self._host.space.is_behind(self.group_id):
+                self._fail_reads_beyond(self.replica.status().commit_index)
         return bool(self._unapplied_entries) or self._current_entry is not None
 
     def on_snapshot_loaded(self, info: SnapshotInfo, header: SnapshotHeader) -> None:
@@ -741,7 +743,7 @@ class ReplicatedGroup:
             self.frontend.on_outcome_unknown(waiters)
 
     def _fail_reads_beyond(self, commit_index: int) -> None:
-        """Fail the confirmed reads that wait for entries which this node cannot receive without a leader."""
+        """Fail the confirmed reads whose entries this node cannot receive, for lack of a leader or of disk space."""
         reads = self._confirmed_reads
         self._confirmed_reads = [item for item in reads if item[0] <= commit_index]
         for index, callbacks in reads:

@@ -40,9 +40,11 @@ class GroupOutbox(Protocol):
 
 
 class GroupSpace(Protocol):
-    """Says how large the commands of a group may be. `storage.disk_space.DiskSpace` implements it."""
+    """Says what the disks can store for a group. `storage.disk_space.DiskSpace` implements it."""
 
     def limits(self, group_id: int) -> SpaceLimits: ...
+
+    def is_behind(self, group_id: int) -> bool: ...
 
 
 class GroupSnapshots(Protocol):

@@ -155,10 +155,14 @@ class DiskSpace:
         """Return whether a peer has offered a snapshot that still would not fit."""
         return any(map(self._lacks_snapshot_space, self._offers))
 
+    def is_behind(self, group_id: int) -> bool:
+        """Return whether this node lacks data of the group because it has no space for it."""
+        return group_id in self._refusals or self._lacks_snapshot_space(group_id)
+
     def wanted_snapshot_bytes(self, group: ReplicatedGroup) -> int:
         """Return the size of the largest snapshot from the group's leader that would help this node, or 0."""
         available_bytes = self._max_snapshot_bytes(group.group_id)
-        if group.group_id in self._refusals or self._lacks_snapshot_space(group.group_id):
+        if self.is_behind(group.group_id):
             return available_bytes
         if not self._wal.is_full:
             return 0

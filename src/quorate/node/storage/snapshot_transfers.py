@@ -254,6 +254,7 @@ class SnapshotTransfers:
             # The replica was removed during the transfer. Its own snapshots may be needed until that is durable.
             self._driver.when_durable(lambda: self._remove_unused(offer.group))
             return
+        self._snapshotter.on_received(offer.group)
         replica_set = self._groups[offer.group].replica_set
         if replica_set is not None and replica_set.epoch is not None and offer.index < replica_set.epoch.first_index:
             return  # A transfer has no replica IDs, and this one began before the shard was recovered.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import msgspec
@@ -153,6 +153,8 @@ class Snapshotter:
         """The index that the next snapshot must reach, for each group with a pending request, in request order."""
         self._corrupt_indexes: dict[int, int] = {}
         """The index of each group's corrupt or missing snapshot, until a new snapshot replaces it."""
+        self._received: set[int] = set()
+        """The groups that may have received a snapshot which their replica has ignored."""
         self._unsaved_compactions = 0
         """The number of new snapshots whose compaction the WAL has yet to record. It retains too much until then."""
         self._retry_at_ms = 0
@@ -175,6 +177,8 @@ class Snapshotter:
             group.evict_entries()
         if self._snapshot_task is not None:
             return
+        if self._received and not self._unsaved_compactions:
+            self._remove_ignored()
         if self._has_failed_for_space and self._space.is_full():
             self._retry_at_ms = min(self._retry_at_ms, self._early_retry_at_ms)
         if now_ms < self._retry_at_ms or self._replace_oldest(now_ms) or self._start_requested():
@@ -245,6 +249,7 @@ class Snapshotter:
     def remove_group(self, group_id: int) -> list[asyncio.Task[None]]:
         """Forget a group that is no longer running. Cancel and return the tasks that still use its store or files."""
         self._requested.pop(group_id, None)
+        self._received.discard(group_id)
         self._refresh_at_ms.pop(group_id, None)
         self._corrupt_indexes.pop(group_id, None)
         tasks: list[asyncio.Task[None]] = []
@@ -371,6 +376,18 @@ class Snapshotter:
         """Abandon the snapshots that may read the group's store, which a peer's snapshot is about to replace."""
         await self._cancel_snapshot()
         await self._cancel_reservation(group_id)
+
+    def on_received(self, group_id: int) -> None:
+        """Schedule the removal of a peer's snapshot if the replica does not install it, for example as outdated."""
+        self._received.add(group_id)
+
+    def _remove_ignored(self) -> None:
+        for group_id in sorted(self._received):
+            group = self._groups[group_id]
+            if not (group.is_installing() or group_id in self._reserved):
+                self._received.remove(group_id)
+                with suppress(OSError):  # The group's next snapshot tries again.
+                    self._snapshots.remove_others(group_id, group.snapshot_index)
 
     def on_installed(self, info: SnapshotInfo) -> None:
         """Remove the files that a peer's snapshot has replaced."""

@@ -107,6 +107,9 @@ class QueueHarness:
             self.sent.append((to, message))
         return self.connected
 
+    def is_behind(self, group_id: int) -> bool:
+        return False
+
     def limits(self, group_id: int) -> SpaceLimits:
         return self.space_limits
 

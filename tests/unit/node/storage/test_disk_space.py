@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import msgspec
 import pytest
 
 from quorate.consensus.registry import PROTOCOLS
+from quorate.net.peer.snapshot_transfer import SnapshotOffer
 from quorate.node.config.config import StorageConfig
+from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import RejectReason
+from quorate.storage.snapshots import SnapshotStore
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
@@ -55,11 +59,8 @@ def assert_deletes(cluster: Cluster, shard: int, count: int) -> None:
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_growing_shards_leave_the_reserves_for_the_deletions_of_another(
-    protocol: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_growing_shards_leave_the_reserves_for_the_deletions_of_another(protocol: str) -> None:
     cluster = sharded_cluster(4, 4, storage=STORAGE, protocol=protocol)
-    caplog.set_level("INFO")
     small = sorted(cluster.replicas(0))[:2]
     write(cluster, 0, 15)
     limit_disks(cluster, small)
@@ -68,7 +69,8 @@ def test_growing_shards_leave_the_reserves_for_the_deletions_of_another(
             write(cluster, shard, 80)
     cluster.sleep(4)
     assert all(cluster.nodes.nodes[node].disk_space.is_full() for node in small)
-    assert "could not be taken" not in caplog.text
+    for space in (cluster.nodes.nodes[node].disk_space for node in small):
+        assert space.available_bytes() > space.needed_bytes() - SEGMENT_BYTES // 2, "the next snapshots must fit"
     assert_deletes(cluster, 0, 15)
 
 
@@ -108,3 +110,40 @@ def test_first_reshard_waits_until_the_remaining_voters_can_catch_up(monkeypatch
     cluster.sleep(1)
     assert_deletes(cluster, 0, 60)
     cluster.wait_until(lambda: cluster.replicas(0).keys() == {0, 1, 2})
+
+
+def test_linearizable_read_fails_instead_of_waiting_for_entries_that_do_not_fit() -> None:
+    cluster = Cluster(storage=STORAGE)
+    full, outcomes = cluster.follower, list[bool]()
+    limit_disks(cluster, [full], 2)
+    write(cluster, 0, 2)
+
+    async def read() -> None:
+        cluster.shard(full).group.read_index(outcomes.append)
+
+    cluster.run(full, read())
+    cluster.sleep(0.5)
+    assert outcomes == [False]
+
+
+@pytest.mark.parametrize("cause", ["crash", "outdated sender"])
+def test_snapshot_that_was_never_installed_is_removed(cause: str) -> None:
+    cluster = Cluster()
+    node, group_id = cluster.follower, cluster.frontend(0).locator.map.groups[0]
+    snapshots, group = SnapshotStore(cluster.nodes.disks[node]), cluster.nodes.group(node, group_id)
+    assert group is not None
+    header = SnapshotHeader(0, group.replica.configuration().encode(), group.store.cluster_format)
+
+    async def receive() -> None:
+        writer = snapshots.create(group_id, 1000, 0, "objects")
+        await writer.write(msgspec.msgpack.encode(header))
+        offer = SnapshotOffer(group_id, 0, 1000, 0, (await writer.finish()).size_bytes, "objects")
+        if cause == "outdated sender":
+            await cluster.nodes.nodes[node].snapshot_transfers.on_snapshot_received((node + 1) % 3, offer)
+
+    cluster.run(node, receive())
+    assert snapshots.list_snapshots(group_id)
+    if cause == "crash":
+        cluster.nodes.kill(node)
+        cluster.boot(node)
+    cluster.wait_until(lambda: not snapshots.list_snapshots(group_id), 2)
