@@ -455,6 +455,13 @@ class Replica(Protocol):
         """
         ...
 
+    def entries_between(self, first: int, last: int) -> Sequence[Entry]:
+        """Return the entries from `first` to `last` inclusive, even if a snapshot covers them.
+
+        The range must lie between `Status.first_index` and `Status.commit_index`.
+        """
+        ...
+
     def committed_config_version(self) -> int:
         """Return the version of the latest configuration, or -1 if it is uncommitted or joint."""
         ...

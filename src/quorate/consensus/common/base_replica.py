@@ -9,10 +9,11 @@ Each protocol extends `BaseReplica` with its message dispatch and its role trans
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Sequence
 from typing import Any, ClassVar, Final, Generic, Protocol, TypeAlias, TypeVar
 
 from quorate.consensus.api.membership import Configuration, InvalidConfigurationError, decode_configuration
-from quorate.consensus.api.records import CompactedThrough, RecoveredState
+from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState
 from quorate.consensus.api.replica import (
     ChangeMembers,
     Compacted,
@@ -153,6 +154,9 @@ class BaseReplica(Generic[StateT]):
         log, index = self._state.log, max(index, self._state.compacted_index)
         entries = tuple(log.between(index + 1, log.last_index))
         return RecoveredState(None, CompactedThrough(index, log.term_at(index) or 0), entries)
+
+    def entries_between(self, first: int, last: int) -> Sequence[Entry]:
+        return self._state.log.between(first, last)
 
     def committed_config_version(self) -> int:
         return -1 if self._state.is_config_change_pending() else self._state.configuration.version

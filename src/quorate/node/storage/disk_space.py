@@ -50,6 +50,8 @@ MAX_BACKLOG_ENTRIES: Final = 1000
 """A follower that lacks more entries than this counts as lacking all of the group's data, which is cheaper to find."""
 COMMIT_WAIT_MS: Final = 2000
 """If a leader still sends refused entries as uncommitted after this time, it needs this node, whatever peers report."""
+OFFER_TTL_MS: Final = 60_000
+"""An offer that is not repeated expires after this time, because its sender or its data may no longer exist."""
 MEASURE_INTERVAL_MS: Final = 250
 REPORT_INTERVAL_MS: Final = 1000
 """Unchanged limits are repeated this often, because a peer discards them whenever a connection closes."""
@@ -61,9 +63,9 @@ TRANSFER_INTERVAL_MS: Final = 1000
 
 
 class _Refusal(NamedTuple):
-    """A leader's entries that did not fit, with the group's term and last index at that time."""
+    """A leader's entries that did not fit, with the group's term, commit index and last index at that time."""
 
-    position: tuple[int, int]
+    position: tuple[int, int, int]
     size_bytes: int
     since_ms: int
 
@@ -74,6 +76,7 @@ class _Offer(NamedTuple):
     last_index: int
     size_bytes: int
     is_accepted: bool
+    received_ms: int
 
 
 class DiskSpace:
@@ -109,7 +112,7 @@ class DiskSpace:
         """The size of the leaders' entries that have been admitted since the last measurement."""
         self._refusals: dict[int, _Refusal] = {}
         self._offers: dict[int, _Offer] = {}
-        """The snapshots that the groups still lack. A rejected one outlasts its replica, to prevent another move."""
+        """The snapshots that the groups still lack. A rejected one outlasts its replica, to delay another move."""
         self._backlog_indexes: dict[int, int] = {}
         """For each group, the last nonzero `Message.backlog_index` of entries that exceeded the optional space."""
         self._inherited: dict[int, tuple[int, dict[int, int]]] = {}
@@ -213,9 +216,7 @@ class DiskSpace:
         wal, snapshots, groups = self._wal, self._snapshots, self._groups
         self._admitted_bytes = 0
         self._offers = {
-            group_id: offer
-            for group_id, offer in self._offers.items()
-            if (groups[group_id].applied_index < offer.last_index if group_id in groups else not offer.is_accepted)
+            group_id: offer for group_id, offer in self._offers.items() if self._is_pending(group_id, offer)
         }
         estimates = [*map(self._estimate, groups.values()), *self._estimate_local_snapshots()]
         if incoming_bytes:
@@ -244,6 +245,14 @@ class DiskSpace:
             if self._plan.reserve_bytes != self._usage.reserve_bytes:
                 snapshots.resize_reserve(self._plan.reserve_bytes)
         self._measure_at_bytes = wal.written_bytes + self._plan.valid_for_bytes
+
+    def _is_pending(self, group_id: int, offer: _Offer) -> bool:
+        """Return whether this node may still have to store the offered snapshot."""
+        is_recent = self._now_ms - offer.received_ms < OFFER_TTL_MS
+        if (group := self._groups.get(group_id)) is None:
+            return is_recent and not offer.is_accepted
+        is_in_progress = offer.is_accepted and (self._usage.transient_bytes > 0 or group.is_installing())
+        return group.applied_index < offer.last_index and (is_recent or is_in_progress)
 
     def _estimate(self, group: ReplicatedGroup) -> SnapshotEstimate:
         # Counting the unapplied entries is not worth its cost on a large disk.
@@ -303,7 +312,7 @@ class DiskSpace:
         self._offers.pop(group_id, None)
         self._measure()
         is_accepted = size_bytes <= self._max_snapshot_bytes(group_id)
-        self._offers[group_id] = _Offer(index, size_bytes, is_accepted)
+        self._offers[group_id] = _Offer(index, size_bytes, is_accepted, self._now_ms)
         self._measure()
         self._report(is_due=False)
         return is_accepted
@@ -487,14 +496,16 @@ def _backlog_bytes(group: ReplicatedGroup, status: Status, peer: NodeId) -> int:
     count = status.commit_index - match_index
     if count <= 0:
         return 0
-    if count > MAX_BACKLOG_ENTRIES or match_index < max(group.snapshot_index, status.first_index - 1):
+    if count > MAX_BACKLOG_ENTRIES or match_index < status.first_index - 1:
         return group.snapshot_bytes + group.bytes_since_snapshot
-    return _payload_bytes(group.replica.log_after(match_index).entries[:count])
+    return _payload_bytes(group.replica.entries_between(match_index + 1, status.commit_index))
 
 
 def _payload_bytes(entries: Sequence[Entry]) -> int:
     return sum([len(entry.payload) for entry in entries])
 
 
-def _position(group: ReplicatedGroup) -> tuple[int, int]:
-    return group.leadership.term, group.replica.status().last_index
+def _position(group: ReplicatedGroup) -> tuple[int, int, int]:
+    # Filling a gap in a Paxos log advances only the commit index.
+    status = group.replica.status()
+    return group.leadership.term, status.commit_index, status.last_index

@@ -8,6 +8,8 @@ import pytest
 
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.config import StorageConfig
+from quorate.node.storage import disk_space
+from quorate.node.storage.space_policy import SpaceState
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import RejectReason
@@ -108,3 +110,56 @@ def test_first_reshard_waits_until_the_remaining_voters_can_catch_up(monkeypatch
     cluster.sleep(1)
     assert_deletes(cluster, 0, 60)
     cluster.wait_until(lambda: cluster.replicas(0).keys() == {0, 1, 2})
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_follower_recovers_once_an_entry_that_did_not_fit_is_deleted(protocol: str) -> None:
+    """With Paxos, the entry leaves a gap, so the snapshot that replaces it does not change the last index."""
+    cluster = Cluster(storage=STORAGE, protocol=protocol)
+    leader, follower = cluster.leader, cluster.follower
+    limit_disks(cluster, [follower])
+    space, [cell] = cluster.nodes.nodes[follower].disk_space, cells_of(cluster, 0, 1)
+    assert cluster.run(leader, cluster.frontend(leader).call(cell, "grow", b'{"bytes": 200000}')).problem is None
+    cluster.wait_until(space.is_full, 1)
+    assert_deletes(cluster, 0, 1)
+    cluster.sleep(5)
+    assert not space.is_full()
+
+
+@pytest.mark.parametrize("segments", [3, 100], ids=["accepted", "rejected"])
+def test_abandoned_offer_does_not_keep_the_disk_full(segments: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_space, "OFFER_TTL_MS", 1000)
+    cluster = Cluster(storage=STORAGE)
+    node = cluster.follower
+    limit_disks(cluster, [node], 9)
+    space = cluster.nodes.nodes[node].disk_space
+
+    async def offer() -> bool:
+        return space.admit_snapshot(cluster.frontend(node).locator.map.groups[0], 1 << 60, segments * SEGMENT_BYTES)
+
+    assert cluster.run(node, offer()) == (segments == 3)
+    assert space.is_full()
+    cluster.wait_until(lambda: not space.is_full(), 3)
+
+
+def test_short_backlog_does_not_count_as_all_data_after_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(storage=STORAGE)
+    leader = cluster.leader
+    lagging, other = sorted({0, 1, 2} - {leader})
+    write(cluster, 0, 60)
+    limit_disks(cluster, [lagging], 28)
+    drop_entries(cluster, lagging, monkeypatch)
+    cluster.add(leader, ObjectName("cell", "new"), 1)
+    node, group = cluster.nodes.nodes[leader], cluster.nodes.group(leader)
+    assert group is not None
+
+    async def take_snapshot() -> None:
+        assert node.snapshotter.start(group)
+
+    cluster.run(leader, take_snapshot())
+    cluster.wait_until(lambda: group.snapshot_index)
+    cluster.nodes.kill(other)
+    cluster.sleep(0.02)
+    monkeypatch.undo()
+    assert cluster.nodes.nodes[lagging].disk_space.state() is SpaceState.NORMAL
+    assert cluster.add(leader, ObjectName("cell", "new"), 1).problem is None
