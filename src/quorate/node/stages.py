@@ -233,6 +233,7 @@ class ReplicationStage:
             wal=base.data_dir.wal,
             snapshots=base.data_dir.snapshots,
             links=peers.links,
+            connectivity=peers.connectivity,
             groups=base.groups,
             estimate_local_snapshots=lambda: [log.estimate_snapshot() for log in base.local_logs.values()],
             schedule=driver.schedule,

@@ -21,6 +21,7 @@ from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Message, NodeId, Role, Status
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import DiskStatus
 from quorate.node.replication.space_limits import NO_LIMITS, UNLIMITED_BYTES, SpaceLimits
@@ -89,6 +90,7 @@ class DiskSpace:
         wal: WriteAheadLog,
         snapshots: SnapshotStore,
         links: PeerTransport,
+        connectivity: Connectivity,
         groups: Mapping[int, ReplicatedGroup],
         estimate_local_snapshots: Callable[[], list[SnapshotEstimate]],
         schedule: Callable[[], None],
@@ -98,6 +100,7 @@ class DiskSpace:
         self._wal = wal
         self._snapshots = snapshots
         self._links = links
+        self._connectivity = connectivity
         self._groups = groups
         self._estimate_local_snapshots = estimate_local_snapshots
         self._schedule = schedule
@@ -343,11 +346,12 @@ class DiskSpace:
     def _is_needed(self, group: ReplicatedGroup, size_bytes: int) -> bool:
         """Return whether the group's data is not optional here, because no quorum of peers has this much space.
 
-        The cluster group's data is small, and is never optional.
+        Only the peers that the leader reaches count. The cluster group's data is small, and is never optional.
         """
-        peers = [
-            peer for peer in self._available_peers() if self._peer_limits.get(peer, NO_LIMITS).write_bytes >= size_bytes
-        ]
+        reachable = self._available_peers()
+        if (leader := group.leadership.leader) is not None:
+            reachable.difference_update(self._connectivity.unreachable_from(leader) or ())
+        peers = [peer for peer in reachable if self._peer_limits.get(peer, NO_LIMITS).write_bytes >= size_bytes]
         return group.group_id == CLUSTER_GROUP or not self._has_quorum(group, peers)
 
     def _admit_inherited(self, group: ReplicatedGroup, entries: Sequence[Entry]) -> bool:

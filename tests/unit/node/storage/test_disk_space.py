@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import pytest
 
 from quorate.consensus.registry import PROTOCOLS
+from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import StorageConfig
 from quorate.node.storage import disk_space
 from quorate.node.storage.space_policy import SpaceState
@@ -163,3 +164,17 @@ def test_short_backlog_does_not_count_as_all_data_after_a_snapshot(monkeypatch: 
     monkeypatch.undo()
     assert cluster.nodes.nodes[lagging].disk_space.state() is SpaceState.NORMAL
     assert cluster.add(leader, ObjectName("cell", "new"), 1).problem is None
+
+
+def test_full_follower_catches_up_if_the_leader_is_cut_off_from_the_other() -> None:
+    cluster = Cluster(storage=STORAGE)
+    leader = cluster.leader
+    other, full = sorted({0, 1, 2} - {leader})
+    limit_disks(cluster, [full], 5)
+    write(cluster, 0, 16)
+    cluster.sleep(2)
+    assert cluster.nodes.applied_index(full) < cluster.nodes.applied_index(leader)
+    cluster.simulation.network.cut(node_host(leader), node_host(other))
+    cluster.simulation.network.cut(node_host(other), node_host(leader))
+    cluster.sleep(5)
+    assert_deletes(cluster, 0, 16)
