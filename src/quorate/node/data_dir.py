@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from quorate.consensus.api.records import RecoveredState
 from quorate.node.config.config import NodeConfig
@@ -52,6 +52,11 @@ class DataDirectory:
     """Whether `enable_writes` has run. A member first loads all of its data, so that a directory that cannot be loaded
     is left unmodified.
     """
+    _snapshot_indexes: dict[int, int] = field(init=False)
+
+    def __post_init__(self) -> None:
+        logs = self.recovered | self.local_logs
+        self._snapshot_indexes = {group: log.compacted.index for group, log in logs.items()}
 
     def latest_members(self, members: ClusterStore) -> ClusterStore:
         """Return a copy of the cluster group's snapshot with all recovered entries applied, committed or not."""
@@ -66,9 +71,9 @@ class DataDirectory:
             _prepare_for_writes(self.wal, self.snapshots, self.torn_tail)
             # A crash can leave a snapshot that the WAL has not recorded, or its predecessor. On a small disk, that file
             # would take the space of every later snapshot.
-            for group, log in (self.recovered | self.local_logs).items():
+            for group, index in self._snapshot_indexes.items():
                 with suppress(OSError):  # The group's next snapshot tries again.
-                    self.snapshots.remove_others(group, log.compacted.index)
+                    self.snapshots.remove_others(group, index)
 
 
 def open_data_dir(

@@ -519,7 +519,6 @@ class Node:
 
     def _on_connection_closed(self, peer: int, direction: Direction, *, is_renewal: bool) -> None:
         try:
-            self.disk_space.on_peer_lost(peer)
             self._quiescence.on_peer_lost(peer)
             self.peer_status.on_peer_lost(peer)
             if not is_renewal and direction is Direction.OUTGOING:

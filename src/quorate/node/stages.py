@@ -237,6 +237,7 @@ class ReplicationStage:
             groups=base.groups,
             estimate_local_snapshots=lambda: [log.estimate_snapshot() for log in base.local_logs.values()],
             schedule=driver.schedule,
+            now_ms=runtime.now_ms,
         )
         snapshotter = self.snapshotter = Snapshotter(
             groups=base.groups,

@@ -55,7 +55,12 @@ OFFER_TTL_MS: Final = 60_000
 """An offer that is not repeated expires after this time, because its sender or its data may no longer exist."""
 MEASURE_INTERVAL_MS: Final = 250
 REPORT_INTERVAL_MS: Final = 1000
-"""Unchanged limits are repeated this often, because a peer discards them whenever a connection closes."""
+"""Unchanged limits are repeated this often. A node without limits sends nothing."""
+LIMITS_TTL_MS: Final = 3 * REPORT_INTERVAL_MS
+"""A peer's limits expire if it is connected for this long without repeating them.
+
+They outlast a disconnection, or a leader would accept writes during the peer's restart that it cannot store afterwards.
+"""
 WARNING_INTERVAL_MS: Final = 60_000
 RECOVERY_LOG_DELAY_MS: Final = 3000
 """Near the limit, each snapshot makes room for a few more writes. The log omits recoveries that are this short."""
@@ -94,6 +99,7 @@ class DiskSpace:
         groups: Mapping[int, ReplicatedGroup],
         estimate_local_snapshots: Callable[[], list[SnapshotEstimate]],
         schedule: Callable[[], None],
+        now_ms: Callable[[], int],
     ) -> None:
         """`estimate_local_snapshots` describes the local logs, and is first called by `tick`."""
         self._disk = disk
@@ -104,6 +110,7 @@ class DiskSpace:
         self._groups = groups
         self._estimate_local_snapshots = estimate_local_snapshots
         self._schedule = schedule
+        self._now_ms = now_ms
         self._voters: tuple[NodeId, ...] = ()
         self._quorums: tuple[Quorum | ThresholdQuorum, ...] = ()
         self._usage = DiskUsage(AMPLE_BYTES + 16 * wal.segment_bytes, 0, 0, wal.segment_bytes, True, 0, ())
@@ -121,11 +128,12 @@ class DiskSpace:
         self._inherited: dict[int, tuple[int, dict[int, int]]] = {}
         """For each group, the term of this node's campaign, and the sizes of the entries that it stores if it wins."""
         self._peer_limits: dict[NodeId, SpaceLimits] = {}
-        """The limits of the connected peers that have any."""
+        """The limits of the peers that have any."""
+        self._limits_expiry_ms: dict[NodeId, int] = {}
+        self._informed_peers: set[NodeId] = set()
+        """The peers that were connected at the last tick, if this node has limits."""
         self._reported_limits = NO_LIMITS
         self._logged_state = SpaceState.NORMAL
-        self._now_ms = 0
-        """The time of the last tick."""
         self._next_measure_ms = 0
         self._next_report_ms = 0
         self._next_transfer_ms = 0
@@ -184,13 +192,17 @@ class DiskSpace:
 
     def tick(self, now_ms: int) -> None:
         """Measure the disk if that is due, and act on a change of its state. Raises `WalSyncError`."""
-        self._now_ms = now_ms
         if now_ms >= self._next_measure_ms:
             self._next_measure_ms = now_ms + MEASURE_INTERVAL_MS
             self._measure()
             if self._plan.allocates_spare and self._wal.try_allocate():
                 self._measure()
-        self._report(is_due=now_ms >= self._next_report_ms)
+        has_new_peer = False
+        if self._peer_limits or self._reported_limits != NO_LIMITS:
+            available = self._available_peers()
+            has_new_peer, self._informed_peers = not available <= self._informed_peers, available
+            self._expire_peer_limits(now_ms, available)
+        self._report(is_due=has_new_peer or now_ms >= self._next_report_ms)
         if now_ms >= self._next_report_ms:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
         if self.is_full():
@@ -225,14 +237,18 @@ class DiskSpace:
         self._offers = {
             group_id: offer for group_id, offer in self._offers.items() if self._is_pending(group_id, offer)
         }
+        for group_id in (self._backlog_indexes.keys() | self._inherited.keys()) - groups.keys():
+            self._backlog_indexes.pop(group_id, None)
+            self._inherited.pop(group_id, None)
         estimates = [*map(self._estimate, groups.values()), *self._estimate_local_snapshots()]
         if incoming_bytes:
             estimates.append(SnapshotEstimate(0, 2 * incoming_bytes))  # It needs space in the WAL too.
+        released_bytes = self._disk.freeing_bytes() + wal.size_bytes() - wal.retained_bytes()
         with suppress(OSError):
             self._usage = DiskUsage(
                 free_bytes=self._disk.free_bytes(),
                 reserve_bytes=snapshots.reserve_bytes(),
-                transient_bytes=snapshots.transient_bytes() + wal.size_bytes() - wal.retained_bytes(),
+                transient_bytes=snapshots.transient_bytes() + released_bytes,
                 segment_bytes=wal.segment_bytes,
                 has_spare_segment=not wal.is_full,
                 wal_bytes=wal.retained_bytes(),
@@ -255,7 +271,7 @@ class DiskSpace:
 
     def _is_pending(self, group_id: int, offer: _Offer) -> bool:
         """Return whether this node may still have to store the offered snapshot."""
-        is_recent = self._now_ms - offer.received_ms < OFFER_TTL_MS
+        is_recent = self._now_ms() - offer.received_ms < OFFER_TTL_MS
         if (group := self._groups.get(group_id)) is None:
             return is_recent and not offer.is_accepted
         is_in_progress = offer.is_accepted and (self._usage.transient_bytes > 0 or group.is_installing())
@@ -300,9 +316,9 @@ class DiskSpace:
             if index := message.backlog_index():
                 self._backlog_indexes[group.group_id] = index
         refusal = self._refusals.get(group.group_id)
-        since_ms = self._now_ms if refusal is None else refusal.since_ms
-        if not self._fits_entries(group, size_bytes, waited_ms=self._now_ms - since_ms):
-            self._refusals[group.group_id] = _Refusal(_position(group), size_bytes, since_ms)
+        waited_ms = 0 if refusal is None else self._now_ms() - refusal.since_ms
+        if not self._fits_entries(group, size_bytes, waited_ms):
+            self._refusals[group.group_id] = _Refusal(_position(group), size_bytes, self._now_ms() - waited_ms)
             self._report(is_due=False)
             return False
         if not self._wal.admit(size_bytes):
@@ -319,7 +335,7 @@ class DiskSpace:
         self._offers.pop(group_id, None)
         self._measure()
         is_accepted = size_bytes <= self._max_snapshot_bytes(group_id)
-        self._offers[group_id] = _Offer(index, size_bytes, is_accepted, self._now_ms)
+        self._offers[group_id] = _Offer(index, size_bytes, is_accepted, self._now_ms())
         self._measure()
         self._report(is_due=False)
         return is_accepted
@@ -424,7 +440,7 @@ class DiskSpace:
         return 2 * len(lacking_space) < len(voters) or {*voters} == {*status.voters}
 
     def full_peers(self) -> frozenset[NodeId]:
-        """Return the connected peers whose disk is full."""
+        """Return the peers whose disk was full at their last report."""
         return frozenset([peer for peer, limits in self._peer_limits.items() if not limits.write_bytes])
 
     def due_transfers(self, now_ms: int) -> list[tuple[ReplicatedGroup, NodeId]]:
@@ -453,9 +469,15 @@ class DiskSpace:
             self._peer_limits.pop(peer, None)
         else:
             self._peer_limits[peer] = SpaceLimits(status.write_bytes, status.cleanup_bytes)
+            self._limits_expiry_ms[peer] = self._now_ms() + LIMITS_TTL_MS
 
-    def on_peer_lost(self, peer: NodeId) -> None:
-        self._peer_limits.pop(peer, None)
+    def _expire_peer_limits(self, now_ms: int, available: Collection[NodeId]) -> None:
+        for peer, expiry_ms in [*self._limits_expiry_ms.items()]:
+            if peer in self._links.links and peer not in available:
+                self._limits_expiry_ms[peer] = now_ms + LIMITS_TTL_MS
+            elif now_ms >= expiry_ms:
+                del self._limits_expiry_ms[peer]
+                self._peer_limits.pop(peer, None)
 
     def set_voters(self, voters: Iterable[NodeId], quorums: Iterable[Quorum | ThresholdQuorum]) -> None:
         """Set the voters of the groups that run on all members, and the quorums that these groups need to commit."""

@@ -167,6 +167,8 @@ class PosixDisk:
         self._probe_executor = ThreadPoolExecutor(1, "disk-probe")
         """A probe has its own thread, so that waiting behind other work is not mistaken for a hung disk."""
         self._removal_executor = ThreadPoolExecutor(1, "disk-removal")
+        self._freeing: dict[asyncio.Future[None], int] = {}
+        """The size of each removed file whose blocks a worker thread is freeing."""
 
     def close(self) -> None:
         """Release the lock on the directory. Close all files first, because open files remain usable."""
@@ -219,12 +221,19 @@ class PosixDisk:
             os.unlink(self._root / path)
         finally:
             try:
-                asyncio.get_running_loop().run_in_executor(
+                size_bytes = os.fstat(fd).st_size
+                removal = asyncio.get_running_loop().run_in_executor(
                     self._removal_executor, _run_and_close, self._free_blocks, fd
                 )
+                self._freeing[removal] = size_bytes
+                removal.add_done_callback(self._freeing.pop)
             except RuntimeError:
                 # No event loop is running, or its executor has shut down, so blocking here delays nothing.
                 os.close(fd)
+
+    def freeing_bytes(self) -> int:
+        # This overestimates a file that is shortened in steps, which happens only on a disk with much free space.
+        return sum(self._freeing.values())
 
     def _free_blocks(self, fd: int) -> None:
         """Shorten a large removed file in steps, because the next sync of any file waits for its blocks to be freed."""

@@ -127,6 +127,7 @@ class UnsafeReadReplica:
         self.configuration: Callable[[], Configuration] = replica.configuration
         self.configuration_at: Callable[[int], Configuration] = replica.configuration_at
         self.log_after: Callable[[int], RecoveredState] = replica.log_after
+        self.entries_between = replica.entries_between
         self.committed_config_version: Callable[[], int] = replica.committed_config_version
         self.quorum_contact_ms: Callable[[], int | None] = replica.quorum_contact_ms
         self.uncommitted_bytes: Callable[[], int] = replica.uncommitted_bytes

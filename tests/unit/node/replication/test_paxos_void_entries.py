@@ -40,6 +40,7 @@ class LossyReplica:
         self.configuration = replica.configuration
         self.configuration_at = replica.configuration_at
         self.log_after = replica.log_after
+        self.entries_between = replica.entries_between
         self.committed_config_version = replica.committed_config_version
         self.quorum_contact_ms = replica.quorum_contact_ms
         self.uncommitted_bytes = replica.uncommitted_bytes

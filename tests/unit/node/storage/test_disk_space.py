@@ -66,7 +66,7 @@ def test_growing_shards_leave_the_reserves_for_the_deletions_of_another(protocol
     cluster = sharded_cluster(4, 4, storage=STORAGE, protocol=protocol)
     small = sorted(cluster.replicas(0))[:2]
     write(cluster, 0, 15)
-    limit_disks(cluster, small)
+    limit_disks(cluster, small, 9)
     for shard in range(4):
         if len(cluster.replicas(shard).keys() & small) == 1:
             write(cluster, shard, 80)
@@ -217,3 +217,15 @@ def test_full_follower_catches_up_if_the_leader_is_cut_off_from_the_other() -> N
     cluster.simulation.network.cut(node_host(other), node_host(leader))
     cluster.sleep(5)
     assert_deletes(cluster, 0, 16)
+
+
+def test_limits_of_a_peer_outlast_its_restart_until_it_stops_reporting_them() -> None:
+    cluster = Cluster(storage=STORAGE)
+    space, node = cluster.nodes.nodes[cluster.leader].disk_space, cluster.follower
+    limit_disks(cluster, [node], 2)
+    cluster.nodes.kill(node)
+    cluster.sleep(5)
+    assert space.full_peers() == {node}
+    cluster.nodes.disks[node].capacity_bytes = None
+    cluster.boot(node)
+    cluster.wait_until(lambda: not space.full_peers(), 5)

@@ -171,6 +171,9 @@ def test_removed_file_is_freed_in_steps_only_if_nothing_else_refers_to_it(
 
     async def remove() -> None:
         disk.remove("large")
+        assert disk.freeing_bytes() == 2_500
+        await asyncio.wait(disk._freeing)
+        assert disk.freeing_bytes() == 0
 
     asyncio.run(remove())
     disk._removal_executor.shutdown()

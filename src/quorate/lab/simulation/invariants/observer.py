@@ -201,6 +201,7 @@ class ObservedReplica:
         self.committed_config_version: Callable[[], int] = replica.committed_config_version
         self.uncommitted_bytes: Callable[[], int] = replica.uncommitted_bytes
         self.log_after: Callable[[int], RecoveredState] = replica.log_after
+        self.entries_between = replica.entries_between
         self._replica = replica
         self._observer = start.observer
         self._group, self._protocol_checker = checkers

@@ -287,7 +287,8 @@ class SlotMover:
         """Check the quota and the disks, and log an empty part to find out whether the shard has a quorum."""
         if not self._shard.quota.has_room_for(offer.size_bytes):
             return OfferOutcome(MoveObstacle.QUOTA)
-        if not self._shard.group.has_space_for(max(1, offer.size_bytes)):
+        # Clients keep writing until the rows arrive, so the disks need more space than the rows alone.
+        if not self._shard.group.has_space_for(max(1, 2 * offer.size_bytes)):
             return OfferOutcome(MoveObstacle.DISK_FULL)
         outcome = await self._shard.submit(msgspec.msgpack.encode(Adopt(offer.move)), self._shard.group.leadership.term)
         obstacle = _obstacle_of(outcome)

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final
 
 from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
+from quorate.common.runtime.token_bucket import TokenBucket
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest
@@ -40,6 +41,9 @@ RESERVE_FRACTION: Final = 0.25
 """The size of the reserve as a fraction of the limit. The reserve is in addition to the limit."""
 RESERVE_SESSIONS_PER_HOST: Final = 60
 """A host with fewer sessions may use the reserve. This is ZooKeeper's default for `maxClientCnxns`."""
+FULL_DISK_SESSIONS_PER_S: Final = 10
+"""A full disk accepts sessions so that clients can delete znodes. A flood of them would use up the space for that."""
+FULL_DISK_SESSION_BURST: Final = 100
 
 
 class SessionLimit:
@@ -144,6 +148,7 @@ class SessionManager:
         self._writes = writes
         self._by_session: dict[int, Connection] = {}
         self._next_check_ms = 0
+        self._full_disk_sessions = TokenBucket(FULL_DISK_SESSION_BURST, FULL_DISK_SESSIONS_PER_S)
         self._session_limit = SessionLimit(context.store, context.group.node_id, context.config.limits.max_connections)
 
     def check_limits(self, now_ms: int) -> None:
@@ -201,6 +206,12 @@ class SessionManager:
     def _propose_session(self, connection: Connection, request: ConnectRequest, epoch: int, received_ms: int) -> None:
         timeout_ms = self.timeouts.negotiate_timeout(request.timeout_ms)
         session, password, node = request.session_id, request.password, self._group.node_id
+        if session == 0 and not self._group.has_space_for(1):
+            self._full_disk_sessions.refill(self._group.now_ms() / 1000)
+            if self._full_disk_sessions.tokens < 1:
+                connection.fail("sessions", "requested a new session, but their rate is limited while the disk is full")
+                return
+            self._full_disk_sessions.consume(1)
         if session == 0 and not (self._session_limit.can_open(connection.peer) or self._make_room(connection)):
             connection.fail("sessions", "requested a new session, but this node has reached its session limit")
             return

@@ -31,7 +31,7 @@ from quorate.services.zookeeper.auth.authenticator import MAX_IDENTITIES
 from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.connection import REPLY_BUDGET_BYTES, Connection
 from quorate.services.zookeeper.server.handlers import MAX_MULTI_READ_OPERATIONS
-from quorate.services.zookeeper.server.session_manager import MAX_EXPIRIES_PER_TICK
+from quorate.services.zookeeper.server.session_manager import FULL_DISK_SESSION_BURST, MAX_EXPIRIES_PER_TICK
 from tests.support.zookeeper import frontend_cluster
 from tests.support.zookeeper.frontend_cluster import Cluster, Node, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
@@ -245,6 +245,21 @@ def test_sessions_are_limited_and_expire_in_batches() -> None:
             await asyncio.sleep(1)
             assert cluster.applied_index == batches + -(-300 // MAX_EXPIRIES_PER_TICK)
             assert not node.store.sessions
+            await RawClient.open(cluster.endpoints[0])
+
+    on_simulated_loop(scenario)
+
+
+def test_flood_of_sessions_does_not_use_up_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with Cluster() as cluster:
+            node: Node = cluster.nodes[1]
+            monkeypatch.setattr(node.frontend.context.group, "has_space_for", lambda _: False)
+            for _ in range(2 * FULL_DISK_SESSION_BURST):
+                raw = await RawClient.dial(cluster.endpoints[0])
+                raw.send_frame(ConnectRequest(0, 40_000, 0, bytes(16)).encode())
+            await asyncio.sleep(1)
+            assert FULL_DISK_SESSION_BURST <= len(node.store.sessions) < 1.5 * FULL_DISK_SESSION_BURST
             await RawClient.open(cluster.endpoints[0])
 
     on_simulated_loop(scenario)
