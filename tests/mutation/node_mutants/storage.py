@@ -188,7 +188,7 @@ MUTANTS: Final = (
     Mutant(
         "optional_entries_use_the_reserves",
         "Deletions work on full disks: a follower stores the entries of other shards until nothing fits",
-        (Change(_DISK_SPACE, "if not is_needed:", "if not is_needed and not size_bytes:"),),
+        (Change(_DISK_SPACE, " and self._is_optional(", " and not size_bytes and self._is_optional("),),
         check=f"{_SPACE_TESTS}::test_growing_shards_leave_the_reserves_for_the_deletions_of_another[raft]",
     ),
     Mutant(
@@ -200,7 +200,7 @@ MUTANTS: Final = (
     Mutant(
         "full_follower_relies_on_peers_forever",
         "Deletions work on full disks: a follower leaves them to a peer that never stores them",
-        (Change(_DISK_SPACE, "waited_ms >= COMMIT_WAIT_MS or ", ""),),
+        (Change(_DISK_SPACE, "waited_ms < COMMIT_WAIT_MS and ", ""),),
         check=f"{_SPACE_TESTS}::test_full_follower_stores_a_deletion_that_the_others_fail_to_commit",
     ),
     Mutant(

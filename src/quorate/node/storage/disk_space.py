@@ -57,9 +57,9 @@ MEASURE_INTERVAL_MS: Final = 250
 REPORT_INTERVAL_MS: Final = 1000
 """Unchanged limits are repeated this often. A node without limits sends nothing."""
 LIMITS_TTL_MS: Final = 3 * REPORT_INTERVAL_MS
-"""A peer's limits expire if it is connected for this long without repeating them.
+"""A peer's limits expire if it is reachable for this long without repeating them.
 
-They outlast a disconnection, or a leader would accept writes during the peer's restart that it cannot store afterwards.
+They outlast an outage, or a leader would meanwhile accept writes that the peer cannot store afterwards.
 """
 WARNING_INTERVAL_MS: Final = 60_000
 RECOVERY_LOG_DELAY_MS: Final = 3000
@@ -131,7 +131,7 @@ class DiskSpace:
         """The limits of the peers that have any."""
         self._limits_expiry_ms: dict[NodeId, int] = {}
         self._informed_peers: set[NodeId] = set()
-        """The peers that were connected at the last tick, if this node has limits."""
+        """The peers that were reachable at the last tick, if this node has limits."""
         self._reported_limits = NO_LIMITS
         self._logged_state = SpaceState.NORMAL
         self._next_measure_ms = 0
@@ -342,19 +342,28 @@ class DiskSpace:
 
     def _fits_entries(self, group: ReplicatedGroup, size_bytes: int, waited_ms: int = 0) -> bool:
         """Return whether the WAL can hold a leader's entries, and the policy allows that if they are optional."""
-        if size_bytes > self._plan.optional_bytes:
-            if self._backlog_indexes.get(group.group_id, 0) > group.replica.status().commit_index:
-                is_needed = self._is_needed(group, 0)  # A quorum has already stored them.
-            else:
-                is_needed = waited_ms >= COMMIT_WAIT_MS or self._is_needed(group, size_bytes)
-            if not is_needed:
-                return False
+        if size_bytes > self._plan.optional_bytes and self._is_optional(group, size_bytes, waited_ms):
+            return False
         return self._wal.can_hold(size_bytes)
 
+    def _is_optional(self, group: ReplicatedGroup, size_bytes: int, waited_ms: int) -> bool:
+        """Return whether a quorum of peers has stored the entries, or has the space to do so.
+
+        Committed data stays optional while one of those peers is down. Otherwise, a short outage could leave this node
+        unable to take a snapshot ever again. The cluster group's data is small, and is never optional.
+        """
+        if group.group_id == CLUSTER_GROUP:
+            return False
+        if self._backlog_indexes.get(group.group_id, 0) > group.replica.status().commit_index:
+            return True
+        limits = self._peer_limits
+        peers = [peer for peer in self._available_peers() if limits.get(peer, NO_LIMITS).write_bytes >= size_bytes]
+        return waited_ms < COMMIT_WAIT_MS and self._has_quorum(group, peers)
+
     def _max_snapshot_bytes(self, group_id: int) -> int:
-        group = self._groups.get(group_id)
-        if group is not None and self._is_needed(group, 0):
+        if group_id == CLUSTER_GROUP:
             return self.available_bytes()
+        group = self._groups.get(group_id)
         current = SnapshotEstimate(0, 0) if group is None else self._estimate(group)
         others = [self._estimate(other) for other in self._groups.values() if other is not group]
         return optional_snapshot_bytes(self._usage, current, others + self._estimate_local_snapshots())
@@ -362,17 +371,6 @@ class DiskSpace:
     def _lacks_snapshot_space(self, group_id: int) -> bool:
         offer = self._offers.get(group_id)
         return offer is not None and not offer.is_accepted and offer.size_bytes > self._max_snapshot_bytes(group_id)
-
-    def _is_needed(self, group: ReplicatedGroup, size_bytes: int) -> bool:
-        """Return whether the group's data is not optional here, because no quorum of peers has this much space.
-
-        Only the peers that the leader reaches count. The cluster group's data is small, and is never optional.
-        """
-        reachable = self._available_peers()
-        if (leader := group.leadership.leader) is not None:
-            reachable.difference_update(self._connectivity.unreachable_from(leader) or ())
-        peers = [peer for peer in reachable if self._peer_limits.get(peer, NO_LIMITS).write_bytes >= size_bytes]
-        return group.group_id == CLUSTER_GROUP or not self._has_quorum(group, peers)
 
     def _admit_inherited(self, group: ReplicatedGroup, entries: Sequence[Entry]) -> bool:
         """Return whether a candidate could store these entries too. If not, it must lose the election.
@@ -404,6 +402,8 @@ class DiskSpace:
         """Return what this node, the group's leader and a quorum can all store. A local log has only this node."""
         self._measure_if_outdated()
         local = self._local_limits()
+        if not local.write_bytes and self.is_behind(group_id):
+            return SpaceLimits(0, 0)  # This node could not apply the command, so its client would wait in vain.
         if not self._peer_limits or (group := self._groups.get(group_id)) is None:
             return local
         voters = self._voters_of(group)
@@ -421,8 +421,10 @@ class DiskSpace:
         leader = NO_LIMITS if group.leadership.leader is None else limits.get(group.leadership.leader, NO_LIMITS)
         write_bytes = self._quorum_bytes(group, {node: each.write_bytes for node, each in limits.items()})
         cleanup_bytes = self._quorum_bytes(group, {node: each.cleanup_bytes for node, each in limits.items()})
+        # The peers' reports do not include the entries that this node has yet to replicate for its other groups.
+        write_bytes -= sum([other.replica.uncommitted_bytes() for other in self._groups.values() if other is not group])
         return SpaceLimits(
-            min(local.write_bytes, leader.write_bytes, write_bytes),
+            min(local.write_bytes, leader.write_bytes, max(0, write_bytes)),
             min(local.cleanup_bytes, leader.cleanup_bytes, cleanup_bytes),
         )
 
@@ -484,7 +486,8 @@ class DiskSpace:
         self._voters, self._quorums = tuple(voters), tuple(quorums)
 
     def _available_peers(self) -> set[NodeId]:
-        return {peer for peer, link in self._links.links.items() if link.is_available()}
+        reachable = self._connectivity.reachable
+        return {peer for peer, link in self._links.links.items() if link.is_available() and peer in reachable}
 
     def _voters_of(self, group: ReplicatedGroup) -> set[NodeId]:
         if group.replica_set is None:

@@ -66,7 +66,7 @@ def test_growing_shards_leave_the_reserves_for_the_deletions_of_another(protocol
     cluster = sharded_cluster(4, 4, storage=STORAGE, protocol=protocol)
     small = sorted(cluster.replicas(0))[:2]
     write(cluster, 0, 15)
-    limit_disks(cluster, small, 9)
+    limit_disks(cluster, small, 12)
     for shard in range(4):
         if len(cluster.replicas(shard).keys() & small) == 1:
             write(cluster, shard, 80)
@@ -205,27 +205,32 @@ def test_short_backlog_does_not_count_as_all_data_after_a_snapshot(monkeypatch: 
     assert cluster.add(leader, ObjectName("cell", "new"), 1).problem is None
 
 
-def test_full_follower_catches_up_if_the_leader_is_cut_off_from_the_other() -> None:
+def test_full_follower_keeps_its_reserves_during_an_outage_of_the_other() -> None:
     cluster = Cluster(storage=STORAGE)
-    leader = cluster.leader
-    other, full = sorted({0, 1, 2} - {leader})
-    limit_disks(cluster, [full], 5)
-    write(cluster, 0, 16)
-    cluster.sleep(2)
-    assert cluster.nodes.applied_index(full) < cluster.nodes.applied_index(leader)
-    cluster.simulation.network.cut(node_host(leader), node_host(other))
-    cluster.simulation.network.cut(node_host(other), node_host(leader))
+    other, full = sorted({0, 1, 2} - {cluster.leader})
+    limit_disks(cluster, [full], 12)
+    write(cluster, 0, 90)
+    cluster.nodes.kill(other)
     cluster.sleep(5)
-    assert_deletes(cluster, 0, 16)
+    cluster.boot(other)
+    cluster.sleep(3)
+    space = cluster.nodes.nodes[full].disk_space
+    assert space.available_bytes() > space.needed_bytes() - SEGMENT_BYTES // 2, "the next snapshots must fit"
+    for cell in cells_of(cluster, 0, 90):
+        assert cluster.run(full, cluster.frontend(full).delete(cell, timeout_s=1)).problem is None
+    cluster.wait_until(lambda: not space.is_full(), 10)
 
 
-def test_limits_of_a_peer_outlast_its_restart_until_it_stops_reporting_them() -> None:
+def test_limits_of_a_peer_outlast_an_outage_until_it_stops_reporting_them() -> None:
     cluster = Cluster(storage=STORAGE)
-    space, node = cluster.nodes.nodes[cluster.leader].disk_space, cluster.follower
+    leader, node = cluster.leader, cluster.follower
+    space, network = cluster.nodes.nodes[leader].disk_space, cluster.simulation.network
     limit_disks(cluster, [node], 2)
-    cluster.nodes.kill(node)
+    network.cut(node_host(node), node_host(leader))
     cluster.sleep(5)
     assert space.full_peers() == {node}
+    cluster.nodes.kill(node)
+    network.heal(node_host(node), node_host(leader))
     cluster.nodes.disks[node].capacity_bytes = None
     cluster.boot(node)
-    cluster.wait_until(lambda: not space.full_peers(), 5)
+    cluster.wait_until(lambda: not space.full_peers(), 10)
