@@ -43,7 +43,9 @@ from quorate.services.sharded import ShardedService
 
 T = TypeVar("T")
 
-SEGMENT_BYTES: Final = 64 << 10
+SIZE_DIVISOR: Final = 64
+"""Scales down both the parts of a slot move and the smallest segment that is supported with shards."""
+SEGMENT_BYTES: Final = (4 << 20) // SIZE_DIVISOR
 CAPACITY_SEGMENTS: Final = (8, 40)
 """The range of a disk's capacity. Its lower end is the smallest supported volume."""
 MAX_DOCUMENT_BYTES: Final = SEGMENT_BYTES // 4
@@ -91,7 +93,13 @@ async def write_all(t: Transaction, keys: list[str], size_bytes: int) -> None:
 def _make_service(node: NodeId, checker: StateHashChecker) -> ShardedService:
     code = UserCode([Document, write_all, send_copy])
     service = make_service(lambda: simulated_worker(code, ProcessBehavior()), HttpListener)
-    return replace(service, create_store=lambda shard: ObservedStore(checker, node, shard))
+
+    def create_store(shard: int) -> ObservedStore:
+        store = ObservedStore(checker, node, shard)
+        store.move_size_divisor = SIZE_DIVISOR
+        return store
+
+    return replace(service, create_store=create_store)
 
 
 class _SmallDisks:
