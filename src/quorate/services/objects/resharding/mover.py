@@ -177,8 +177,10 @@ class SlotMover:
         draining_count = store.ownership.count(move.start, move.end, SlotState.DRAINING)
         # A draining batch must not grow, because the additional slots may have new locks.
         batch = index.first_batch(replace(move, end=move.start + draining_count) if draining_count else move)
-        obstacle = await self._offer(batch, index.quota_bytes(batch))
-        if self._can_abandon_batch():
+        offered_bytes = index.quota_bytes(batch)
+        obstacle = await self._offer(batch, offered_bytes)
+        # The offer may have waited for the target's first election, while clients kept writing to the slots.
+        if self._can_abandon_batch() or index.has_outgrown(batch, offered_bytes):
             return
         if obstacle is not MoveObstacle.NONE:
             self._report(obstacle, batch)

@@ -176,6 +176,10 @@ class SlotIndex:
         """Return how much of a storage quota the rows of the slots use."""
         return sum(self._objects.sizes[move.start : move.end]) + sum(self._tasks.sizes[move.start : move.end])
 
+    def has_outgrown(self, move: SlotMove, previous_bytes: int) -> bool:
+        """Return whether `quota_bytes` has grown by more than one part since it was `previous_bytes`."""
+        return self.quota_bytes(move) > previous_bytes + PART_BYTES // self._store.move_size_divisor
+
     def shared_parts(self, move: SlotMove) -> Iterator[Adopt]:
         """Yield the results without a slot that the target lacks. They can be sent before the slots are released.
 

@@ -17,6 +17,8 @@ from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.resharding import slot_index
+from quorate.services.objects.resharding.mover import SlotMover
+from quorate.services.objects.routing.messages import OfferOutcome, OfferSlots
 from quorate.services.objects.store.commands import (
     Attempt,
     Commit,
@@ -230,3 +232,22 @@ def test_cancelled_reshard_starts_no_other_batch(is_blocked: bool, monkeypatch: 
     assert {cluster.add(0, cell, 1).value for cell in CELLS} == {b"2"}
     cluster.reshard(2)
     assert {cluster.add(0, cell, 1).value for cell in CELLS} == {b"3"}
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("small_batches")
+def test_batch_that_has_grown_during_its_offer_is_offered_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The target may have no space for the additional rows, whose slots would then stay frozen."""
+    cluster, on_offer, offered_bytes = Cluster(), SlotMover.on_offer, list[int]()
+
+    async def respond_slowly(mover: SlotMover, offer: OfferSlots) -> OfferOutcome | None:
+        offered_bytes.append(offer.size_bytes)
+        await asyncio.sleep(0.2)
+        return await on_offer(mover, offer)
+
+    monkeypatch.setattr(SlotMover, "on_offer", respond_slowly)
+    cluster.start_reshard(2)
+    cluster.wait_until(lambda: offered_bytes)
+    assert cluster.run(0, cluster.frontend(0).call(MOVING[0], "grow", b'{"bytes": 3000}')).problem is None
+    cluster.wait_until(lambda: cluster.is_resharded(2))
+    assert offered_bytes[0] == 0 and max(offered_bytes) > 3000
