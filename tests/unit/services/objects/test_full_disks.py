@@ -104,3 +104,21 @@ def test_refusal_of_an_eventual_write_says_what_to_free(monkeypatch: pytest.Monk
     monkeypatch.setattr(cluster.nodes.nodes[0].disk_space, "limits", lambda _: SpaceLimits(0, 10_000))
     problem = cluster.call(0, "key", "view").problem
     assert problem is not None and problem.name == DISK_FULL and "delete data" in problem.message
+
+
+def test_full_follower_forwards_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    node = cluster.follower
+    cluster.sleep(1)
+    monkeypatch.setattr(cluster.nodes.nodes[node].disk_space, "limits", lambda _: SpaceLimits(0, 10_000))
+    assert cluster.move(node, "key", "other", 0).problem is None
+
+
+def test_deletion_that_never_fits_is_refused_before_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    assert cluster.add(cluster.leader, TARGET, 1).problem is None
+    for instance in cluster.nodes.nodes.values():
+        monkeypatch.setattr(instance.disk_space, "limits", lambda _: SpaceLimits(0, 0))
+    for node in (cluster.leader, cluster.follower):
+        problem = cluster.run(node, cluster.frontend(node).delete(TARGET, timeout_s=1)).problem
+        assert problem is not None and problem.name == DISK_FULL

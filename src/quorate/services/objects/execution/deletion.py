@@ -68,6 +68,8 @@ async def delete_object(
     )
     fingerprint = request_fingerprint(target, DELETION)
     slot = key_slot(target.key)
+    # A snapshot may soon free space for a deletion. If not, the refusal must reach the caller before its timeout.
+    space_deadline_ms = group.now_ms() + 1000 * (timeout_s - 2 * REJECTION_BACKOFF_S)
     try:
         async with asyncio.timeout(timeout_s):
             while True:
@@ -119,6 +121,8 @@ async def delete_object(
                     if await _is_missing(store, group, key) and store.results.rows.get(result_key) is None:
                         return RequestResult(existed, token=session_token(store, group))
                     await asyncio.sleep(REJECTION_BACKOFF_S)
+                elif result is RejectReason.DISK_FULL and group.now_ms() >= space_deadline_ms:
+                    return not_logged(result, in_doubt or is_retry)
                 elif isinstance(result, RejectReason):
                     reason = result.value
                     await asyncio.sleep(REJECTION_BACKOFF_S)

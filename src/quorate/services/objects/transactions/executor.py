@@ -466,6 +466,8 @@ class TransactionExecutor:
             # A replica also stops when it moves to another node.
             if result in (RejectReason.NO_LEADER, RejectReason.STOPPING):
                 raise AttemptFailed
+            if result is RejectReason.DISK_FULL and txn.may_forward and not self._call_queues.is_leader():
+                raise AttemptFailed  # The leader and a quorum may have space.
             return not_logged(result, txn.in_doubt)
         if isinstance(result, Aborted):
             if result.reason is AbortReason.TOO_OLD:
