@@ -106,8 +106,8 @@ MUTANTS: Final = (
         "confirmed_read_outlasts_leader",
         "Availability: a read waits for entries that its partitioned node cannot receive",
         "node.replication.group",
-        "self._fail_reads_beyond(self.replica.status().commit_index)",
-        "pass",
+        "if leadership.leader is None and self._confirmed_reads:",
+        "if False:",
         "test_node_without_a_leader_ends_its_watches_and_confirmed_reads",
     ),
     Mutant(

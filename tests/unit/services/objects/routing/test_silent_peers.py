@@ -232,15 +232,16 @@ def test_node_without_a_leader_ends_its_watches_and_confirmed_reads() -> None:
 
 
 @pytest.mark.parametrize("is_resharded", [False, True])
-def test_read_that_its_replica_cannot_confirm_goes_to_another(
-    is_resharded: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_read_that_its_replica_cannot_confirm_goes_to_another(is_resharded: bool) -> None:
     cluster = Cluster()
     cluster.add(0, APPLES, 1)
     if is_resharded:
         cluster.reshard(1)
     cluster.sleep(1)
     node = cluster.follower
-    monkeypatch.setattr(cluster.shard(node).group, "read", lambda _, callback: callback(None))
+    cluster.nodes.disks[node].capacity_bytes = 0  # The follower cannot store the next write.
+    cluster.sleep(1)
+    cluster.add(cluster.leader, APPLES, 1)
     result = cluster.run(node, cluster.frontend(node).call(APPLES, "count", b"{}", read_options=STRONG_READ))
-    assert (result.problem, result.value) == (None, b"1")
+    assert cluster.nodes.applied_index(node) < cluster.nodes.applied_index(cluster.leader)
+    assert (result.problem, result.value) == (None, b"2")
