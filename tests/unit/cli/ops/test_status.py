@@ -387,7 +387,7 @@ def test_rollout_asks_to_restart_the_nodes_with_the_older_code() -> None:
 @pytest.mark.integration
 def test_default_endpoints_come_from_local_cluster_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    ports = BasePorts({"etcd": 12379}, 13181, 14181)
+    ports = BasePorts({"etcd": 1379}, 1381, 1481)  # Below the ports that concurrent tests allocate.
     assert (default_endpoints(), local_endpoints("etcd")) == (DEFAULT_ENDPOINTS, ())
     with locked_directory(DEFAULT_DATA_DIR):
         metadata = open_cluster(DEFAULT_DATA_DIR, 2, services=("etcd",), default_nodes=3)
@@ -395,12 +395,12 @@ def test_default_endpoints_come_from_local_cluster_directory(tmp_path: Path, mon
             write_node_config(DEFAULT_DATA_DIR, build_node_config(DEFAULT_DATA_DIR, metadata, ports, node))
     (DEFAULT_DATA_DIR / "node-2").mkdir()
     (DEFAULT_DATA_DIR / "node-2" / "node.toml").write_text("[")
-    assert local_endpoints("etcd") == ("127.0.0.1:12379", "127.0.0.1:12380")
+    assert local_endpoints("etcd") == ("127.0.0.1:1379", "127.0.0.1:1380")
     assert local_endpoints("zookeeper") == ()
-    assert default_endpoints() == ("127.0.0.1:14181", "127.0.0.1:14182")
+    assert default_endpoints() == ("127.0.0.1:1481", "127.0.0.1:1482")
     with fake_cluster(make_node_status) as admins:
         file = DEFAULT_DATA_DIR / "node-0" / "node.toml"
-        file.write_text(file.read_text().replace("127.0.0.1:14181", admins[0]))
+        file.write_text(file.read_text().replace("127.0.0.1:1481", admins[0]))
         result = run_status()
         assert result.exit_code == 0, result.output
         addresses = tuple(parse_address(address) for address in default_endpoints())
@@ -410,7 +410,7 @@ def test_default_endpoints_come_from_local_cluster_directory(tmp_path: Path, mon
         )
     for command in (["status"], ["get", "greeting"]):
         unreachable = CliRunner().invoke(main, command, env={"QUORATE_URL": ""})
-        assert "127.0.0.1:12379" in unreachable.output or "127.0.0.1:14182" in unreachable.output, unreachable.output
+        assert "127.0.0.1:1379" in unreachable.output or "127.0.0.1:1482" in unreachable.output, unreachable.output
 
 
 def test_member_without_known_admin_address_is_reported() -> None:
