@@ -58,6 +58,7 @@ public class CuratorRecipes {
             }
             return null;
         });
+        clients.get(0).sync().forPath("/plain/number"); // This client's server may not have the last write yet.
         return Integer.parseInt(new String(clients.get(0).getData().forPath("/plain/number")));
     }
 
@@ -105,6 +106,7 @@ public class CuratorRecipes {
             }
             return null;
         });
+        clients.get(0).sync().forPath("/counts/atomic"); // This client's server may not have the last write yet.
         return new DistributedAtomicLong(clients.get(0), "/counts/atomic", new RetryNTimes(10, 10)).get().postValue();
     }
 
