@@ -108,9 +108,8 @@ class Wild(quorate.Object):
 
 
 def test_configured_node_requires_tokens_and_survives_infinite_loop(tmp_path: Path, shop: ModuleType) -> None:
-    ports = PortReservation()
+    ports = PortReservation()  # Lasts until the test returns.
     peer, admin, port = ports.take(3)
-    ports.release()
     tokens = tmp_path / "tokens"
     tokens.write_text("ann open-sesame-open\n")
     tokens.chmod(0o600)
@@ -304,9 +303,8 @@ def test_caller_comes_from_token_or_certificate_and_secret_is_not_stored(
     tmp_path: Path,
     receiver: tuple[int, list[str | None]],
 ) -> None:
-    ports = PortReservation()
+    ports = PortReservation()  # Lasts until the test returns.
     peer, admin, port = ports.take(3)
-    ports.release()
     authority = CertificateAuthority.create(tmp_path / "certs", "shop", 1)
     authority.issue("node", "0", ["127.0.0.1"], 1)
     staging = CertificateAuthority.create(tmp_path / "staging", "staging", 1)

@@ -18,7 +18,7 @@ from quorate.client.shared.session import mark_expired
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import CannotStart, NodeStopped
-from quorate.net.port_reservation import loopback_ports
+from quorate.net.port_reservation import PortReservation
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, StorageConfig, make_config
 from quorate.node.groups.catalog import HostedService
@@ -120,6 +120,8 @@ class Server:
         self._data_dir = None if data_dir is None else Path(data_dir).absolute()
         self._disk: MemoryDisk | PosixDisk = MemoryDisk()
         self._ports = {"etcd": port, "zookeeper": zookeeper_port, "consul": consul_port, "dns": dns_port}
+        self._reservation = PortReservation()
+        """Keeps the servers of parallel tests from taking the chosen ports between `stop` and `start`."""
         self._thread: LoopThread | None = None
         """`None` while the server is not running."""
         self._node: Node | None = None
@@ -220,11 +222,10 @@ class Server:
         self._thread = LoopThread("quorate-testing", asyncio.SelectorEventLoop)
         try:
             # The kernel would choose ephemeral ports, which any other socket may get while the server is stopped.
-            with loopback_ports(len(self._ports) + 1) as free_ports:
-                self._ports = {name: port or free_ports.pop() for name, port in self._ports.items()}
-                if self._code is not None:
-                    self._objects_address = Address(HOST, self._objects_address.port or free_ports.pop())
-                self._thread.call(self._start())
+            self._ports = {name: port or self._reservation.take_block(1) for name, port in self._ports.items()}
+            if self._code is not None:
+                self._objects_address = Address(HOST, self._objects_address.port or self._reservation.take_block(1))
+            self._thread.call(self._start())
         except BaseException:
             self.stop()
             raise
@@ -309,6 +310,7 @@ class Server:
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._reservation.release()
         self.stop()
 
     async def __aenter__(self) -> Self:
@@ -326,6 +328,7 @@ class Server:
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._reservation.release()
         await asyncio.to_thread(self.stop)
 
     # --- Methods that run on the server's thread -------------------------------------------------------

@@ -70,9 +70,8 @@ def run_script(endpoint: str, ports: list[int]) -> tuple[list[str], list[str]]:
 
 
 def test_every_command_prints_what_it_prints_on_zookeeper(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    reservation = PortReservation()
+    reservation = PortReservation()  # Lasts until the test returns.
     ports = reservation.take(3)
-    reservation.release()
     with reference_servers(tmp_path / "zookeeper", 3) as [leader, *_]:
         # ZooKeeper's leader checks quotas against its applied state. A follower can acknowledge a change of a quota
         # before the leader has applied it, and the client's next write would then meet the old limit.

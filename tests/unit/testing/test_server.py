@@ -23,7 +23,7 @@ from kazoo.client import KazooClient, KazooState
 import quorate
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.net.port_reservation import PORTS
+from quorate.net.port_reservation import PORTS, PortReservation
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.storage.disk.memory import MemoryFile
 from quorate.testing import ServerTestCase
@@ -107,6 +107,15 @@ def test_zookeeper_client_is_notified_of_session_expiry() -> None:
         with zookeeper_client(server.zookeeper) as other:
             assert other.exists("/held") is None
         assert lost.wait(TIMEOUT_S)
+
+
+def test_ports_stay_reserved_while_the_server_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    with quorate.Server() as server:
+        port = int(server.address.partition(":")[2])
+        server.stop()
+        monkeypatch.setattr("random.SystemRandom.randrange", lambda *_: port)
+        with pytest.raises(OSError, match="too few ports"):
+            PortReservation().take(1)
 
 
 def test_restart_keeps_data_and_addresses() -> None:
