@@ -46,7 +46,7 @@ class Scheduled:
     body: dict[str, int | str]
 
 
-class Cell(quorate.Object):
+class Cell(quorate.Object, allow_delete=True):
     """A sample replicated object that holds a count."""
 
     n: int | None = None

@@ -55,7 +55,7 @@ ADDED_FIELD = FIRST.replace("    money: int = 0\n", "    money: int = 0\n    las
 )
 UPGRADE = """
     @classmethod
-    def upgrade(cls, state: dict[str, object], version: int) -> None:
+    def __upgrade__(cls, state: dict[str, object], version: int) -> None:
         state["score"] = state.pop("bonus_points")
 
     def add("""

@@ -359,7 +359,7 @@ import time
 import quorate
 from quorate import crdt
 
-class Entry(quorate.Object):
+class Entry(quorate.Object, allow_delete=True):
     value: str = ""
 
     def put(self, value: str) -> None:

@@ -4,7 +4,7 @@ import quorate
 from quorate import crdt
 
 
-class Cart(quorate.EventualObject):
+class Cart(quorate.EventualObject, allow_delete=True):
     items: crdt.Set[str]
     views: crdt.Counter
 

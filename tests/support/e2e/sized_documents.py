@@ -5,7 +5,7 @@ from __future__ import annotations
 import quorate
 
 
-class Document(quorate.Object):
+class Document(quorate.Object, allow_delete=True):
     """An object whose size the client chooses."""
 
     text: str = ""

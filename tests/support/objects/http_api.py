@@ -20,7 +20,7 @@ class Empty(quorate.ObjectError):
         self.wanted = wanted
 
 
-class Jar(quorate.Object):
+class Jar(quorate.Object, allow_delete=True):
     """Holds cookies."""
 
     cookies: int = 0

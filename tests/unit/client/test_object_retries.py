@@ -23,7 +23,7 @@ class Overdrawn(quorate.ObjectError):
     pass
 
 
-class Account(quorate.Object):
+class Account(quorate.Object, allow_delete=True):
     balance: int = 0
 
     def add(self, amount: int, labels: frozenset[str] = frozenset()) -> int:

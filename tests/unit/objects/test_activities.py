@@ -41,7 +41,7 @@ async def hang() -> None:
     await asyncio.Event().wait()
 
 
-class Order(quorate.Object):
+class Order(quorate.Object, allow_delete=True):
     log: list[str] = []  # noqa: RUF012
     runs: list[datetime] = []  # noqa: RUF012
     is_broken: bool = False

@@ -92,7 +92,7 @@ def define_reserved_method() -> None:
 
 def define_upgrade_as_instance_method() -> None:
     class Stock(quorate.Object, version=2):
-        def upgrade(self, state: dict[str, Any], version: int) -> None: ...  # type: ignore[override]
+        def __upgrade__(self, state: dict[str, Any], version: int) -> None: ...  # type: ignore[override]
 
 
 def define_untyped_field() -> None:
@@ -188,7 +188,7 @@ def define_synchronous_transaction() -> None:
             "Stock.revision: the name `revision` is reserved by quorate.Object; choose another name",
         ),
         (define_reserved_method, "Stock.later: the name `later` is reserved"),
-        (define_upgrade_as_instance_method, "Stock.upgrade: the name `upgrade` is reserved"),
+        (define_upgrade_as_instance_method, "Stock.__upgrade__ would not migrate"),
         (
             define_untyped_field,
             "Stock.items has no type annotation, so it would not be stored: write `items: list = ...`",
@@ -336,7 +336,7 @@ def test_older_state_is_upgraded_and_newer_state_is_rejected() -> None:
         place: str = "shelf"
 
         @classmethod
-        def upgrade(cls, state: dict[str, Any], version: int) -> None:
+        def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
             assert version == 1
             state["counts"] = {"all": state.pop("items")}
 

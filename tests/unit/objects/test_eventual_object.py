@@ -31,7 +31,7 @@ from tests.support.interpreters import simulate_untested_interpreter
 KEPT: list[crdt.Counter] = []
 
 
-class Cart(quorate.EventualObject, allow_delete=False):
+class Cart(quorate.EventualObject):
     items: crdt.Set[str]
     views: crdt.Counter
     note: crdt.Register[str]
@@ -248,7 +248,7 @@ def test_tasks_and_transactions_cannot_use_an_eventual_object() -> None:
         (lambda: define({"count": crdt.Counter}, count=crdt.Counter()), "declare a field without a default"),
         (lambda: define({}, count=0), r"Thing.count has no type annotation.*crdt.Register"),
         (lambda: define({"key": crdt.Counter}), "the name `key` is reserved"),
-        (lambda: define({}, upgrade=classmethod(print)), "upgrade would never be called"),
+        (lambda: define({}, __upgrade__=classmethod(print)), "__upgrade__ would never be called"),
         (lambda: define({"count": crdt.Counter}, quorate.Object), "only a quorate.EventualObject can have"),
         (lambda: define({"tags": list[crdt.Set[str]]}, quorate.Object), "only a quorate.EventualObject can have"),
         (lambda: types.new_class("Thing", (Cart,), {"version": 2}), "has no version"),
@@ -261,7 +261,7 @@ def test_invalid_definition_is_refused(build: Any, message: str) -> None:
 
 
 def test_catalogue_and_openapi_describe_the_class() -> None:
-    assert (CODE.catalogue.eventual, CODE.catalogue.disabled) == (("cart",), (("cart", "delete"),))
+    assert (CODE.catalogue.eventual, CODE.catalogue.disabled) == (("cart",), (("cart", "delete"), ("stock", "delete")))
     document = json.loads(CODE.catalogue.openapi)
     fields = document["components"]["schemas"]["Cart"]["properties"]
     assert fields["items"] == {"type": "array", "items": {"type": "string"}}

@@ -24,7 +24,7 @@ class Problem(pydantic.BaseModel):
     text: str = pydantic.Field(serialization_alias="message")
 
 
-class Stock(quorate.Object):
+class Stock(quorate.Object, allow_delete=True):
     items: int = 0
 
     def take(self, count: int) -> None:

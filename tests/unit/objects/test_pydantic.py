@@ -375,7 +375,7 @@ def test_changed_model_field_needs_an_upgrade() -> None:
         state["value"][1] = state["value"][0]
 
     shared = old(count=3)
-    upgraded = reload(holder(list[old]), holder(list[new], 2, upgrade=classmethod(upgrade)), [shared, shared])  # type: ignore[valid-type]
+    upgraded = reload(holder(list[old]), holder(list[new], 2, __upgrade__=classmethod(upgrade)), [shared, shared])  # type: ignore[valid-type]
     assert upgraded == [new(total=3)] * 2
 
 

@@ -257,13 +257,13 @@ LINE = "@dataclass\nclass A:\n    count: int"
 def test_new_version_without_an_upgrade_must_accept_the_old_values(old: str, new: str, needs_upgrade: bool) -> None:
     assert "its version has not" in refusal(with_field(old), with_field(new))
     found = refusal(with_field(old), with_field(new, version=2))
-    assert "it has no upgrade()" in found if needs_upgrade else not found
+    assert "it has no __upgrade__()" in found if needs_upgrade else not found
 
 
 def test_upgrade_that_changes_only_values_cannot_be_removed() -> None:
     first, second = with_field("A = int"), with_field("A = int", version=2)
-    migrated = second + "    @classmethod\n    def upgrade(cls, state, version): state['a'].reverse()"
-    assert "Box.upgrade() was removed, but objects of version 1" in refusal(first, migrated, second)
+    migrated = second + "    @classmethod\n    def __upgrade__(cls, state, version): state['a'].reverse()"
+    assert "Box.__upgrade__() was removed, but objects of version 1" in refusal(first, migrated, second)
     assert not refusal(migrated, second)
 
 

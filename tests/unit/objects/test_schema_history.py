@@ -113,7 +113,7 @@ def test_upgrade_sees_the_fields_that_were_not_stored() -> None:
     added = line("dataclass", "unit: str = 'kg'", "tags: list[str] = field(default_factory=list)")
     upgrade = (
         "@classmethod",
-        "def upgrade(cls, state, version):",
+        "def __upgrade__(cls, state, version):",
         "    state['comment'] = state.pop('notes')[0]",
         "    for line in state['lines']: line['measure'] = line.pop('unit')",
     )
@@ -134,7 +134,7 @@ def test_upgrade_sees_the_fields_that_were_not_stored() -> None:
 
 def test_upgrade_must_set_a_field_whose_default_varies() -> None:
     varying = line("dataclass", "id: uuid.UUID = field(default_factory=uuid.uuid4)")
-    upgrade = ("@classmethod", "def upgrade(cls, state, version): pass")
+    upgrade = ("@classmethod", "def __upgrade__(cls, state, version): pass")
     releases = Releases(
         box("lines: list[Line] = []", before=line("dataclass")),
         box("lines: list[Line] = []", *upgrade, before=varying, version=2),

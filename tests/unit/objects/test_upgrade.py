@@ -1,4 +1,4 @@
-"""Tests for `Object.upgrade`, which receives plain values and must preserve those that it does not change."""
+"""Tests for `Object.__upgrade__`, which receives plain values and must preserve those that it does not change."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def make_object_type(
 ) -> ObjectType[Any]:
     body: dict[str, Any] = {"__annotations__": hints}
     if upgrade is not None:
-        body["upgrade"] = classmethod(lambda cls, state, version: upgrade(state))
+        body["__upgrade__"] = classmethod(lambda cls, state, version: upgrade(state))
     version = {"version": 1 if upgrade is None else 2}
     return object_type_of(types.new_class("Thing", (quorate.Object,), version, lambda names: names.update(body)))
 

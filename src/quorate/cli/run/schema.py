@@ -52,7 +52,7 @@ def schema() -> None:
 def check(endpoints: Endpoints, file: Path, as_json: bool) -> None:
     """Check whether a running cluster would accept the code in FILE, without deploying it.
 
-    This is the check that a node makes when it starts with FILE. It changes nothing, and it does not run upgrade().
+    This is the check that a node makes when it starts with FILE. It changes nothing, and it does not run __upgrade__().
     """
     result = asyncio.run(_check(endpoints, load_schema(file).to_json()))
     if as_json:

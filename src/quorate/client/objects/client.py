@@ -428,6 +428,7 @@ class AsyncObjects:
             idempotency_key: The caller's own key. A repeated request then spares an object that was created again.
 
         Raises:
+            InvalidCommand: The class is not declared with `allow_delete=True`.
             Refused: The object was not deleted.
             OutcomeUnknown: No response arrived within the timeout, so the object may have been deleted.
         """

@@ -24,7 +24,7 @@ ACTIVITY_ATTR: Final = "_quorate_activity"
 OWNER_ATTR: Final = "_quorate_owner"
 """The attribute that records the class through which a method is accessed, such as `Stock` for `Stock.take`."""
 
-RESERVED_NAMES: Final = frozenset({"key", "revision", "caller", "later", "upgrade"})
+RESERVED_NAMES: Final = frozenset({"key", "revision", "caller", "later"})
 
 CALLER: Final[ContextVar[str | None]] = ContextVar("caller", default=None)
 """The name of the client whose method call or transaction is running.
@@ -92,8 +92,8 @@ class ObjectBase:
     _quorate_is_eventual: ClassVar[bool] = False
     _quorate_version: ClassVar[int] = 1
     _quorate_indexes: ClassVar[tuple[str, ...]] = ()
-    _quorate_disabled: ClassVar[frozenset[str]] = frozenset()
-    """The built-in operations ("read", "list" and "delete") that callers may not use."""
+    _quorate_disabled: ClassVar[frozenset[str]] = frozenset({"delete"})
+    """The built-in operations that callers may not use. See `Catalogue.disabled`."""
 
 
 if TYPE_CHECKING:

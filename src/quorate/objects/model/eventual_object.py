@@ -24,11 +24,6 @@ class EventualType(ObjectType["EventualObject"]):
 
     def _inspect_fields(self) -> None:
         class_name = self.cls.__name__
-        if hasattr(self.cls, "upgrade") or "upgrade" in self.hints:
-            raise TypeError(
-                f"{class_name}.upgrade would never be called: the fields of an EventualObject can be added and "
-                "removed without a migration"
-            )
         self._fields = {name: Declaration(hint, f"{class_name}.{name}") for name, hint in self.hints.items()}
         for name in self._fields:
             if hasattr(self.cls, name):

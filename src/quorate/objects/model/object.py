@@ -20,7 +20,7 @@ from quorate.objects.model.base import (
     init_metadata,
 )
 from quorate.objects.model.deferred_calls import TaskBuilder
-from quorate.objects.model.reflection import object_type_of
+from quorate.objects.model.reflection import check_synchronous, object_type_of
 
 _NO_UNIQUE_INDEXES: Final = "an index cannot be unique; to make a value unique, use it as the key of an object"
 
@@ -43,12 +43,15 @@ class Object(KeyedBase):
 
     The class statement accepts these keyword arguments:
 
-    - `version` (default 1): Increase it when stored objects no longer match the fields, and override `upgrade`.
+    - `version` (default 1): Increase it when stored objects no longer match the fields, and override `__upgrade__`.
     - `indexes`: The fields by which `Objects.list` can select and order objects, such as `["customer", "status"]`.
       A subclass also has the indexes of its bases.
-    - `allow_read`, `allow_list` and `allow_delete`: By default, any caller can read, list and delete objects without
-      calling a method. Pass `False` to forbid an operation. Forbidding reads also forbids listing. Subclasses inherit
-      these three settings.
+    - `allow_read` and `allow_list`: By default, any client can read and list objects without calling a method. Pass
+      `False` to forbid that. Forbidding reads also forbids listing.
+    - `allow_delete`: Pass `True` to let clients delete objects. By default, only transactions and operators can.
+      `False` also forbids clients to cancel or retry the tasks of the class.
+
+    A subclass inherits the strictest `allow_` settings of its bases, unless it passes its own.
 
     Example:
         ```python
@@ -57,7 +60,7 @@ class Object(KeyedBase):
         class SoldOut(quorate.ObjectError):
             pass
 
-        class Stock(quorate.Object, allow_delete=False):
+        class Stock(quorate.Object):
             items: int = 0
 
             def add(self, count: int) -> None:
@@ -166,7 +169,7 @@ class Object(KeyedBase):
         return TaskBuilder(self._quorate_tasks, delay, name, cron, timezone, self)
 
     @classmethod
-    def upgrade(cls, state: dict[str, Any], version: int) -> None:
+    def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
         """Migrate the fields written by an older version of the class, by changing `state` in place.
 
         This hook is called whenever such an object is loaded, so it must not use the time or random values. It does not
@@ -184,7 +187,7 @@ class Object(KeyedBase):
                 items: int = 0  # named `count` in version 1
 
                 @classmethod
-                def upgrade(cls, state: dict[str, Any], version: int) -> None:
+                def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
                     state["items"] = state.pop("count")
             ```
         """
@@ -204,6 +207,7 @@ def prepare_subclass(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> 
                 "a CRDT always starts empty" if cls._quorate_is_eventual else "give the fields default values instead"
             )
             raise TypeError(f"{cls.__name__}.{name} would never be called: {advice}")
+    _check_migration_hook(cls)
     cls._quorate_disabled = _disabled_operations(cls, allowed)
     for name in dir(cls):
         method = inspect.getattr_static(cls, name)
@@ -216,6 +220,37 @@ def prepare_subclass(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> 
             method = _copy_function(method)
             setattr(cls, name, method)
         setattr(method, OWNER_ATTR, cls)
+
+
+def _check_migration_hook(cls: type[ObjectBase]) -> None:
+    """Raise `TypeError` if the class defines a migration that would never run."""
+    for base in cls.__mro__:
+        hook = vars(base).get("__upgrade__")
+        if hook is None and not _resembles_migration(vars(base).get("upgrade"), cls._quorate_version):
+            continue
+        label = f"{base.__name__}.{'upgrade' if hook is None else '__upgrade__'}"
+        if cls._quorate_is_eventual:
+            raise TypeError(
+                f"{label} would never be called: the fields of an EventualObject can be added and removed without a "
+                "migration"
+            )
+        if not isinstance(hook, classmethod):
+            raise TypeError(
+                f"{label} would not migrate stored objects: write `def __upgrade__(cls, state, version)` with "
+                "@classmethod, or choose another name if it is not a migration"
+            )
+        check_synchronous(hook.__func__, label)
+
+
+def _resembles_migration(attribute: object, version: int) -> bool:
+    """Return whether an attribute named `upgrade` has the signature of `__upgrade__`."""
+    function = getattr(attribute, "__func__", attribute)
+    if not isinstance(function, FunctionType):
+        return False
+    names = [*inspect.signature(function).parameters][0 if isinstance(attribute, staticmethod) else 1 :]
+    if function is attribute:
+        return version > 1 and names == ["state", "version"]
+    return len(names) == 2 and (version > 1 or "state" in names or "version" in names)
 
 
 def _indexed_fields(cls: type[ObjectBase], indexes: object) -> tuple[str, ...]:
@@ -232,7 +267,8 @@ def _indexed_fields(cls: type[ObjectBase], indexes: object) -> tuple[str, ...]:
 def _disabled_operations(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> frozenset[str]:
     """Return the operations that a class or its bases disable. Raises TypeError for invalid class arguments."""
     disabled = {name for base in cls.__bases__ if issubclass(base, ObjectBase) for name in base._quorate_disabled}
-    for name, is_allowed in allowed.items():
+    # Unlike deletion, changing tasks is allowed by default. Only an explicit `allow_delete=False` forbids it.
+    for name, is_allowed in [*allowed.items(), ("change_tasks", allowed["delete"])]:
         if is_allowed is True:
             disabled.discard(name)
         elif is_allowed is False:

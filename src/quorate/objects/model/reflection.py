@@ -208,7 +208,7 @@ class ObjectType(Generic[O]):
         self.cls = cls
         self.name = to_url_name(cls.__name__)
         self.version = cls._quorate_version
-        self.has_upgrade = any("upgrade" in vars(base) for base in cls.__mro__ if base is not public_base(cls))
+        self.has_upgrade = any("__upgrade__" in vars(base) for base in cls.__mro__ if base is not public_base(cls))
         self.disabled = cls._quorate_disabled
         self.is_eventual = cls._quorate_is_eventual
         if "__init__" in vars(cls):
@@ -293,7 +293,7 @@ class ObjectType(Generic[O]):
             label, method = f"{self.cls.__name__}.{name}", getattr(self.cls, name, None)
             if not name.startswith("_") or not isinstance(method, FunctionType) or not hasattr(method, OWNER_ATTR):
                 raise TypeError(f"{label} is not a private method")
-            _check_synchronous(method, label)
+            check_synchronous(method, label)
             self._private_methods[name] = RemoteFunction(method, label)
         return self._private_methods[name]
 
@@ -396,21 +396,21 @@ class ObjectType(Generic[O]):
                 fields = codec.decode_migrated(self._upgrade_fields(key, stored, formats))
             return self._instantiate(key, revision, self.with_defaults(fields))
         except (SerializationError, TypeError) as error:
-            advice = f"upgrade() from version {version}"
+            advice = f"__upgrade__() from version {version}"
             if version == self.version:
-                advice = f"write `class {name}(quorate.Object, version={version + 1})`, whose upgrade()"
+                advice = f"write `class {name}(quorate.Object, version={version + 1})`, whose __upgrade__()"
             summary = f"{name} {key} was stored with different fields"
             raise SchemaMismatchError(summary, f"{error}; {advice} must convert them") from error
 
     def _upgrade_fields(self, key: str, stored: _StoredObject, formats: StateFormats) -> PlainState:
-        """Run the class's `upgrade` hook on the plain fields of an older version. Raises `SchemaMismatchError`."""
+        """Run the class's `__upgrade__` hook on the plain fields of an older version. Raises `SchemaMismatchError`."""
         summary = f"{self.cls.__name__} {key} could not be upgraded from version {stored.version}"
         try:
             state = PlainState(bytes(stored.fields), stored.shared)
             formats.add_omitted_fields(stored.schema, state)
-            returned = cast(Any, self.cls).upgrade(state.fields, stored.version)
+            returned = cast(Any, self.cls).__upgrade__(state.fields, stored.version)
             if isinstance(returned, dict) and returned is not state.fields:
-                raise TypeError("upgrade() returned a new dict, which would be ignored: change `state` in place")
+                raise TypeError("__upgrade__() returned a new dict, which would be ignored: change `state` in place")
         except BaseException as error:  # user code may raise anything
             raise SchemaMismatchError(summary, f"{type(error).__name__}: {error}") from error
         return state
@@ -628,8 +628,7 @@ def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
     for name in [name for name in dir(cls) if not name.startswith("_")]:
         attribute, label = inspect.getattr_static(cls, name), f"{cls.__name__}.{name}"
         if name in RESERVED_NAMES:
-            is_upgrade = name == "upgrade" and isinstance(attribute, classmethod)
-            if name in hints or not (is_upgrade or attribute is vars(public_base(cls)).get(name)):
+            if name in hints or attribute is not vars(public_base(cls)).get(name):
                 raise TypeError(f"{label}: the name `{name}` is reserved by quorate.Object; choose another name")
         elif name in hints:
             if inspect.ismemberdescriptor(attribute):
@@ -669,12 +668,12 @@ def _public_methods(cls: type) -> dict[str, Callable[..., Any]]:
             continue
         if isinstance(inspect.getattr_static(cls, name), staticmethod):
             continue
-        _check_synchronous(method, f"{cls.__name__}.{name}")
+        check_synchronous(method, f"{cls.__name__}.{name}")
         methods[name] = method
     return methods
 
 
-def _check_synchronous(method: FunctionType, label: str) -> None:
+def check_synchronous(method: Callable[..., Any], label: str) -> None:
     if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
         raise TypeError(
             f"{label} must be synchronous, so it cannot use `async` or `yield`; to access other objects, write a "

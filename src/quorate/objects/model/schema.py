@@ -263,11 +263,11 @@ def state_incompatibility(registered: Sequence[Schema], number: int, name: str, 
     if new.version > old.version:
         if new.has_upgrade:
             return ""
-        # An older version is converted through plain values, which needs no upgrade() if the new types accept them.
+        # An older version is converted through plain values, which needs no __upgrade__() if the new types accept them.
         differences = [item for item in differences if item.change not in (Change.WIDENED, Change.CHANGED_SHARING)]
         later = [schema.classes[name] for schema in registered[number:] if name in schema.classes]
         if not differences and any(item.has_upgrade and old.version < item.version <= new.version for item in later):
-            problem = f"{new.name}.upgrade() was removed, but objects of version {old.version} are stored."
+            problem = f"{new.name}.__upgrade__() was removed, but objects of version {old.version} are stored."
             return _paragraph(problem, (), "Keep it until you have changed or deleted those objects.")
     if not differences:
         return ""
@@ -279,12 +279,12 @@ def state_incompatibility(registered: Sequence[Schema], number: int, name: str, 
         return _paragraph(f"Stored objects of {new.name} must read the same on every node, but:", differences)
     return _paragraph(
         f"The fields of {new.name} have changed, and "
-        + ("it has no upgrade():" if new.version > old.version else "its version has not:"),
+        + ("it has no __upgrade__():" if new.version > old.version else "its version has not:"),
         differences,
         "Define how to convert the stored objects:",
         f"  class {new.name}(quorate.Object, version={max(new.version, old.version + 1)}):",
         "      @classmethod",
-        "      def upgrade(cls, state: dict[str, object], version: int) -> None:",
+        "      def __upgrade__(cls, state: dict[str, object], version: int) -> None:",
         f"          ...  # change `state`, the fields of version {old.version}",
     )
 

@@ -59,7 +59,7 @@ class Index(msgspec.Struct, frozen=True, gc=False):
     """The index of one field."""
 
     id: str
-    """The field, the kind and the version to which `upgrade` converts the values. That is 1 without an `upgrade`."""
+    """The field, the kind and the version to which `__upgrade__` converts the values. That is 1 without one."""
     kind: ValueKind
 
     def encode(self, value: Any) -> bytes:
@@ -126,7 +126,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def upgraded_version(index_id: str) -> int:
-    """Return the class version below which an object's value in this index is a result of `upgrade`."""
+    """Return the class version below which an object's value in this index is a result of `__upgrade__`."""
     return int(index_id.rpartition(" ")[2])
 
 

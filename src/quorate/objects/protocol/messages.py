@@ -418,7 +418,10 @@ class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Cat
     openapi: bytes
     """The OpenAPI 3.1 document, as JSON."""
     disabled: tuple[tuple[str, str], ...] = ()
-    """The (class, operation) pairs that callers may not use. The operations are "read", "list" and "delete"."""
+    """The (class, operation) pairs that callers may not use.
+
+    The operations are "read", "list", "delete" and "change_tasks", which is to cancel or retry a task.
+    """
     eventual: tuple[str, ...] = ()
     """The names in `type_names` that belong to eventually consistent classes."""
     schema: str = ""

@@ -186,7 +186,7 @@ class _StateHistory(StateFormats):
     def _compare_with(self, number: int) -> Additions | None:
         own, state = self._own, self._states[number]
         is_migrated = state.version != self._object_type.version
-        old_records = {} if is_migrated else state.layout.records  # after an upgrade(), any field may be missing
+        old_records = {} if is_migrated else state.layout.records  # after an __upgrade__(), any field may be missing
         fields: dict[Any, dict[str, AddedField]] = {}
         members: dict[Any, list[enum.Enum]] = {}
         records: dict[Any, str] = {None: ROOT, **own.record_names}

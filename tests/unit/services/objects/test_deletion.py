@@ -62,7 +62,7 @@ def test_many_tasks_are_cancelled_immediately_and_removed_incrementally(monkeypa
     assert (len(store.tasks), len(pending_tasks(store)), len(store.tasks.deletions)) == (1, 1, 0)
 
 
-class Alarm(quorate.Object):
+class Alarm(quorate.Object, allow_delete=True):
     """An object that schedules a call to itself."""
 
     rings: int = 0

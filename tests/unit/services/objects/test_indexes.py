@@ -30,7 +30,7 @@ class Box(quorate.Object):
         self.size, self.group = n * 7 % 11, n % 3
 """
 INDEXED = PLAIN.replace("Object", "Object, indexes=['size', 'group']")
-UPGRADE = "\n    @classmethod\n    def upgrade(cls, state, version): state['size'] += 100\n"
+UPGRADE = "\n    @classmethod\n    def __upgrade__(cls, state, version): state['size'] += 100\n"
 MIGRATED = INDEXED.replace("Object", "Object, version=2") + UPGRADE
 
 

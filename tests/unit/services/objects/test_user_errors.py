@@ -370,7 +370,7 @@ def test_listing_fails_instead_of_omitting_unreadable_objects(tmp_path: Path) ->
         is_on: bool = False
 
         @classmethod
-        def upgrade(cls, state: dict[str, Any], version: int) -> None:
+        def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
             del state["missing"]
 
     with (

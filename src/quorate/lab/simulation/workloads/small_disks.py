@@ -71,7 +71,7 @@ async def send_copy() -> None:
     await asyncio.sleep(1)  # The disks may fill up meanwhile.
 
 
-class Document(Object):
+class Document(Object, allow_delete=True):
     """An object whose size the client chooses."""
 
     text: str = ""

@@ -695,7 +695,9 @@ def _check_allowed(catalogue: Catalogue, type_name: str, operation: str) -> None
     """Raise `RequestError` if the class disables this built-in operation."""
     if (type_name, operation) in catalogue.disabled:
         raise RequestError(
-            "forbidden", f"the class {type_name} does not allow callers to {operation} objects: use its methods"
+            "forbidden",
+            f"the class {type_name} does not allow callers to {operation} objects: use its methods, or add "
+            f"allow_{operation}=True to its class statement",
         )
 
 

@@ -4,7 +4,7 @@ The leader starts once every member runs the same schema and the store rejects c
 no record of its progress, because the sizes of the indexes show whether work is left. A backfill replaces only the
 entries of a state. The fields stay in their stored version, so that it does not prevent a rollback.
 
-The entries of an object of an older version are results of `upgrade`, whose code can change without a new schema. Each
+The entries of an object of an older version come from `__upgrade__`, whose code can change without a new schema. Each
 new leader therefore computes them once more, and rewrites those that differ.
 """
 

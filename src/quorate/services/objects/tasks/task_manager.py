@@ -106,7 +106,7 @@ class TaskAccess:
         return self._allows(task, "read") and self._allows(task, "list")
 
     def may_change(self, task: Task) -> bool:
-        return self._allows(task, "delete")
+        return self._allows(task, "change_tasks")
 
     def _allows(self, task: Task, operation: str) -> bool:
         restricted = [name for name, disabled in self._disabled if disabled == operation]

@@ -62,7 +62,7 @@ class SmallVault(Vault):
     """A subclass that inherits the access rules of `Vault`."""
 
 
-class Unlisted(quorate.Object, allow_list=False):
+class Unlisted(quorate.Object, allow_list=False, allow_delete=True):
     """An object that callers can read but not list."""
 
     text: str = ""
@@ -148,7 +148,7 @@ def test_error_of_upgrade_is_only_logged(tmp_path: Path, caplog: pytest.LogCaptu
 
     class Lamp(quorate.Object, version=2):  # type: ignore[no-redef]
         @classmethod
-        def upgrade(cls, state: dict[str, Any], version: int) -> None:
+        def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
             raise RuntimeError("hunter2")
 
     with quorate.Server(tmp_path, objects=[Lamp]) as server:

@@ -31,7 +31,7 @@ from tests.support.objects_cluster import Cell, Cluster, move
 T = TypeVar("T")
 
 
-class Cart(quorate.EventualObject):
+class Cart(quorate.EventualObject, allow_delete=True):
     """A sample eventually consistent object."""
 
     items: crdt.Set[str]

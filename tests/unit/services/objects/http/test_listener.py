@@ -17,7 +17,7 @@ from tests.support.deadlines import scaled
 from tests.support.objects.http_api import Empty, Jar, RawHttpClient
 
 
-class Note(quorate.Object):
+class Note(quorate.Object, allow_delete=True):
     """An object with a required field, which must be created explicitly."""
 
     text: str

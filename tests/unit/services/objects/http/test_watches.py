@@ -22,7 +22,7 @@ from tests.support.e2e.cluster import eventually
 ORIGIN = "https://shop.example.com"
 
 
-class Note(quorate.Object):
+class Note(quorate.Object, allow_delete=True):
     """An object whose fields all have defaults."""
 
     text: str = ""
@@ -31,7 +31,7 @@ class Note(quorate.Object):
         self.text = text * times
 
 
-class Ticket(quorate.Object):
+class Ticket(quorate.Object, allow_delete=True):
     """An object that must be created."""
 
     owner: str

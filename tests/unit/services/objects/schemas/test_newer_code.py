@@ -23,7 +23,7 @@ OLD = """
 import asyncio, quorate
 from quorate import crdt
 
-class Stock(quorate.Object):
+class Stock(quorate.Object, allow_delete=True):
     items: int = 0
 
     def add(self, count: int) -> int:

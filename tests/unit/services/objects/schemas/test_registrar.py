@@ -45,7 +45,7 @@ class Stock(quorate.Object):
 """
 WITH_NOTE = FIRST + "\n    note: str = ''\n    def annotate(self) -> None: self.note = 'set'\n"
 RENAMED = FIRST.replace("items", "count")
-UPGRADE = "\n    @classmethod\n    def upgrade(cls, state, version): state['count'] = state.pop('items')\n"
+UPGRADE = "\n    @classmethod\n    def __upgrade__(cls, state, version): state['count'] = state.pop('items')\n"
 WITHOUT_UPGRADE = RENAMED.replace("Object", "Object, version=2")
 MIGRATED = WITHOUT_UPGRADE + UPGRADE
 NEW_PARAMETER = FIRST.replace("add(self)", "add(self, count: int)").replace("self.key", "self.key, 1")
@@ -370,7 +370,7 @@ def test_schemas_survive_recovery() -> None:
 @pytest.mark.integration
 def test_shard_recovery_that_brings_back_a_retired_version_requires_its_migration() -> None:
     without_upgrade = FIRST.replace("Object", "Object, version=2")
-    migrated = without_upgrade + "    @classmethod\n    def upgrade(cls, state, version): state['items'] *= 100\n"
+    migrated = without_upgrade + "    @classmethod\n    def __upgrade__(cls, state, version): state['items'] *= 100\n"
     cluster = Deployment(5)
     cluster.reshard(2)
     members = cluster.nodes.nodes[0].members
@@ -394,7 +394,7 @@ def test_shard_recovery_that_brings_back_a_retired_version_requires_its_migratio
     problem = cluster.run(node, cluster.frontend(node).call(ObjectName("stock", "apples"), "add", b"{}")).problem
     assert problem is not None and "stored with schema 1" in problem.message
     assert cluster.call(node, "add", "pears") == 1
-    assert "upgrade() was removed" in cluster.check(without_upgrade, node).problems[0]
+    assert "__upgrade__() was removed" in cluster.check(without_upgrade, node).problems[0]
     assert not cluster.check(without_upgrade + "    note: str = ''", node).compatible
 
     cluster.deploy(migrated, node, other, survivor)

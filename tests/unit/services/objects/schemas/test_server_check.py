@@ -13,7 +13,11 @@ import quorate
 pytestmark = pytest.mark.integration
 
 
-STOCK = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n    def add(self) -> None: self.items += 1\n"
+STOCK = """import quorate
+class Stock(quorate.Object, allow_delete=True):
+    items: int = 0
+    def add(self) -> None: self.items += 1
+"""
 
 
 def deploy(data: Path, source: str, use: Callable[[quorate.Objects, Any], object] = lambda shop, stock: None) -> None:

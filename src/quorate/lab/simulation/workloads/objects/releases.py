@@ -50,7 +50,7 @@ def load_release(release: tuple[str, ...], *other_classes: type) -> UserCode:
         **dict.fromkeys(added_fields, 0),
         **{name: _make_method(name) for name in new_methods(release)},
         **_make_reminder(["amount", *_names(release, "amount", RENAMED_ARGUMENT)][-1]),
-        **({"upgrade": classmethod(upgrade)} if len(log_fields) > 1 else {}),
+        **({"__upgrade__": classmethod(upgrade)} if len(log_fields) > 1 else {}),
     }
     options = {"version": len(log_fields), "indexes": ["size", "parity"] if has_toggled_index(release) else ["size"]}
     cell = types.new_class("Cell", (CellBase,), options, lambda body: body.update(namespace))
