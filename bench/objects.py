@@ -22,7 +22,6 @@ import importlib.util
 import inspect
 import json
 import os
-import subprocess
 import tempfile
 import urllib.request
 from pathlib import Path
@@ -39,6 +38,7 @@ from harness.cluster import (
     QuorateNodes,
     cpu_seconds,
     exit_on_error,
+    worker_cpu_seconds,
 )
 from harness.postgres import PostgresPair
 
@@ -68,8 +68,7 @@ def cpu_by_role(nodes: QuorateNodes, modes: dict[str, str]) -> dict[str, float]:
     seconds = {"client": cpu_seconds(os.getpid()), "leader": 0.0, "workers": 0.0, "followers": 0.0}
     for endpoint, process in zip(nodes.endpoints, nodes.processes, strict=True):
         seconds["leader" if modes[endpoint] == "leader" else "followers"] += cpu_seconds(process.pid)
-        children = subprocess.run(["pgrep", "-P", str(process.pid)], capture_output=True, check=True).stdout.split()
-        seconds["workers"] += sum(cpu_seconds(int(child)) for child in children)
+        seconds["workers"] += worker_cpu_seconds(process.pid)
     return seconds
 
 

@@ -6,7 +6,8 @@
 
 CPU time varies by more between runs than most changes cost, so each case runs twice on one node. The first run measures
 the node's CPU time and the kernel's share of it. The second counts user-space instructions with Valgrind's callgrind,
-without those of timers, whose number depends on the duration of the run. Worker processes are not measured.
+without those of timers, whose number depends on the duration of the run. The worker processes that run object code
+appear only in the column `worker µs`, which has their CPU time in the first run.
 
 The column `in metrics` has the instructions inside the compiled functions that record requests. It omits the work of
 their callers, such as reading the clock when a request arrives. Only a comparison of checkouts includes that.
@@ -95,6 +96,15 @@ CASES = (
 )
 
 
+@dataclass(frozen=True)
+class CpuTime:
+    """The CPU time of one request."""
+
+    node_us: float
+    kernel_share: float
+    workers_us: float
+
+
 class LoadedNode:
     """A cluster of one node, with the load generators for its service."""
 
@@ -141,9 +151,9 @@ class LoadedNode:
         if f"status codes: {requests} 2xx" not in output:
             raise BenchmarkError(f"{case}: requests failed:\n{output}")
 
-    def measure_cpu(self, case: Case) -> tuple[float, float]:
-        """Return the CPU time per request in microseconds, and the kernel's share of it."""
+    def measure_cpu(self, case: Case) -> CpuTime:
         self.send(case, case.requests // 8)
+        workers_before_s = cluster.worker_cpu_seconds(self._process_id)
         user_before_s, kernel_before_s = cluster.user_and_kernel_seconds(self._process_id)
         requests, total_s, kernel_s = 0, 0.0, 0.0
         while total_s < MIN_CPU_S:
@@ -151,7 +161,8 @@ class LoadedNode:
             requests += case.requests
             user_s, kernel_s = cluster.user_and_kernel_seconds(self._process_id)
             total_s = user_s + kernel_s - user_before_s - kernel_before_s
-        return 1e6 * total_s / requests, (kernel_s - kernel_before_s) / total_s
+        workers_s = cluster.worker_cpu_seconds(self._process_id) - workers_before_s
+        return CpuTime(1e6 * total_s / requests, (kernel_s - kernel_before_s) / total_s, 1e6 * workers_s / requests)
 
     def count_instructions(self, case: Case) -> tuple[float, float]:
         """Return the instructions per request, in total and in the metrics. The node must run under callgrind."""
@@ -209,19 +220,21 @@ def compare(interpreters: dict[str, str], cases: Sequence[Case], baseline: dict[
 
     The change in instructions is relative to `baseline`, or to the first checkout for a case that is not in it.
     """
-    print(f"{'case':<24}{'CPU µs':>8}{'kernel':>8}{'instructions':>14}{'in metrics':>12}{'change':>8}  checkout")
+    cpu_titles = f"{'CPU µs':>8}{'kernel':>8}{'worker µs':>11}"
+    print(f"{'case':<24}{cpu_titles}{'instructions':>14}{'in metrics':>12}{'change':>8}  checkout")
     references, measured = dict(baseline), dict[str, int]()
     for service in dict.fromkeys(case.service for case in cases):
         for checkout, python in interpreters.items():
             with running_node(python, service, is_profiled=False) as node:
                 cpu = {case: node.measure_cpu(case) for case in cases if case.service == service}
             with running_node(python, service, is_profiled=True) as node:
-                for case, (cpu_us, kernel_share) in cpu.items():
+                for case, used in cpu.items():
                     total, in_metrics = node.count_instructions(case)
                     measured[str(case)] = round(total)
                     change = total / references.setdefault(str(case), round(total)) - 1
                     counts = f"{total:>14,.0f}{in_metrics / total:>12.1%}{change:>+8.1%}"
-                    print(f"{case!s:<24}{cpu_us:>8.1f}{kernel_share:>8.0%}{counts}  {checkout}", flush=True)
+                    times = f"{used.node_us:>8.1f}{used.kernel_share:>8.0%}{used.workers_us:>11.1f}"
+                    print(f"{case!s:<24}{times}{counts}  {checkout}", flush=True)
     return measured
 
 

@@ -223,6 +223,12 @@ def cpu_seconds(process_id: int) -> float:
     return sum(user_and_kernel_seconds(process_id))
 
 
+def worker_cpu_seconds(node_process_id: int) -> float:
+    """Return the CPU time of a node's running child processes."""
+    children = subprocess.run(["pgrep", "-P", str(node_process_id)], capture_output=True).stdout.split()
+    return sum(cpu_seconds(int(child)) for child in children)
+
+
 def user_and_kernel_seconds(process_id: int) -> tuple[float, float]:
     # The command name may contain any character, so split after it. utime and stime are then at indexes 11 and 12.
     fields = Path(f"/proc/{process_id}/stat").read_text().rpartition(")")[2].split()
