@@ -113,6 +113,7 @@ nav:
           - guides/object-testing.md
           - guides/object-watches.md
           - guides/object-http.md
+          - guides/object-debugging.md
           - guides/object-export.md
           - guides/object-upgrades.md
           - guides/read-consistency.md

@@ -23,6 +23,7 @@ from typing import Final
 from quorate.client.recipes.rate_limiter import LIMITERS_PREFIX
 from quorate.client.shared.session import SESSIONS_PREFIX, is_renewed_here
 from quorate.common.runtime.steps import run_to_completion
+from quorate.objects.debugging import DEBUGGER_CLOCK
 from quorate.services.etcd.lease import Lessor
 from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.objects.tasks.task_scheduler import TaskScheduler
@@ -31,10 +32,10 @@ POLL_INTERVAL_S: Final = 0.001
 
 
 class ServerClock:
-    """The system's wall clock plus an offset. Any thread can read it."""
+    """The system's wall clock plus an offset, which stands still at a breakpoint. Any thread can read it."""
 
-    def __init__(self) -> None:
-        self._offset_ms = 0
+    def __init__(self, start_ms: int | None = None) -> None:
+        self._offset_ms = 0 if start_ms is None else start_ms - _system_ms()
         self._stopped_at_ms: int | None = None
 
     def now_ms(self) -> int:
@@ -69,7 +70,7 @@ async def run_tasks_for(
     `before_step` receives the milliseconds by which the clock is about to move.
     """
     with clock.stopped():
-        end_ms, deadline_s = clock.now_ms() + duration_ms, time.monotonic() + timeout_s
+        end_ms, deadline_s = clock.now_ms() + duration_ms, DEBUGGER_CLOCK.monotonic_s() + timeout_s
         while True:
             raise_if_failed()
             for scheduler in schedulers:
@@ -77,7 +78,7 @@ async def run_tasks_for(
             due_times_ms = [due_ms for scheduler in schedulers if (due_ms := scheduler.next_due_ms()) is not None]
             next_ms = min(due_times_ms, default=end_ms + 1)
             if next_ms <= clock.now_ms() or any(scheduler.has_running_tasks() for scheduler in schedulers):
-                if time.monotonic() > deadline_s:
+                if DEBUGGER_CLOCK.monotonic_s() > deadline_s:
                     raise TimeoutError(
                         f"advance_time: the due tasks did not finish within {timeout_s:g} s; "
                         "check for a task that schedules itself without a delay, or pass a longer timeout"
@@ -87,7 +88,7 @@ async def run_tasks_for(
                 next_ms = min(next_ms, end_ms)
                 await before_step(next_ms - clock.now_ms())
                 clock.move_to(next_ms)
-                deadline_s = time.monotonic() + timeout_s
+                deadline_s = DEBUGGER_CLOCK.monotonic_s() + timeout_s
             else:
                 return
 
@@ -119,4 +120,4 @@ def _stays_in_real_time(lease_id: int, store: EtcdStore, lessor: Lessor) -> bool
 
 
 def _system_ms() -> int:
-    return time.time_ns() // 1_000_000
+    return time.time_ns() // 1_000_000 - int(DEBUGGER_CLOCK.paused_s() * 1000)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -28,6 +28,7 @@ from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.authorizer import Authorizer
+from quorate.objects.debugging import DEBUGGER_CLOCK, PausableLoop
 from quorate.objects.model.clock import to_datetime
 from quorate.objects.model.loader import UserCode
 from quorate.objects.worker.environment import real_environment
@@ -89,6 +90,7 @@ class Server:
         objects: Sequence[object] = (),
         activities: Mapping[Callable[..., Any], Callable[..., Any]] | None = None,
         capture_outbound: bool = True,
+        start_time: datetime | None = None,
         settings: Mapping[str, Any] | None = None,
     ) -> None:
         """Configure the server. Call `start`, or use `with` or `async with`, to run it.
@@ -101,20 +103,24 @@ class Server:
             consul_port: Port for Consul clients. 0 picks a free port.
             dns_port: Port for DNS queries about Consul services. 0 picks a free port.
             objects: Object classes and transactions to serve, as with `quorate serve`. They run in this process, so a
-                method that never returns blocks the server.
+                method that never returns blocks the server. A `breakpoint()` in them stops the timeouts, and a
+                `CallFailed` has their exception as its `__cause__`.
             activities: Functions to run in place of activities, such as `{charge: fake}`. See `replace_activity`.
             capture_outbound: Whether the HTTP requests that objects schedule are recorded in `outbound` instead of
                 being sent.
+            start_time: The time from which the server's clock runs, with a time zone and in the years 1971 to 2150.
+                `None` uses the system's time.
             settings: Values for the `[etcd]`, `[zookeeper]`, `[consul]`, `[objects]` and `[outbound]` by name, such as
                 `{"zookeeper.max_session_timeout_ms": 90_000}`.
 
         Raises:
-            ValueError: A setting is invalid, or an activity to replace is not served.
+            ValueError: A setting or `start_time` is invalid, or an activity to replace is not served.
         """
         self._settings = _read_settings(settings or {})
         self._code = UserCode(objects) if objects else None
         self._objects_address = Address(HOST, 0)
-        self._clock = ServerClock()
+        self._clock = ServerClock(None if start_time is None else _start_ms(start_time))
+        self._debugging = ExitStack()
         self._is_advancing = False
         self._outbound = Outbound(self.now) if capture_outbound else None
         self._data_dir = None if data_dir is None else Path(data_dir).absolute()
@@ -219,8 +225,10 @@ class Server:
         """
         if self._thread is not None:
             raise RuntimeError("the server is already running")
-        self._thread = LoopThread("quorate-testing", asyncio.SelectorEventLoop)
+        self._thread = LoopThread("quorate-testing", PausableLoop)
         try:
+            if self._code is not None:
+                self._debugging.enter_context(DEBUGGER_CLOCK.watching())
             # The kernel would choose ephemeral ports, which any other socket may get while the server is stopped.
             self._ports = {name: port or self._reservation.take_block(1) for name, port in self._ports.items()}
             if self._code is not None:
@@ -241,7 +249,8 @@ class Server:
             try:
                 thread.call(self._stop())
             finally:
-                thread.close()
+                with self._debugging:
+                    thread.close()
             if self._outbound is not None:
                 self._outbound._raise_error()
 
@@ -341,7 +350,7 @@ class Server:
             environment = NodeEnvironment(
                 self._disk,
                 self._clock.now_ms,
-                time.monotonic,
+                DEBUGGER_CLOCK.monotonic_s,
                 random.SystemRandom(),
                 os.getpid(),
                 monitor_loop_lag=False,
@@ -377,7 +386,7 @@ class Server:
             environment = replace(environment, post=self._outbound._capture)
         settings = self._settings.service_configs["objects"]
         assert isinstance(settings, ObjectsConfig)
-        service = make_service(lambda: InlineWorker(code, environment), HttpListener, settings)
+        service = make_service(lambda: InlineWorker(code, environment, keeps_exceptions=True), HttpListener, settings)
         return [HostedService(SERVICES["objects"].group_id, service, *self._objects_address)]
 
     def _make_config(self) -> NodeConfig:
@@ -455,6 +464,15 @@ class Server:
             self._close_task = None
             if isinstance(self._disk, PosixDisk):
                 self._disk.close()
+
+
+def _start_ms(start_time: object) -> int:
+    if not isinstance(start_time, datetime) or start_time.utcoffset() is None or not 1971 <= start_time.year <= 2150:
+        raise ValueError(
+            f"start_time={start_time!r}: expected a datetime with a time zone in the years 1971 to 2150, such as "
+            "datetime(2030, 1, 1, tzinfo=UTC)"
+        )
+    return round(start_time.timestamp() * 1000)
 
 
 def _read_settings(settings: Mapping[str, Any]) -> NodeConfig:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from quorate.cli.common.errors import EXIT_CORRUPT_DATA, EXIT_INVALID_CONFIG
+from quorate.cli.run.tracebacks import FailureReader
 from quorate.common.backoff import Backoff
 
 STOP_GRACE_S = 10.0
@@ -29,8 +30,8 @@ MAX_LOG_BYTES = 16 << 20
 """A log that exceeds this size is trimmed to `RETAINED_BYTES`."""
 RETAINED_BYTES = 4 << 20
 LOG_TAIL_LINES = 5
-LOG_CHECK_INTERVAL_S = 10.0
-"""The interval between checks of the size of the node logs."""
+LOG_CHECK_INTERVAL_S = 0.25
+"""The interval between checks of the node logs for their size and for failures of user code."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,27 +160,34 @@ class Supervisor:
         self.nodes = tuple(NodeProcess(command, self._read_end, restart, report) for command in commands)
         self._report = report
         self._stopping = asyncio.Event()
+        self._failures = {command.log: FailureReader(command.node, command.log) for command in commands}
 
     async def run(self) -> bool:
         """Run until every node has stopped permanently.
 
         Return whether `stop` was called and no node had to be killed.
         """
-        trim_task = asyncio.create_task(self._trim_logs_periodically())
+        log_task = asyncio.create_task(self._follow_logs())
         try:
             await asyncio.gather(*(node.run(self._stopping) for node in self.nodes))
         finally:
-            trim_task.cancel()
+            log_task.cancel()
+            self._check_logs()
             os.close(self._write_end)
             os.close(self._read_end)
         return self._stopping.is_set() and not any(node.killed for node in self.nodes)
 
-    async def _trim_logs_periodically(self) -> None:
+    async def _follow_logs(self) -> None:
         while True:
             await asyncio.sleep(LOG_CHECK_INTERVAL_S)
-            for node in self.nodes:
-                with contextlib.suppress(OSError):  # the file may not exist yet
-                    trim_log(node.command.log)
+            self._check_logs()
+
+    def _check_logs(self) -> None:
+        for log, failures in self._failures.items():
+            with contextlib.suppress(OSError):  # the file may not exist yet
+                for failure in failures.read():
+                    self._report(failure)
+                trim_log(log)
 
     @property
     def is_stopping(self) -> bool:

@@ -28,6 +28,7 @@ from quorate.errors import (
 )
 from quorate.net.http1.client import ClientResponse
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
+from quorate.objects.debugging import find_exception
 from quorate.objects.model.reflection import decode_custom_type
 from quorate.objects.protocol.task_info import TASK_NOT_FOUND
 
@@ -54,6 +55,8 @@ class ProblemBody(msgspec.Struct):
     error: str = ""
     arguments: list[Any] = []
     attributes: dict[str, msgspec.Raw] = {}
+    exception_id: str = ""
+    """Set only by `quorate.Server`. See `quorate.objects.debugging`."""
     now_ms: int = 0
     shard: int | None = None
     recorded: bool = False
@@ -92,7 +95,10 @@ def error_from_problem(problem: ProblemBody) -> QuorateError:
     if problem.code == "not_found" and problem.error == TASK_NOT_FOUND:
         return TaskNotFound(problem.detail)
     if problem.code != "object_error":
-        return ERROR_TYPES_BY_CODE.get(problem.code, InvalidCommand)(problem.detail)
+        failure = ERROR_TYPES_BY_CODE.get(problem.code, InvalidCommand)(problem.detail)
+        if (original := find_exception(problem.exception_id)) is not None:
+            failure.__cause__ = original
+        return failure
     for error_type in _all_subclasses(ObjectError):
         if error_type.__name__ == problem.error:
             error = _rebuild_error(error_type, problem.arguments)

@@ -23,7 +23,14 @@ import msgspec
 
 from quorate.client.objects.batcher import MAX_BATCHED_BYTES, Batch, Batcher
 from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
-from quorate.client.objects.node_pool import MAJORITY_LEVELS, REQUIRE_LEADER, EventualConsistency, NodePool, ObjectsNode
+from quorate.client.objects.node_pool import (
+    MAJORITY_LEVELS,
+    REQUIRE_LEADER,
+    EventualConsistency,
+    NodePool,
+    ObjectsNode,
+    next_node,
+)
 from quorate.client.objects.retry_state import NextStep, RetryState
 from quorate.client.objects.tracing import traced, with_trace_headers
 from quorate.client.shared.causal_session import CausalSession
@@ -39,6 +46,7 @@ from quorate.errors import (
 from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
 from quorate.net.http1.client import ClientResponse, was_sent
 from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation, track_service
+from quorate.objects.debugging import DEBUGGER_CLOCK
 from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, SESSION_TOO_LARGE
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
@@ -145,13 +153,13 @@ class RequestSender:
         if self._nodes.is_closed:
             raise ClientClosed("the client is closed")
         loop = asyncio.get_running_loop()
-        deadline_s, attempts, needs_leader = loop.time() + self._timeout_s, 0, start_index is None
+        deadline_s, attempts, needs_leader = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s, 0, start_index is None
         request = _Request(method, path, key, body, own_key)
         request.id, retries = own_key or self._new_request_id(request), request.retries
         rotation = NodeRotation(self._nodes.failover, needs_leader=needs_leader)
         outage: QuorateError | None = None
         slot = request.slot() if self._nodes.slots else None
-        node = self._nodes.choose(slot, start_index) or await rotation.next_node(deadline_s)
+        node = self._nodes.choose(slot, start_index) or await next_node(rotation, deadline_s)
         while node is not None:
             attempts += 1
             try:
@@ -161,7 +169,9 @@ class RequestSender:
                     part = BatchedRequest("GET" if method == "GET" else "POST", path, request.id, body.decode())
                     response = await self._batcher.add(shared, part, deadline_s)
                 if response is None:
-                    own = self._attempt_headers(deadline_s - loop.time(), attempts, needs_leader, retries.is_in_doubt)
+                    own = self._attempt_headers(
+                        deadline_s - DEBUGGER_CLOCK.loop_time_s(), attempts, needs_leader, retries.is_in_doubt
+                    )
                     own |= {"idempotency-key": request.id, **headers} if request.id else headers
                     response = await self._send(
                         node, method, path, with_trace_headers(own), body, deadline_s, needs_leader
@@ -186,7 +196,7 @@ class RequestSender:
                     if slot is not None and attempts == 1:
                         self._nodes.slots.on_unavailable(slot)
             # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
-            node = await rotation.next_node(deadline_s - self._margin_s)
+            node = await next_node(rotation, deadline_s - self._margin_s)
         last_error = _unavailable(outage, rotation)
         if retries.is_in_doubt:
             raise request.unknown_outcome(f"no response within {self._timeout_s:g} s", last_error) from last_error
@@ -217,7 +227,7 @@ class RequestSender:
 
     def _send_batch(self, batch: Batch) -> Awaitable[ClientResponse]:
         node, needs_leader, in_doubt, shared_headers = batch.key
-        remaining_s = batch.deadline_s - asyncio.get_running_loop().time()
+        remaining_s = batch.deadline_s - DEBUGGER_CLOCK.loop_time_s()
         headers = self._attempt_headers(remaining_s, 1, needs_leader, in_doubt) | dict(shared_headers)
         body = msgspec.json.encode(batch.requests)
         return self._send(
@@ -254,7 +264,7 @@ class RequestSender:
         if self._nodes.is_closed:
             raise ClientClosed("the client is closed")
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + self._timeout_s
+        deadline_s = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s
         level, slot, session = level or self._eventual_level, key_slot(key) if key else None, self._causal_session
         headers = {**self._nodes.auth_headers, "content-type": "application/json", "quorate-consistency": level}
         if level == "session" or (self._eventual_level == "session" and level in ("quorum", "all")):
@@ -265,12 +275,14 @@ class RequestSender:
         outage: QuorateError | None = None
         node = first = self._nodes.choose_eventual(slot, level)
         if node is None or (method != "GET" and not await self._may_receive_write(node)):
-            node = await rotation.next_node(deadline_s)
+            node = await next_node(rotation, deadline_s)
         while node is not None:
             attempts += 1
             try:
                 # A node on the minority side may wait for replicas until its timeout, so leave time for the others.
-                node_timeout_s = (deadline_s - loop.time() - self._margin_s) / (2 if attempts < len(self._nodes) else 1)
+                node_timeout_s = (deadline_s - DEBUGGER_CLOCK.loop_time_s() - self._margin_s) / (
+                    2 if attempts < len(self._nodes) else 1
+                )
                 headers["quorate-timeout"] = f"{min(max(node_timeout_s, 0), MAX_TIMEOUT_S):.3f}"
                 response = await self._send(
                     node, method, path, with_trace_headers(headers), body, deadline_s, needs_majority, session
@@ -298,7 +310,7 @@ class RequestSender:
                 rotation.on_refusal(node, problem.code)
                 if problem.error == DISK_FULL and rotation.stays_full(node):
                     break
-            node = await rotation.next_node(deadline_s - self._margin_s)
+            node = await next_node(rotation, deadline_s - self._margin_s)
         raise _unavailable(outage, rotation)
 
     async def _may_receive_write(self, node: ObjectsNode) -> bool:
@@ -328,7 +340,7 @@ class RequestSender:
         can_repeat = session is None or method == "GET"
         self._in_flight += 1
         try:
-            async with asyncio.timeout_at(deadline_s):
+            async with DEBUGGER_CLOCK.timeout_at(deadline_s):
                 with self._nodes.failover.attempt(node, can_repeat=can_repeat, needs_leader=needs_leader):
                     request = node.client.request(method, path, headers, body, on_data)
                     response = await track_service(self._nodes.failover, node, request)

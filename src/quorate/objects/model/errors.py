@@ -13,6 +13,7 @@ import msgspec
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
+from quorate.objects.debugging import KEEPS_EXCEPTIONS, keep_exception
 from quorate.objects.model.base import InvalidSchedule, UnsupportedOperation
 from quorate.objects.model.pydantic_json import encode_finite, encode_result
 from quorate.objects.model.reflection import NewerSchema, ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
@@ -38,6 +39,13 @@ def problem_from_exception(error: BaseException, label: str) -> Problem:
     Only an `ObjectError` is meant for callers. The message and traceback of any other exception may contain secrets, so
     they go to the log only.
     """
+    problem = _describe_exception(error, label)
+    if problem.code == "failed" and KEEPS_EXCEPTIONS.get():
+        return msgspec.structs.replace(problem, details=msgspec.json.encode({"exception_id": keep_exception(error)}))
+    return problem
+
+
+def _describe_exception(error: BaseException, label: str) -> Problem:
     name = type(error).__name__
     if isinstance(error, ObjectError):
         codes = {ObjectNotFound: "not_found", ObjectExists: "exists"}

@@ -16,6 +16,7 @@ from queue import SimpleQueue
 from typing import Any, Final, TypeAlias, TypeVar, TypeVarTuple
 
 from quorate.common.runtime.loop_thread import LoopThread
+from quorate.objects.debugging import PausableLoop
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -91,7 +92,7 @@ class ActivityThreads:
                 loop_thread.close(timeout_s=CLOSE_TIMEOUT_S)
 
 
-class _ActivityLoop(asyncio.SelectorEventLoop):
+class _ActivityLoop(PausableLoop):
     """The event loop of async activities. It records their `BUSY_THREADS`, and does not limit the number of threads.
 
     With asyncio's small pool, a few hung calls of `to_thread` would block all others, and every DNS lookup.
