@@ -26,6 +26,7 @@ from kombu.exceptions import OperationalError
 
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.sync_client import Client
+from quorate.common.duration import to_seconds
 from quorate.errors import LockLost, NotAcquired, QuorateError
 
 logger = logging.getLogger(__name__)
@@ -58,7 +59,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
 
     def __init__(self, app: Celery, *args: Any, **kwargs: Any) -> None:
         self._name = app.conf.get("quorate_beat_name") or app.main or "celery"
-        self._lease_s = app.conf.get("quorate_beat_lease", DEFAULT_LEASE_S)
+        self._lease_s = to_seconds(app.conf.get("quorate_beat_lease", DEFAULT_LEASE_S))
         if not isinstance(self._lease_s, int | float) or not self._lease_s >= MIN_LEASE_S:
             raise ValueError(f"quorate_beat_lease={self._lease_s!r}: expected at least {MIN_LEASE_S} seconds")
         self._prefix = recipe_prefix("celery-beat", self._name).decode()

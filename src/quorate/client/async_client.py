@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from quorate.client.cron import AsyncCron
-from quorate.client.kv.expiry import Duration, to_seconds
 from quorate.client.kv.keys import AsyncKVClient
 from quorate.client.recipes.barrier import AsyncBarrier
 from quorate.client.recipes.config import AsyncConfig
@@ -22,6 +21,7 @@ from quorate.client.recipes.rwlock import AsyncReadWriteLock
 from quorate.client.recipes.semaphore import AsyncSemaphore
 from quorate.client.shared.values import Value
 from quorate.common.cron import CronSchedule
+from quorate.common.duration import Duration, to_seconds
 
 DEFAULT_TTL_S: Final = 10.0
 
@@ -50,7 +50,7 @@ class AsyncClient(AsyncKVClient):
 
     # --- recipes -----------------------------------------------------------------------------
 
-    def lock(self, name: str, *, ttl: float = DEFAULT_TTL_S, timeout: float | None = None) -> AsyncLock:
+    def lock(self, name: str, *, ttl: Duration = DEFAULT_TTL_S, timeout: Duration | None = None) -> AsyncLock:
         """Return a distributed lock. Use it as a context manager or a decorator, or call `acquire` and `release`.
 
         Waiters acquire the lock in FIFO order, and each holder gets a fencing token.
@@ -63,7 +63,7 @@ class AsyncClient(AsyncKVClient):
         Returns:
             A lock that is not acquired yet.
         """
-        return AsyncLock(self._context, name, ttl, timeout)
+        return AsyncLock(self._context, name, to_seconds(ttl), to_seconds(timeout))
 
     def counter(self, name: str) -> AsyncCounter:
         """Return a distributed counter, whose initial value is 0.
@@ -73,7 +73,9 @@ class AsyncClient(AsyncKVClient):
         """
         return AsyncCounter(self._context, name)
 
-    def rwlock(self, name: str, *, ttl: float = DEFAULT_TTL_S, timeout: float | None = None) -> AsyncReadWriteLock:
+    def rwlock(
+        self, name: str, *, ttl: Duration = DEFAULT_TTL_S, timeout: Duration | None = None
+    ) -> AsyncReadWriteLock:
         """Return a distributed read-write lock, which admits either many readers or one writer.
 
         Args:
@@ -81,10 +83,10 @@ class AsyncClient(AsyncKVClient):
             ttl: Seconds until the lock is released if this process stops responding.
             timeout: Seconds to wait for the lock before `NotAcquired` is raised. `None` waits forever; 0 tries once.
         """
-        return AsyncReadWriteLock(self._context, name, ttl, timeout)
+        return AsyncReadWriteLock(self._context, name, to_seconds(ttl), to_seconds(timeout))
 
     def semaphore(
-        self, name: str, *, limit: int, ttl: float = DEFAULT_TTL_S, timeout: float | None = None
+        self, name: str, *, limit: int, ttl: Duration = DEFAULT_TTL_S, timeout: Duration | None = None
     ) -> AsyncSemaphore:
         """Return a distributed semaphore, which admits at most `limit` holders at a time.
 
@@ -97,10 +99,10 @@ class AsyncClient(AsyncKVClient):
         Raises:
             ValueError: `limit` is less than 1.
         """
-        return AsyncSemaphore(self._context, name, limit, ttl, timeout)
+        return AsyncSemaphore(self._context, name, limit, to_seconds(ttl), to_seconds(timeout))
 
     def election(
-        self, name: str, *, value: Value = None, ttl: float = DEFAULT_TTL_S, timeout: float | None = None
+        self, name: str, *, value: Value = None, ttl: Duration = DEFAULT_TTL_S, timeout: Duration | None = None
     ) -> AsyncElection:
         """Return a leader election.
 
@@ -114,7 +116,7 @@ class AsyncClient(AsyncKVClient):
             ttl: Seconds until the leadership ends if this process stops responding.
             timeout: Seconds to campaign before `NotAcquired` is raised. `None` waits forever; 0 tries once.
         """
-        return AsyncElection(self._context, name, value, ttl, timeout)
+        return AsyncElection(self._context, name, value, to_seconds(ttl), to_seconds(timeout))
 
     def cron(
         self,
@@ -123,8 +125,8 @@ class AsyncClient(AsyncKVClient):
         *,
         timezone: str = "UTC",
         attempts: int = 5,
-        ttl: float = DEFAULT_TTL_S,
-        timeout: float | None = None,
+        ttl: Duration = DEFAULT_TTL_S,
+        timeout: Duration | None = None,
     ) -> AsyncCron:
         """Return a cron schedule that several processes share. Its `with` block waits until this client gets a run.
 
@@ -141,7 +143,9 @@ class AsyncClient(AsyncKVClient):
         Raises:
             ValueError: The expression or the time zone is invalid, or `attempts` is less than 1.
         """
-        return AsyncCron(self._context, name, CronSchedule(expression, timezone), attempts, ttl, timeout)
+        return AsyncCron(
+            self._context, name, CronSchedule(expression, timezone), attempts, to_seconds(ttl), to_seconds(timeout)
+        )
 
     def barrier(self, name: str) -> AsyncBarrier:
         """Return a distributed barrier, which blocks its waiters while it is closed. Any client can open or close it.
@@ -152,7 +156,7 @@ class AsyncClient(AsyncKVClient):
         return AsyncBarrier(self._context, name)
 
     def double_barrier(
-        self, name: str, *, count: int, ttl: float = DEFAULT_TTL_S, timeout: float | None = None
+        self, name: str, *, count: int, ttl: Duration = DEFAULT_TTL_S, timeout: Duration | None = None
     ) -> AsyncDoubleBarrier:
         """Return a double barrier, whose participants enter a `with` block together and leave it together.
 
@@ -166,10 +170,10 @@ class AsyncClient(AsyncKVClient):
         Raises:
             ValueError: `count` is less than 1.
         """
-        return AsyncDoubleBarrier(self._context, name, count, ttl, timeout)
+        return AsyncDoubleBarrier(self._context, name, count, to_seconds(ttl), to_seconds(timeout))
 
     def register(
-        self, service: str, /, *, address: str, ttl: float = DEFAULT_TTL_S, **details: Any
+        self, service: str, /, *, address: str, ttl: Duration = DEFAULT_TTL_S, **details: Any
     ) -> AsyncRegistration:
         """Return a registration that lists this process as an instance of a service during its `with` block.
 
@@ -179,7 +183,7 @@ class AsyncClient(AsyncKVClient):
             ttl: Seconds until the instance is removed if this process stops responding.
             **details: JSON-serializable metadata, which callers see in `Instance.details`.
         """
-        return AsyncRegistration(self._context, service, address, details, ttl)
+        return AsyncRegistration(self._context, service, address, details, to_seconds(ttl))
 
     def service(self, name: str) -> AsyncService:
         """Return a view of a service's registered instances.
@@ -196,7 +200,7 @@ class AsyncClient(AsyncKVClient):
         self,
         name: str,
         *,
-        ttl: float = DEFAULT_TTL_S,
+        ttl: Duration = DEFAULT_TTL_S,
         attempts: int = 5,
         retry_after: Duration = 0.0,
         retry_backoff: Duration = 0.0,
@@ -225,9 +229,9 @@ class AsyncClient(AsyncKVClient):
         retries = RetryPolicy(
             attempts, to_seconds(retry_after), to_seconds(retry_backoff), to_seconds(retry_backoff_max), retry_jitter
         )
-        return AsyncQueue(self._context, name, ttl, retries)
+        return AsyncQueue(self._context, name, to_seconds(ttl), retries)
 
-    def limiter(self, name: str, *, limit: int, per: float) -> AsyncLimiter:
+    def limiter(self, name: str, *, limit: int, per: Duration) -> AsyncLimiter:
         """Return a sliding-window rate limiter that is shared by all clients.
 
         Args:
@@ -238,7 +242,7 @@ class AsyncClient(AsyncKVClient):
         Raises:
             ValueError: `limit` is less than 1, or `per` is not a positive, finite number.
         """
-        return AsyncLimiter(self._context, name, limit, per)
+        return AsyncLimiter(self._context, name, limit, to_seconds(per))
 
     def config(
         self,

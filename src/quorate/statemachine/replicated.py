@@ -13,12 +13,14 @@ import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from types import MappingProxyType, TracebackType
 from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, Self, TypeAlias, TypeVar
 
 import msgspec
 
+from quorate.common.duration import Duration, to_milliseconds, to_seconds
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.security.ip_addresses import is_loopback
 from quorate.consensus.api.replica import Leadership, Role
@@ -183,10 +185,11 @@ class AsyncReplicated(Generic[M]):
         tls: tuple[str | os.PathLike[str], str | os.PathLike[str], str | os.PathLike[str]] | None = None,
         secret_file: str | os.PathLike[str] | None = None,
         insecure: bool = False,
-        election_timeout_ms: int = 300,
+        election_timeout_ms: int | timedelta = 300,
         max_command_bytes: int = 1 << 20,
         snapshot_threshold_bytes: int = 64 << 20,
     ) -> None:
+        election_timeout_ms = to_milliseconds(election_timeout_ms)
         self._definition = MachineDefinition(factory)
         if protocol not in PROTOCOLS:
             raise CannotStart(f"unknown protocol {protocol!r}: use one of {', '.join(PROTOCOLS)}")
@@ -425,7 +428,7 @@ class AsyncReplicated(Generic[M]):
         return run_query(machine, function, *args, **kwargs)  # type: ignore[no-any-return]
 
     def reader(
-        self, consistency: Consistency = "strong", *, max_age: float | None = None, token: int = 0
+        self, consistency: Consistency = "strong", *, max_age: Duration | None = None, token: int = 0
     ) -> StateMachineReader[M]:
         """Return a reader whose queries can trade freshness for speed. Most weaker reads need no network round trip.
 
@@ -445,7 +448,7 @@ class AsyncReplicated(Generic[M]):
             count = await reader.query(Stock.count, "apples")
             ```
         """
-        return StateMachineReader(self._read, consistency, max_age, token)
+        return StateMachineReader(self._read, consistency, to_seconds(max_age), token)
 
     async def _read(self, options: ReadOptions) -> tuple[M, ReadInfo]:
         """Wait until the state machine satisfies `options`, and return it. Raises `Refused` or `NodeStopped`.

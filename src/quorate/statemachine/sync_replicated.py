@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
+from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import NodeStopped
 from quorate.statemachine.base import StateMachine
@@ -98,7 +99,7 @@ class Replicated(Generic[M]):
         """
         return self._run_blocking(self._node.query(function, *args, **kwargs))
 
-    def wait_ready(self, timeout: float | None = None) -> None:
+    def wait_ready(self, timeout: Duration | None = None) -> None:
         """Block until the cluster has formed and this node knows the leader.
 
         Args:
@@ -108,7 +109,7 @@ class Replicated(Generic[M]):
             TimeoutError: The node was not ready in time.
             NodeStopped: The node is not running.
         """
-        self._run_blocking(asyncio.wait_for(self._node.wait_ready(), timeout))
+        self._run_blocking(asyncio.wait_for(self._node.wait_ready(), to_seconds(timeout)))
 
     @property
     def leader(self) -> int | None:

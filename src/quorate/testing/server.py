@@ -8,13 +8,14 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
 from quorate.client.shared.session import mark_expired
+from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import CannotStart, NodeStopped
@@ -272,7 +273,7 @@ class Server:
         """Return the server's time in UTC, which is also what `quorate.now` returns in its objects."""
         return to_datetime(self._clock.now_ms())
 
-    def advance_time(self, duration: float | timedelta, *, timeout: float = 30) -> None:
+    def advance_time(self, duration: Duration, *, timeout: Duration = 30) -> None:
         """Move the server's clock forward, and wait until the tasks that become due have finished.
 
         Tasks run in the order of their due times, including retries and the tasks that they schedule. Each one sees its
@@ -301,14 +302,14 @@ class Server:
             RuntimeError: Time is already being advanced, or the caller is an object's method.
             NodeStopped: The server is not running or has failed.
         """
-        duration_s = duration.total_seconds() if isinstance(duration, timedelta) else duration
+        duration_s = to_seconds(duration)
         if not 0 <= duration_s <= MAX_ADVANCE_S:
             raise ValueError(f"advance_time({duration!r}): the duration must be between 0 and 100 years")
         if self._thread is None:
             raise NodeStopped("the server is not running")
         if self._thread.is_current:
             raise RuntimeError("advance_time cannot be called from a method or transaction")
-        self._thread.call(self._advance_time(round(duration_s * 1000), timeout))
+        self._thread.call(self._advance_time(round(duration_s * 1000), to_seconds(timeout)))
         if self._outbound is not None:
             self._outbound._raise_error()
 

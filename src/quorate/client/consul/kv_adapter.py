@@ -19,6 +19,7 @@ from typing import Any, Final, NoReturn, Self
 from urllib.parse import quote, urlsplit
 
 from quorate.client.shared.values import Change, Entry, Value, encode_value
+from quorate.common.duration import Duration
 from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import Conflict, OutcomeUnknown, Refused, Unavailable
 from quorate.net.failover import Failover
@@ -158,7 +159,7 @@ class ConsulKVClient:
                 if entry.revision != previous.get(entry.key):
                     yield Change(entry.key, entry, entry.revision)
 
-    def lock(self, name: str, *, ttl: float, timeout: float | None = None) -> NoReturn:
+    def lock(self, name: str, *, ttl: Duration, timeout: Duration | None = None) -> NoReturn:
         """Raise `Refused`. Consul's locks have no queue of waiters, and their sessions outlive the TTL."""
         raise Refused("locks are not available through the Consul API")
 

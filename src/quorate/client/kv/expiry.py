@@ -13,30 +13,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from datetime import timedelta
 from math import ceil
-from typing import Final, TypeAlias
+from typing import Final
 
 from quorate.client.shared.batcher import Batcher
 from quorate.client.shared.context import SESSION_TTL_S, ClientContext
 from quorate.client.shared.exactly_once import CommitResult, SessionEnded
+from quorate.common.duration import Duration, to_seconds
 from quorate.errors import OutcomeUnknown, Unavailable
 from quorate.net.wire.etcd import copying
 from quorate.net.wire.etcd.etcd_pb2 import Compare, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp
-
-Duration: TypeAlias = float | timedelta
-"""A number of seconds, or a `timedelta`."""
 
 MAX_TTL_S: Final = 8_000_000_000
 """Leaves room for the sharing time below etcd's limit of 9,000,000,000 seconds."""
 MAX_SHARING_S: Final = 60
 MAX_WRITES_PER_LEASE: Final = 1000
 """The server deletes all keys of a lease in one step, which must stay short."""
-
-
-def to_seconds(duration: Duration) -> float:
-    """Convert a `timedelta` to seconds, and return a number unchanged."""
-    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 def whole_seconds(name: str, duration: Duration) -> int:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final, Self, Unpack
 
 from quorate.client.etcd.errors import NotExecuted
-from quorate.client.kv.expiry import Duration, expiry_leases, whole_seconds
+from quorate.client.kv.expiry import expiry_leases, whole_seconds
 from quorate.client.kv.lease import AsyncLease, LeaseLike
 from quorate.client.kv.transaction import AsyncKVTransaction
 from quorate.client.kv.watch import AsyncWatch
@@ -20,6 +20,7 @@ from quorate.client.shared.config import (
 )
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end
+from quorate.common.duration import Duration, to_seconds
 from quorate.errors import Compacted, Conflict
 from quorate.net.wire.etcd import copying
 from quorate.net.wire.etcd.errors import EtcdError
@@ -339,7 +340,7 @@ class AsyncKVClient:
         """
         return AsyncKVTransaction(self._context)
 
-    def lease(self, ttl: float) -> AsyncLease:
+    def lease(self, ttl: Duration) -> AsyncLease:
         """Return a lease, which the client keeps alive during its `with` block.
 
         Keys that are written with the lease are deleted when the block ends.
@@ -347,7 +348,7 @@ class AsyncKVClient:
         Args:
             ttl: Seconds until the keys are deleted if this process stops responding.
         """
-        return AsyncLease(self._context, ttl)
+        return AsyncLease(self._context, to_seconds(ttl))
 
 
 def _compare_unchanged(entry: Entry) -> Compare:

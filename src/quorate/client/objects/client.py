@@ -44,6 +44,7 @@ from quorate.client.shared.config import (
     tls_context,
 )
 from quorate.client.shared.tls import require_picklable
+from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import (
     InvalidCommand,
@@ -72,7 +73,7 @@ ADDRESS_ENV_VAR: Final = "QUORATE_OBJECTS_URL"
 class ObjectsOptions(TypedDict, total=False):
     """The keyword options of the replicated-object clients `Objects` and `AsyncObjects`."""
 
-    timeout: float
+    timeout: Duration
     """Seconds that a call may take, including retries. Defaults to 10."""
     eventual_consistency: EventualConsistency
     """The default level of reads and writes of `EventualObject` classes. Other classes ignore it.
@@ -153,7 +154,7 @@ class AsyncObjects:
         self._nodes = NodePool(
             urls, tls, auth_headers, options.get("random") or SystemRandom(), self._create_http_client
         )
-        self._timeout_s = options.get("timeout", 10.0)
+        self._timeout_s = to_seconds(options.get("timeout", 10.0))
         self._sender = RequestSender(
             self._nodes,
             self._timeout_s,
@@ -306,7 +307,7 @@ class AsyncObjects:
         return AsyncKeyedRequest(self, _validate_own_key(idempotency_key))
 
     async def get(
-        self, cls: type[O], key: str, *, consistency: Consistency | None = None, max_age: float | None = None
+        self, cls: type[O], key: str, *, consistency: Consistency | None = None, max_age: Duration | None = None
     ) -> O:
         """Read an object.
 
@@ -340,7 +341,7 @@ class AsyncObjects:
         prefix: str = "",
         limit: int | None = None,
         consistency: Consistency | None = None,
-        max_age: float | None = None,
+        max_age: Duration | None = None,
     ) -> AsyncIterator[Sequence[O]]:
         """Iterate over the objects of a class, or those that match a query, fetching one page at a time.
 
@@ -383,7 +384,7 @@ class AsyncObjects:
         prefix: str = "",
         limit: int | None = None,
         consistency: Consistency | None = None,
-        max_age: float | None = None,
+        max_age: Duration | None = None,
     ) -> AsyncIterator[O]:
         """Iterate over the objects of a class, as in `async for order in shop.list(Order, where={"status": "paid"})`.
 
@@ -574,9 +575,9 @@ class AsyncObjects:
         path: str,
         key: str,
         consistency: Consistency | None,
-        max_age: float | None,
+        max_age: Duration | None,
     ) -> ClientResponse:
-        level = consistency if max_age is None else f"bounded; max-age={max_age:g}"
+        level = consistency if max_age is None else f"bounded; max-age={to_seconds(max_age):g}"
         if object_type_of(cls).is_eventual:
             return await self._sender.request_eventual("GET", path, key, level, b"")
         return await self._sender.read(path, key, level or "strong")

@@ -14,6 +14,7 @@ from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.prefix_cache import wait_for_prefix
+from quorate.common.duration import Duration, to_seconds
 from quorate.errors import NotAcquired
 from quorate.net.wire.etcd.etcd_pb2 import DeleteRangeRequest, PutRequest, RequestOp
 
@@ -57,7 +58,7 @@ class AsyncBarrier:
         """
         await self._context.commit([RequestOp(request_delete_range=DeleteRangeRequest(key=self._key))])
 
-    async def wait(self, timeout: float | None = None) -> bool:
+    async def wait(self, timeout: Duration | None = None) -> bool:
         """Wait until the barrier is open.
 
         Args:
@@ -70,6 +71,7 @@ class AsyncBarrier:
             NotAcquired: The barrier was still closed after the timeout. This is also a `TimeoutError`.
             Unavailable: The cluster did not respond.
         """
+        timeout = to_seconds(timeout)
         try:
             await wait_for_prefix(self._context.etcd, self._prefix, lambda keys: not keys, timeout)
             return True

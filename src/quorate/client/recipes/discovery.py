@@ -33,6 +33,7 @@ from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
 from quorate.client.shared.values import decode_key, encode_value, prefix_range_end
+from quorate.common.duration import Duration, to_seconds
 from quorate.errors import ClientClosed, NotAcquired, OutcomeUnknown, QuorateError, Refused
 from quorate.net.wire.etcd.etcd_pb2 import RangeRequest
 
@@ -292,7 +293,7 @@ class AsyncService:
         )
         return self._parse_instances({item.key: item for item in response.kvs})
 
-    async def pick(self, timeout: float = 0) -> Instance:
+    async def pick(self, timeout: Duration = 0) -> Instance:
         """Return a random instance.
 
         Args:
@@ -306,7 +307,10 @@ class AsyncService:
         if not instances:
             try:
                 keys = await wait_for_prefix(
-                    self._context.etcd, self._prefix, lambda keys: bool(self._parse_instances(keys)), timeout
+                    self._context.etcd,
+                    self._prefix,
+                    lambda keys: bool(self._parse_instances(keys)),
+                    to_seconds(timeout),
                 )
             except TimeoutError:
                 raise NotAcquired(f"service {self._name!r} has no instance") from None

@@ -31,6 +31,7 @@ from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key, encode_value
+from quorate.common.duration import Duration, to_seconds
 from quorate.errors import NotAcquired
 from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
@@ -155,7 +156,7 @@ class AsyncDoubleBarrier(AsyncBaseLock):
 
     enter = AsyncBaseLock.acquire
 
-    async def leave(self, timeout: float | None = None) -> None:
+    async def leave(self, timeout: Duration | None = None) -> None:
         """Leave the round, and wait until the other participants have left it too.
 
         Args:
@@ -167,6 +168,7 @@ class AsyncDoubleBarrier(AsyncBaseLock):
             RuntimeError: This participant is not in a round.
             Unavailable: The cluster did not respond.
         """
+        timeout = to_seconds(timeout)
         participant = self._claim
         await self.release()
         await self._wait_for_others(participant, self._timeout_s if timeout is None else timeout)
@@ -202,7 +204,7 @@ class DoubleBarrier(BaseLock[AsyncDoubleBarrier]):
 
     leave = blocking(AsyncDoubleBarrier.leave)
 
-    def enter(self, timeout: float | None = None) -> int:
+    def enter(self, timeout: Duration | None = None) -> int:
         """Block until enough participants have arrived to start a round. This is the same as `acquire`.
 
         Args:

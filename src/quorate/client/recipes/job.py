@@ -32,10 +32,10 @@ from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, curr
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.kv.expiry import Duration, to_seconds
 from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_prefix
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key, from_json_value, to_json_value
+from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import ClientClosed, LockLost, QuorateError
 from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest

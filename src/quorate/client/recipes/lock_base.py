@@ -35,6 +35,7 @@ from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key
 from quorate.client.shared.wait_timeout import wait_deadline
+from quorate.common.duration import Duration, to_seconds
 from quorate.errors import ClientClosed, LockLost, NotAcquired, Refused
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 
@@ -163,7 +164,7 @@ class AsyncBaseLock:
 
     # --- acquire and release -----------------------------------------------------------------
 
-    async def acquire(self, timeout: float | None = None) -> int:
+    async def acquire(self, timeout: Duration | None = None) -> int:
         """Wait until the lock is acquired.
 
         Args:
@@ -177,6 +178,7 @@ class AsyncBaseLock:
             Unavailable: The cluster did not respond. This is raised at most 2 seconds after the timeout.
             TypeError: `timeout` is a bool. Unlike `threading.Lock.acquire`, this method has no `blocking` parameter.
         """
+        timeout = to_seconds(timeout)
         if isinstance(timeout, bool):
             raise TypeError(
                 "acquire() takes a timeout in seconds, not a bool: pass 0 to try once, or None for the default timeout"
@@ -441,7 +443,7 @@ class BaseLock(SyncWrapper[H]):
         """
         self._wrapped.on_lost(callback)
 
-    def acquire(self, timeout: float | None = None) -> int:
+    def acquire(self, timeout: Duration | None = None) -> int:
         """Block until the lock is acquired. If a signal handler raises during the call, nothing stays acquired.
 
         Args:

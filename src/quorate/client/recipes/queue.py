@@ -40,7 +40,7 @@ from uuid import UUID
 from quorate.client.concurrency.handoff import AcquisitionHandoff
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.kv.expiry import Duration, whole_seconds
+from quorate.client.kv.expiry import whole_seconds
 from quorate.client.recipes.job import (
     AsyncJob,
     Job,
@@ -64,6 +64,7 @@ from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import decode_key, encode_key, prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
+from quorate.common.duration import Duration, to_seconds
 from quorate.errors import Conflict, OutcomeUnknown, QuorateError, Refused
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RequestOp, TxnRequest
 
@@ -256,7 +257,7 @@ class AsyncQueue:
 
     # --- taking ------------------------------------------------------------------------------
 
-    def get(self, timeout: float | None = None) -> JobRequest:
+    def get(self, timeout: Duration | None = None) -> JobRequest:
         """Take the next job, with either `async with queue.get() as job` or `job = await queue.get()`.
 
         Args:
@@ -271,8 +272,9 @@ class AsyncQueue:
         """
         return JobRequest(self, timeout)
 
-    async def next_job(self, timeout: float | None = None) -> AsyncJob:
+    async def next_job(self, timeout: Duration | None = None) -> AsyncJob:
         """Take the next job. This is the same as `await get(timeout)`, but is a coroutine function."""
+        timeout = to_seconds(timeout)
         operation = f"take a job from queue {self._name!r}"
         async with wait_deadline(timeout, operation, self._context.etcd.failover) as deadline_s:
             result = await self._consumer.take()
@@ -403,7 +405,7 @@ def _to_list(name: str, items: Iterable[Any]) -> list[Any]:
 class JobRequest:
     """The result of `AsyncQueue.get`, which takes a job when it is awaited or used in `async with`."""
 
-    def __init__(self, queue: AsyncQueue, timeout: float | None) -> None:
+    def __init__(self, queue: AsyncQueue, timeout: Duration | None) -> None:
         self._queue = queue
         self._timeout = timeout
         self._job: AsyncJob | None = None
@@ -472,7 +474,7 @@ class Queue(SyncWrapper[AsyncQueue]):
         dedup_ids = None if dedup_ids is None else _to_list("dedup_ids", dedup_ids)
         return self._put_many(values, priority=priority, delay=delay, dedup_ids=dedup_ids, dedup_window=dedup_window)
 
-    def get(self, timeout: float | None = None) -> Job:
+    def get(self, timeout: Duration | None = None) -> Job:
         """Take the next job, for example `with queue.get() as job`.
 
         Args:

@@ -12,6 +12,7 @@ from random import SystemRandom
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from quorate.client.shared.tls import ReloadingTlsContext, require_picklable
+from quorate.common.duration import Duration, to_seconds
 
 if TYPE_CHECKING:
     from quorate.common.runtime.random_source import RandomSource
@@ -61,7 +62,7 @@ class ClientOptions(TypedDict, total=False):
     """The name of an etcd user. Credentials in the URL take precedence."""
     password: str
     """The user's password."""
-    timeout: float
+    timeout: Duration
     """Seconds that a request may take. Defaults to 10. Waiting for a lock or a job has a separate timeout."""
     name: str
     """Identifies this client in lists of lock holders and waiters. Defaults to the host name and process ID."""
@@ -108,9 +109,8 @@ def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -
     if "random" in options and not name:
         name = f"client-{random.randrange(0, 1 << 32):08x}"
     wall_clock = options.get("wall_clock", time.time)
-    return ClientSettings(
-        tuple(endpoints), tls, user, password, validate_timeout(options.get("timeout", 10.0)), name, random, wall_clock
-    )
+    timeout_s = validate_timeout(to_seconds(options.get("timeout", 10.0)))
+    return ClientSettings(tuple(endpoints), tls, user, password, timeout_s, name, random, wall_clock)
 
 
 def _tls_files_from_environment() -> ClientOptions:
@@ -128,7 +128,7 @@ def _tls_files_from_environment() -> ClientOptions:
 def validate_timeout(timeout: float) -> float:
     """Return `timeout`, or raise `ValueError` now instead of letting the first call fail with a less helpful error."""
     if not isinstance(timeout, int | float) or not 0 <= timeout < 1e9:
-        raise ValueError(f"timeout={timeout!r}: expected a number of seconds")
+        raise ValueError(f"timeout={timeout!r}: expected a number of seconds, or a timedelta")
     return timeout
 
 

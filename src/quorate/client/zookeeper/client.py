@@ -19,6 +19,7 @@ import logging
 import ssl
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from datetime import timedelta
 from functools import partial
 from typing import Final
 
@@ -35,6 +36,7 @@ from quorate.client.zookeeper.errors import (
 from quorate.client.zookeeper.server import Server
 from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
 from quorate.common.backoff import Backoff
+from quorate.common.duration import to_milliseconds
 from quorate.common.runtime.random_source import RandomSource
 from quorate.net.failover import OUTCOME_WAIT_S, AbandonedError, Failover, Health
 from quorate.net.resolver import connect_by_name
@@ -147,7 +149,7 @@ class ZooKeeperClient:
         self,
         hosts: Sequence[str],
         random: RandomSource,
-        timeout_ms: int = 10_000,
+        timeout_ms: int | timedelta = 10_000,
         tls: ssl.SSLContext | None = None,
         credentials: str | None = None,
     ) -> None:
@@ -159,8 +161,8 @@ class ZooKeeperClient:
         self._random = random
         self._tls = tls
         self._credentials = [] if credentials is None else [credentials]
-        self._requested_timeout_ms = timeout_ms
-        self.timeout_ms = timeout_ms
+        self._requested_timeout_ms = to_milliseconds(timeout_ms)
+        self.timeout_ms = self._requested_timeout_ms
         self.session_id = 0
         self.password = bytes(16)
         self.last_zxid = 0

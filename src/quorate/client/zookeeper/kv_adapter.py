@@ -28,6 +28,7 @@ from quorate.client.zookeeper.errors import (
 )
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, ensure_path
 from quorate.client.zookeeper.tree_watch import SubtreeWatch
+from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import OutcomeUnknown, Refused, Unavailable
 from quorate.net.wire.zookeeper.protocol import Stat
@@ -322,15 +323,19 @@ class ZooKeeperKVClient:
 
     # --- locks -------------------------------------------------------------------------------
 
-    def lock(self, name: str, *, ttl: float = DEFAULT_TTL_S, timeout: float | None = None) -> AsyncZnodeLock:
+    def lock(self, name: str, *, ttl: Duration = DEFAULT_TTL_S, timeout: Duration | None = None) -> AsyncZnodeLock:
         """Return a lock that is compatible with kazoo's `Lock` at the path `name`. It uses its own session."""
-        lock = AsyncZnodeLock(self._new_client(ttl), self._path(name), self._name, timeout)
+        lock = AsyncZnodeLock(self._new_client(to_seconds(ttl)), self._path(name), self._name, to_seconds(timeout))
         self._locks.append(lock)
         return lock
 
-    def election(self, name: str, *, ttl: float = DEFAULT_TTL_S, timeout: float | None = None) -> AsyncZnodeElection:
+    def election(
+        self, name: str, *, ttl: Duration = DEFAULT_TTL_S, timeout: Duration | None = None
+    ) -> AsyncZnodeElection:
         """Return an election that is compatible with kazoo's `Election` at the path `name`. It uses its own session."""
-        election = AsyncZnodeElection(self._new_client(ttl), self._path(name), self._name, timeout)
+        election = AsyncZnodeElection(
+            self._new_client(to_seconds(ttl)), self._path(name), self._name, to_seconds(timeout)
+        )
         self._locks.append(election)
         return election
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NoReturn
 
+from quorate.common.duration import Duration, to_seconds
 from quorate.lab.checking.models import MODELS, Model
 from quorate.lab.simulation.faults import FAULTS
 from quorate.lab.simulation.harness.workload import Check, Client, Scenario, SimulatedService
@@ -71,7 +72,7 @@ class Simulate:
         seeds: int | Iterable[int] = 20,
         nodes: int = 3,
         clients: int = 4,
-        duration_s: float = 20.0,
+        duration_s: Duration = 20.0,
         faults: str | Sequence[str] = "all",
         protocol: str = "raft",
         shrink_tries: int = 25,
@@ -111,7 +112,7 @@ class Simulate:
             service=service_factory().name,
             nodes=nodes,
             clients=clients,
-            duration_s=duration_s,
+            duration_s=to_seconds(duration_s),
             faults=_resolve_faults(faults),
         )
         if problem := _find_options_error(options):
