@@ -49,6 +49,7 @@ class DebuggerClock:
     def __init__(self) -> None:
         self._lock: Final = threading.Lock()
         self._server_count = 0
+        self._paused_at_ms = 0
         self._state: tuple[float, float | None] = 0.0, None
         """The total of the finished pauses, and the monotonic time at which the current one began."""
 
@@ -60,6 +61,13 @@ class DebuggerClock:
         """Return `time.monotonic` without the pauses."""
         total_s, since_s = self._state
         return (time.monotonic() if since_s is None else since_s) - total_s
+
+    def wall_ms(self) -> int:
+        """Return the Unix time without the pauses. Rounding must not set it back after one."""
+        total_s, since_s = self._state
+        if since_s is not None:
+            return self._paused_at_ms
+        return max(time.time_ns() // 1_000_000 - int(total_s * 1000), self._paused_at_ms if total_s else 0)
 
     def loop_time_s(self) -> float:
         """Return the time of the running event loop without the pauses."""
@@ -111,6 +119,7 @@ class DebuggerClock:
             with self._lock:
                 is_paused = _is_any_thread_stopped()
                 if is_paused != (self._state[1] is not None):
+                    self._paused_at_ms = self.wall_ms()
                     self._state = self.paused_s(), time.monotonic() if is_paused else None
 
 

@@ -15,7 +15,6 @@ follows the client's clock.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -35,12 +34,12 @@ class ServerClock:
     """The system's wall clock plus an offset, which stands still at a breakpoint. Any thread can read it."""
 
     def __init__(self, start_ms: int | None = None) -> None:
-        self._offset_ms = 0 if start_ms is None else start_ms - _system_ms()
+        self._offset_ms = 0 if start_ms is None else start_ms - DEBUGGER_CLOCK.wall_ms()
         self._stopped_at_ms: int | None = None
 
     def now_ms(self) -> int:
         stopped_at_ms = self._stopped_at_ms
-        return _system_ms() + self._offset_ms if stopped_at_ms is None else stopped_at_ms
+        return DEBUGGER_CLOCK.wall_ms() + self._offset_ms if stopped_at_ms is None else stopped_at_ms
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
@@ -49,7 +48,7 @@ class ServerClock:
         try:
             yield
         finally:
-            self._offset_ms = self.now_ms() - _system_ms()
+            self._offset_ms = self.now_ms() - DEBUGGER_CLOCK.wall_ms()
             self._stopped_at_ms = None
 
     def move_to(self, time_ms: int) -> None:
@@ -117,7 +116,3 @@ def _stays_in_real_time(lease_id: int, store: EtcdStore, lessor: Lessor) -> bool
     # The client of another process sends its first keep-alive only after a third of the TTL.
     keys = run_to_completion(store.lease_keys(store.leases[lease_id]))
     return any(key.startswith((SESSIONS_PREFIX, LIMITERS_PREFIX)) for key in keys)
-
-
-def _system_ms() -> int:
-    return time.time_ns() // 1_000_000 - int(DEBUGGER_CLOCK.paused_s() * 1000)

@@ -116,9 +116,12 @@ def test_ten_minutes_in_the_debugger_expire_no_timeout(
         """Lets ten minutes pass at each prompt."""
 
         def readline(self, *size: object) -> Any:
-            while DEBUGGER_CLOCK._state[1] is None:
+            count = len(stops)
+            while len(stops) == count:
                 time.sleep(0.01)
-            stops.append(None)
+                with DEBUGGER_CLOCK._lock:
+                    if DEBUGGER_CLOCK._state[1] is not None:
+                        stops.append(None)
             time.sleep(0.3)  # The event loops notice their timers.
             return "continue\n"
 
