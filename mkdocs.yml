@@ -115,6 +115,7 @@ nav:
           - guides/object-http.md
           - guides/object-debugging.md
           - guides/object-export.md
+          - guides/object-inheritance.md
           - guides/object-upgrades.md
           - guides/read-consistency.md
           - guides/eventual-objects.md

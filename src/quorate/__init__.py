@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from quorate.objects.model.activity import activity, current_activity
     from quorate.objects.model.clock import now
     from quorate.objects.model.eventual_object import EventualObject
-    from quorate.objects.model.object import Object
+    from quorate.objects.model.object import Object, meta
     from quorate.objects.model.outbound import Secret
     from quorate.objects.model.transaction import Transaction, transaction
     from quorate.objects.protocol.task_info import TaskFailure, TaskInfo
@@ -116,6 +116,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "command": "quorate.statemachine.base",
         "current_activity": "quorate.objects.model.activity",
         "embedded_cluster": "quorate.statemachine.embedded",
+        "meta": "quorate.objects.model.object",
         "now": "quorate.objects.model.clock",
         "transaction": "quorate.objects.model.transaction",
     }
@@ -171,6 +172,7 @@ __all__ = [
     "command",
     "current_activity",
     "embedded_cluster",
+    "meta",
     "now",
     "transaction",
 ]

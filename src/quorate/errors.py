@@ -124,7 +124,10 @@ class InvalidState(CommandError):
 
 
 class InvalidCommand(QuorateError, ValueError):
-    """The call is not a valid command of the class, or its arguments are invalid. Nothing was submitted."""
+    """The call is not a valid command of the class, or its arguments are invalid. Nothing was submitted.
+
+    It is also raised for an attempt to change the read-only copy of an object that a client has received.
+    """
 
 
 class NodeStopped(QuorateError):

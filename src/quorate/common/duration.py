@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import timedelta
 from math import ceil
-from typing import TypeAlias, overload
+from typing import Any, TypeAlias, overload
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a `timedelta`."""
@@ -26,3 +27,13 @@ def to_seconds(duration: Duration | None) -> float | None:
 def to_milliseconds(duration_ms: int | timedelta) -> int:
     """Convert the value of a parameter whose name ends with `_ms`. A `timedelta` is rounded up."""
     return ceil(duration_ms / timedelta(milliseconds=1)) if isinstance(duration_ms, timedelta) else duration_ms
+
+
+def convert_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert each `timedelta` among a node's settings to the unit with which the setting's name ends."""
+    converted = {**settings}
+    for name, value in settings.items():
+        if isinstance(value, timedelta) and name.endswith(("_ms", "_s")):
+            number = to_milliseconds(value) if name.endswith("_ms") else to_seconds(value)
+            converted[name] = number if number % 1 else int(number)
+    return converted

@@ -27,7 +27,7 @@ class EntryStore:
         self.clock = HybridClock(now_ms)
         self.journal: dict[Dot, Entry | None] = {}
         """For each dot that has changed since `take_journal`, its entry at that time, or None if it is new."""
-        self._is_frozen = False
+        self._refusal: Callable[[], Exception] | None = None
         self.replace(entries)
 
     def replace(self, entries: Entries) -> None:
@@ -98,9 +98,15 @@ class EntryStore:
                     self.entries[dot] = entry
             self.replace(self.entries)
 
+    def freeze(self, refusal: Callable[[], Exception]) -> None:
+        """Make every later change raise the exception that `refusal` returns."""
+        self._refusal = refusal
+
     def freeze_and_copy(self) -> EntryStore:
         """Make this store read-only, and return a writable copy, which the existing views cannot reach."""
-        self._is_frozen = True
+        self.freeze(
+            lambda: RuntimeError("this CRDT belongs to a method call that has ended, so a change would be lost")
+        )
         entries, journal = {**self.entries}, {**self.journal}  # no calls, so that no other thread runs in between
         store = EntryStore(self.replica, self.last_number, entries, self.clock.now_ms)
         store.journal = journal
@@ -108,8 +114,8 @@ class EntryStore:
 
     def _record(self, dot: Dot) -> None:
         """Add a dot to the journal, before its entry changes."""
-        if self._is_frozen:
-            raise RuntimeError("this CRDT belongs to a method call that has ended, so a change would be lost")
+        if self._refusal is not None:
+            raise self._refusal()
         while self._own_reset_tallies:
             reset_dot = self._own_reset_tallies.pop()
             self.journal[reset_dot] = self.entries.pop(reset_dot)

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from quorate.common.duration import convert_settings
 from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import CannotStart
@@ -66,7 +67,7 @@ class Cluster:
         self._code = None if objects is None else Path(objects).absolute()
         self._services = ("etcd", "zookeeper", "consul", *(() if objects is None else ("objects",)))
         self._listeners = ("peer", "admin", *listeners_of(self._services))
-        self._settings = settings
+        self._settings = convert_settings(settings or {})
         self._nodes: list[_NodeProcess] = []
         self._isolated: set[int] = set()
         self._proxy = PartitionProxy()

@@ -9,11 +9,13 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
+from datetime import datetime
 from typing import Any
 from urllib.parse import unquote
 
+from quorate.common.duration import Duration, to_seconds
 from quorate.objects.model.base import CALLER, PendingTask
-from quorate.objects.model.deferred_calls import bind_arguments
+from quorate.objects.model.deferred_calls import bind_arguments, without_parameter
 from quorate.objects.model.object import Object
 from quorate.objects.model.outbound import decode_headers
 from quorate.objects.model.reflection import RemoteFunction
@@ -43,8 +45,10 @@ class ScheduledTask:
     Attributes that do not apply keep their defaults, so a test can compare a task with one that it constructs.
     """
 
-    delay: float = 0
-    """Seconds until the task is due."""
+    delay: Duration = 0
+    """Seconds until the task is due. A `timedelta` is converted to seconds."""
+    at: datetime | None = None
+    """The time that was passed to `later`."""
     name: str = ""
     """The name that was passed to `later`."""
     method: Callable[..., Any] | None = None
@@ -67,8 +71,13 @@ class ScheduledTask:
     """The first callback that was passed to `then`."""
     on_error: Callable[..., Any] | None = None
     """The failure callback that was passed to `then`."""
+    callback_arguments: dict[str, Any] = field(default_factory=dict)
+    """The extra arguments that were passed to `then`, by the parameter names of the first callback."""
     cancel: bool = False
     """Whether this entry cancels the pending task that has the same name."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "delay", to_seconds(self.delay))
 
     def __repr__(self) -> str:
         default = ScheduledTask()
@@ -110,12 +119,16 @@ def _describe(cls: type[Object], task: PendingTask) -> ScheduledTask:
     ]
     common = ScheduledTask(
         delay=task.delay_s,
+        at=task.at,
         name=spec.name,
         cron=spec.cron,
         timezone=spec.timezone or "UTC",
         on_result=on_result,
         on_error=on_error,
     )
+    if (callback := spec.on_result or spec.on_error) is not None:
+        extras = _decode_arguments(without_parameter(on_result or on_error, callback.parameter), callback.arguments)
+        common = replace(common, callback_arguments=extras)
     if function is None:
         body = json.loads(spec.body) if spec.body else None
         return replace(common, url=spec.url, body=body, headers=decode_headers(spec.headers))

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from quorate.client.shared.session import mark_expired
-from quorate.common.duration import Duration, to_seconds
+from quorate.common.duration import Duration, convert_settings, to_seconds
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import CannotStart, NodeStopped
@@ -117,7 +117,7 @@ class Server:
         Raises:
             ValueError: A setting or `start_time` is invalid, or an activity to replace is not served.
         """
-        self._settings = _read_settings(settings or {})
+        self._settings = _read_settings(convert_settings(settings or {}))
         self._code = UserCode(objects) if objects else None
         self._objects_address = Address(HOST, 0)
         self._clock = ServerClock(None if start_time is None else _start_ms(start_time))

@@ -80,16 +80,6 @@ def define_non_json_dict_keys() -> None:
         shelves: list[dict[tuple[int, int], str]] = []  # noqa: RUF012
 
 
-def define_reserved_field() -> None:
-    class Stock(quorate.Object):
-        revision: int = 0
-
-
-def define_reserved_method() -> None:
-    class Stock(quorate.Object):
-        def later(self) -> None: ...  # type: ignore[override]
-
-
 def define_upgrade_as_instance_method() -> None:
     class Stock(quorate.Object, version=2):
         def __upgrade__(self, state: dict[str, Any], version: int) -> None: ...  # type: ignore[override]
@@ -183,11 +173,6 @@ def define_synchronous_transaction() -> None:
         ),
         (define_infinite_default, "`price` is infinite or NaN, which JSON cannot represent: use None"),
         (define_non_json_dict_keys, r"Stock: dict keys must be .* so dict\[tuple\[int, int\], str\] is not supported"),
-        (
-            define_reserved_field,
-            "Stock.revision: the name `revision` is reserved by quorate.Object; choose another name",
-        ),
-        (define_reserved_method, "Stock.later: the name `later` is reserved"),
         (define_upgrade_as_instance_method, "Stock.__upgrade__ would not migrate"),
         (
             define_untyped_field,

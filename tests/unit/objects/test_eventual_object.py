@@ -247,7 +247,6 @@ def test_tasks_and_transactions_cannot_use_an_eventual_object() -> None:
         (lambda: define({"count": crdt.Counter}, count=0), "Thing.count cannot have a default value"),
         (lambda: define({"count": crdt.Counter}, count=crdt.Counter()), "declare a field without a default"),
         (lambda: define({}, count=0), r"Thing.count has no type annotation.*crdt.Register"),
-        (lambda: define({"key": crdt.Counter}), "the name `key` is reserved"),
         (lambda: define({}, __upgrade__=classmethod(print)), "__upgrade__ would never be called"),
         (lambda: define({"count": crdt.Counter}, quorate.Object), "only a quorate.EventualObject can have"),
         (lambda: define({"tags": list[crdt.Set[str]]}, quorate.Object), "only a quorate.EventualObject can have"),

@@ -55,6 +55,7 @@ from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import build_path, encode_call, encode_transaction, validate_key
 from quorate.objects.model.eventual_object import EventualObject
 from quorate.objects.model.object import Object
+from quorate.objects.model.read_only import make_read_only
 from quorate.objects.model.reflection import decode_custom_type, function_type_hints, object_type_of, result_type
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.request_id import request_timestamp_ms
@@ -905,7 +906,7 @@ class ListPage(msgspec.Struct):
 
 def _decode_object(cls: type[O], key: str, state: bytes | msgspec.Raw, revision: int) -> O:
     try:
-        return object_type_of(cls).from_json(key, state, revision)
+        return make_read_only(object_type_of(cls).from_json(key, state, revision))
     except msgspec.DecodeError as error:
         raise _schema_mismatch(f"{cls.__name__} {key}", error) from error
 

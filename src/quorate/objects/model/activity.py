@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
+import re
+import sys
+import threading
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from datetime import timedelta
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, TypeVar, cast, overload
 
-from quorate.objects.model.base import ACTIVITY_ATTR, is_transaction
+from quorate.common.duration import Duration, to_seconds
+from quorate.objects.model.base import (
+    ACTIVITY_ATTR,
+    ACTIVITY_NAME_ATTR,
+    IN_OBJECT_CODE,
+    UnsupportedOperation,
+    is_transaction,
+)
 from quorate.objects.protocol.messages import ActivityOptions
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -29,6 +39,9 @@ class ActivityInfo:
 
 
 CURRENT_ACTIVITY: Final[ContextVar[ActivityInfo]] = ContextVar("quorate_activity")
+
+IS_METHOD_WORKER: Final = threading.Event()
+"""Set in a worker process unless it runs activities. It applies to threads that did not inherit `IN_OBJECT_CODE`."""
 
 
 def current_activity() -> ActivityInfo:
@@ -54,12 +67,18 @@ def activity(function: F, /) -> F: ...
 
 @overload
 def activity(
-    *, attempts: int | None = 5, timeout: float | timedelta = 30, concurrency: int = 16
+    *, name: str | None = None, attempts: int | None = 5, timeout: Duration = 30, concurrency: int = 16
 ) -> Callable[[F], F]: ...
 
 
 def activity(
-    function: F | None = None, /, *, attempts: int | None = 5, timeout: float | timedelta = 30, concurrency: int = 16
+    function: F | None = None,
+    /,
+    *,
+    name: str | None = None,
+    attempts: int | None = 5,
+    timeout: Duration = 30,
+    concurrency: int = 16,
 ) -> F | Callable[[F], F]:
     """Mark a blocking or async function as an activity, which may have side effects such as charging a card.
 
@@ -72,12 +91,14 @@ def activity(
     Args:
         function: A function with annotated parameters. Its arguments and its result must be encodable as JSON, and the
             result is limited to 1 MiB.
+        name: The name under which tasks store the activity, such as `"billing.charge"`. It must be unique in the served
+            code. The default is the function's name.
         attempts: The maximum number of attempts, including the first. `None` retries without limit.
         timeout: Seconds or a `timedelta` that one attempt may take, up to seven days.
         concurrency: The maximum number of attempts that run at the same time on one node, up to 256.
 
     Returns:
-        The same function, which a test can still call directly.
+        A function that a test or another activity can call. In a method or transaction, a call raises `TypeError`.
 
     Raises:
         TypeError: The function is a generator, a method or a transaction.
@@ -90,7 +111,9 @@ def activity(
             return payments.charge(cents, idempotency_key=order).id
         ```
     """
-    timeout_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    timeout_s = to_seconds(timeout)
+    if name is not None and not (isinstance(name, str) and re.fullmatch(r"[\w.:-]{1,200}", name)):
+        raise ValueError(f"activity(name={name!r}): expected 1 to 200 letters, digits and characters of `_.:-`")
     if attempts is not None and (type(attempts) is not int or not 1 <= attempts < 1 << 31):
         raise ValueError(f"activity(attempts={attempts!r}): expected an integer of at least 1, or None for no limit")
     if not isinstance(timeout_s, int | float) or not 0 < timeout_s <= MAX_TIMEOUT_S:
@@ -100,10 +123,34 @@ def activity(
 
     def mark(function: F) -> F:
         _check_function(function)
+        function = _refuse_in_object_code(function)
+        setattr(function, ACTIVITY_NAME_ATTR, name or function.__name__)
         setattr(function, ACTIVITY_ATTR, ActivityOptions(attempts, float(timeout_s), concurrency))
         return function
 
     return mark if function is None else mark(function)
+
+
+def _refuse_in_object_code(function: F) -> F:
+    """Wrap an activity. The wrapper is never `async`, because a method cannot await it and would see no error."""
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if IN_OBJECT_CODE.get(IS_METHOD_WORKER.is_set()):
+            name = function.__name__
+            raise UnsupportedOperation(
+                f"the activity {name} cannot be called directly, because a method or transaction may run several "
+                f"times: write self.later().run({name}, ...) or t.later().run({name}, ...)"
+            )
+        return function(*args, **kwargs)
+
+    if inspect.iscoroutinefunction(function):
+        if sys.version_info >= (3, 12):
+            inspect.markcoroutinefunction(call)
+        else:  # In Python 3.11, this flag affects introspection but not execution.
+            wrapper = cast(Any, call)
+            wrapper.__code__ = wrapper.__code__.replace(co_flags=wrapper.__code__.co_flags | inspect.CO_COROUTINE)
+    return cast(F, call)
 
 
 def _check_function(function: object) -> None:

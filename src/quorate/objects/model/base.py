@@ -10,9 +10,11 @@ import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import datetime
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
+from quorate.objects.model.clock import to_unix_ms
 from quorate.objects.protocol.messages import TaskSpec
 
 TRANSACTION_ATTR: Final = "_quorate_transaction"
@@ -21,10 +23,17 @@ TRANSACTION_ATTR: Final = "_quorate_transaction"
 ACTIVITY_ATTR: Final = "_quorate_activity"
 """The attribute in which `@quorate.activity` stores a function's `ActivityOptions`."""
 
+ACTIVITY_NAME_ATTR: Final = "_quorate_activity_name"
+"""The attribute that holds the name under which tasks refer to an activity."""
+
 OWNER_ATTR: Final = "_quorate_owner"
 """The attribute that records the class through which a method is accessed, such as `Stock` for `Stock.take`."""
 
-RESERVED_NAMES: Final = frozenset({"key", "revision", "caller", "later"})
+NO_DEFAULT: Final = object()
+"""The class attribute of a field without a default that replaces a built-in attribute, such as `revision: int`."""
+
+IN_OBJECT_CODE: Final[ContextVar[bool]] = ContextVar("quorate_in_object_code")
+"""Whether a method or transaction is running, as opposed to an activity. It is unset in a unit test."""
 
 CALLER: Final[ContextVar[str | None]] = ContextVar("caller", default=None)
 """The name of the client whose method call or transaction is running.
@@ -50,7 +59,7 @@ class UnsupportedOperation(TypeError):
 
 
 class InvalidSchedule(ValueError):
-    """Raised for an invalid cron expression or time zone. Callers see the message."""
+    """Raised for an invalid due time, cron expression or time zone. Callers see the message."""
 
 
 class PendingRevision:
@@ -78,17 +87,26 @@ class PendingTask:
     spec: TaskSpec
     function: Callable[..., Any] | None = None
     """The method, transaction or activity to run."""
+    at: datetime | None = None
+    """The due time, if it was given instead of a delay."""
+
+    def due_ms(self, now_ms: int) -> int:
+        """Return the Unix time before which the task must not run."""
+        return now_ms + int(self.delay_s * 1000) if self.at is None else max(now_ms, to_unix_ms(self.at))
 
 
 class ObjectBase:
-    """The base class of `Object` and `EventualObject`, which holds an instance's key, revision and tasks."""
+    """The base class of `Object` and `EventualObject`, which holds an instance's key, revision and tasks.
 
-    __slots__ = ("__dict__", "__weakref__", "_key", "_quorate_tasks", "_revision")
+    Quorate's own code uses only these attributes, because a subclass may replace `key`, `revision` and the others.
+    """
 
-    _key: str
-    _revision: int | PendingRevision
+    __slots__ = ("__dict__", "__weakref__", "_quorate_guard", "_quorate_key", "_quorate_revision", "_quorate_tasks")
+
+    _quorate_key: str
+    _quorate_revision: int | PendingRevision
     _quorate_tasks: list[PendingTask]
-    """The tasks that the current call has scheduled. The prefix avoids a collision with a field of a subclass."""
+    """The tasks that the current call has scheduled."""
     _quorate_is_eventual: ClassVar[bool] = False
     _quorate_version: ClassVar[int] = 1
     _quorate_indexes: ClassVar[tuple[str, ...]] = ()
@@ -115,8 +133,8 @@ def public_base(cls: type[ObjectBase]) -> type:
 
 def init_metadata(instance: ObjectBase, key: str, revision: int) -> None:
     """Initialize the bookkeeping attributes, which are not part of the object's state."""
-    instance._key = key
-    instance._revision = revision
+    instance._quorate_key = key
+    instance._quorate_revision = revision
     instance._quorate_tasks = []
 
 

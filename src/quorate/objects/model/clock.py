@@ -10,6 +10,8 @@ from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from quorate.common.duration import to_milliseconds
+
 WORKER_CLOCK: Final[ContextVar[Callable[[], int] | None]] = ContextVar("quorate_worker_clock", default=None)
 """Returns the Unix time in milliseconds. It is set while a worker runs user code."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -33,3 +35,8 @@ def now() -> datetime:
 
 def to_datetime(unix_ms: int) -> datetime:
     return _EPOCH + timedelta(milliseconds=unix_ms)
+
+
+def to_unix_ms(time: datetime) -> int:
+    """Convert an aware time. It is rounded up, so that a task never runs early."""
+    return to_milliseconds(time - _EPOCH)

@@ -7,8 +7,8 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from datetime import timedelta
-from functools import lru_cache
+from datetime import datetime
+from functools import lru_cache, wraps
 from types import MappingProxyType, NoneType, UnionType
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Union, get_args, get_origin, overload
 from urllib.parse import quote
@@ -16,8 +16,10 @@ from urllib.parse import quote
 import msgspec
 
 from quorate.common.cron import CronSchedule
+from quorate.common.duration import Duration, to_seconds
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import (
+    ACTIVITY_NAME_ATTR,
     OWNER_ATTR,
     InvalidSchedule,
     ObjectBase,
@@ -195,16 +197,15 @@ class TaskBuilder:
     def __init__(
         self,
         tasks: list[PendingTask],
-        delay: float | timedelta,
+        delay: Duration,
         name: str,
         cron: str | None = None,
         timezone: str | None = None,
         origin: ObjectBase | None = None,
+        at: datetime | None = None,
     ) -> None:
-        if isinstance(delay, timedelta):
-            delay = delay.total_seconds()
-        if not isinstance(delay, int | float) or not 0 <= delay < 1e10:
-            raise ValueError(f"later({delay!r}): the delay must be a number of seconds, at least 0 and less than 1e10")
+        delay_s = to_seconds(delay)
+        _check_due_time(delay_s, at)
         if not isinstance(name, str):
             raise TypeError(f"later(name={name!r}): the name must be a string")
         if cron is not None:
@@ -213,8 +214,10 @@ class TaskBuilder:
             raise InvalidSchedule("later(timezone=...) applies only to a cron expression: pass cron=... too")
         self._tasks = tasks
         self._cron, self._timezone = (cron, timezone or "UTC") if cron else ("", "")
-        self._origin = None if origin is None else (type(origin), origin._key)
-        self._delay_s = delay
+        self._origin = None if origin is None else (type(origin), origin._quorate_key)
+        self._delay_s, self._at = max(delay_s, 0), at
+        # An overdue timer is still a timer, so the clock does not decide whether a deletion cancels it.
+        self._is_timer = bool(delay_s or at or cron)
         self._name = name
 
     def call(
@@ -224,7 +227,8 @@ class TaskBuilder:
 
         Args:
             method: The method, accessed through its class, such as `Stock.add`. It may be private.
-            key: The key of the target object.
+            key: The key of the target object. With the scheduling object's own key, a method of one of its base classes
+                is called on that object, and an override applies.
             *args: Positional arguments for the method.
             **kwargs: Keyword arguments for the method.
 
@@ -238,6 +242,8 @@ class TaskBuilder:
             self.later(60).call(Stock.add, "apples", 3)
             ```
         """
+        if self._origin is not None and key == self._origin[1]:
+            method = _own_method(self._origin[0], method) or method
         owner = getattr(method, OWNER_ATTR, None)
         if owner is not None and owner._quorate_is_eventual:
             raise UnsupportedOperation(
@@ -272,7 +278,10 @@ class TaskBuilder:
             ```
         """
         if is_activity(function):
-            url, body = ACTIVITY_SCHEME + function.__name__, encode_arguments(function, args, kwargs)
+            url, body = (
+                ACTIVITY_SCHEME + getattr(function, ACTIVITY_NAME_ATTR),
+                encode_arguments(function, args, kwargs),
+            )
         elif is_transaction(function):
             url, body = encode_transaction(function, args, kwargs)
         else:
@@ -341,10 +350,37 @@ class TaskBuilder:
             )
         for text in (url, self._name, *(part for header in headers for part in header)):
             text.encode()  # raise on invalid Unicode here, so that the traceback points to the user's code
-        is_timer = self._delay_s > 0 or bool(self._cron)
-        spec = TaskSpec(0, url, body, headers, self._name, is_timer=is_timer, cron=self._cron, timezone=self._timezone)
-        self._tasks.append(task := PendingTask(self._delay_s, spec, function))
+        spec = TaskSpec(
+            0, url, body, headers, self._name, is_timer=self._is_timer, cron=self._cron, timezone=self._timezone
+        )
+        self._tasks.append(task := PendingTask(self._delay_s, spec, function, self._at))
         return TaskHandle(task, self._origin)
+
+
+def _own_method(cls: type, method: Callable[..., Any]) -> Callable[..., Any] | None:
+    """Return the version in `cls` of a method that was accessed through it, a base class or a mixin, or else None."""
+    name = getattr(method, "__name__", "")
+    own = getattr(cls, name, None)
+    return (
+        own if hasattr(own, OWNER_ATTR) and any(getattr(base, name, None) is method for base in cls.__mro__) else None
+    )
+
+
+def _check_due_time(delay_s: object, at: object) -> None:
+    if not isinstance(delay_s, int | float) or not delay_s < 1e10:
+        raise InvalidSchedule(
+            "later(): the delay must be a number of seconds below 1e10, or a timedelta; pass a datetime as at=..."
+        )
+    if at is None:
+        return
+    if delay_s:
+        raise InvalidSchedule("later() takes a delay or at=..., but not both")
+    if not isinstance(at, datetime) or at.utcoffset() is None:
+        raise InvalidSchedule(
+            "later(at=...) needs a datetime with a time zone, such as datetime(2030, 1, 1, tzinfo=UTC), not a naive one"
+        )
+    if at.year >= 3000:
+        raise InvalidSchedule("later(at=...) needs a time before the year 3000")
 
 
 def _check_schedule(name: str, cron: str, timezone: str | None) -> None:
@@ -367,7 +403,13 @@ class TaskHandle:
         self._task = task
         self._origin = origin
 
-    def then(self, on_result: Callable[..., Any] | None = None, on_error: Callable[..., Any] | None = None) -> None:
+    def then(
+        self,
+        on_result: Callable[..., Any] | None = None,
+        *args: Any,
+        on_error: Callable[..., Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
         """Call a method of the scheduling object when the task has finished. At most one of the two runs, once.
 
         A callback is a task too. If it fails, or if its object was deleted, it becomes a dead letter that keeps the
@@ -376,27 +418,35 @@ class TaskHandle:
         Args:
             on_result: A method that takes the task's result, or no argument. Make it private, so that clients cannot
                 call it.
+            *args: Extra arguments for both callbacks, which follow the result or the failure.
             on_error: A method that takes a `quorate.TaskFailure`, or no argument. It is called after the last attempt
                 has failed. Without it, the task becomes a dead letter.
+            **kwargs: Extra keyword arguments for both callbacks. A callback whose first parameter is among them does
+                not receive the result or the failure.
 
         Raises:
-            TypeError: A callback is not a method of the scheduling object, or cannot accept its argument.
+            TypeError: A callback is not a method of the scheduling object, or cannot accept its arguments.
 
         Example:
             ```python
             self.later().run(charge, self.key, cents).then(Order._paid, on_error=Order._failed)
+            self.later().run(refund, cents).then(Order._refunded, refund_id, on_error=Order._refund_failed)
             ```
         """
         task = self._task
         if task.spec.has_callbacks() or (on_result is None and on_error is None):
             raise UnsupportedOperation("call then() once, with one or both callbacks: then(Order._paid, on_error=...)")
+        if any(map(inspect.isroutine, args)):
+            raise UnsupportedOperation("pass the failure callback by name: then(Order._paid, on_error=Order._failed)")
         task.spec = msgspec.structs.replace(
             task.spec,
-            on_result=self._encode_callback(on_result, task.function),
-            on_error=self._encode_callback(on_error, TaskFailure),
+            on_result=self._encode_callback(on_result, task.function, args, kwargs),
+            on_error=self._encode_callback(on_error, TaskFailure, args, kwargs),
         )
 
-    def _encode_callback(self, method: Callable[..., Any] | None, source: Any) -> Callback | None:
+    def _encode_callback(
+        self, method: Callable[..., Any] | None, source: Any, args: Any, kwargs: Any
+    ) -> Callback | None:
         if method is None:
             return None
         if self._origin is None:
@@ -404,23 +454,59 @@ class TaskHandle:
                 "then() calls back the object that schedules the task: use that object's later() instead of t.later()"
             )
         cls, key = self._origin
-        name, owner = getattr(method, "__name__", type(method).__name__), getattr(method, OWNER_ATTR, None)
-        if owner is None or not issubclass(cls, owner):
-            raise UnsupportedOperation(
-                f"the callback {name} must be a method of {cls.__name__}, which schedules the task"
-            )
-        if inspect.ismethod(method):
+        name = getattr(method, "__name__", type(method).__name__)
+        if inspect.ismethod(method) and isinstance(method.__self__, cls):
             raise UnsupportedOperation(
                 f"the callback {name} is bound to an instance: pass {cls.__name__}.{name} instead"
             )
-        return Callback(build_path(object_type_of(cls).name, key, name), _callback_parameter(cls, name, source))
+        if (own := _own_method(cls, method)) is None:
+            raise UnsupportedOperation(
+                f"the callback {name} must be a method of {cls.__name__}, which schedules the task"
+            )
+        parameter = _callback_parameter(cls, name, source, len(args), frozenset(kwargs))
+        return Callback(
+            build_path(object_type_of(cls).name, key, name),
+            parameter,
+            arguments=_encode_extra_arguments(without_parameter(own, parameter), args, kwargs),
+            is_secret=bool(_call_headers(args, kwargs)),
+        )
 
 
 @lru_cache(maxsize=1024)
-def _callback_parameter(cls: Any, name: str, source: Any) -> str:
-    """Return the parameter through which a method receives its argument, if any. Raises `UnsupportedOperation`.
+def without_parameter(method: Callable[..., Any], name: str) -> Callable[..., Any]:
+    """Return a placeholder for a callback, whose signature lacks the parameter that receives the task's result."""
+    signature = inspect.signature(method)
+    placeholder = wraps(method)(lambda: None)
+    parameters = [parameter for parameter in signature.parameters.values() if parameter.name != name]
+    vars(placeholder)["__signature__"] = signature.replace(parameters=parameters)
+    return placeholder
 
-    `source` is the function whose result the method receives, None for an HTTP response, or `TaskFailure`.
+
+def _encode_extra_arguments(callback: Callable[..., Any], args: Any, kwargs: Any) -> bytes:
+    """Encode and check a callback's extra arguments. A later error would come after the task's side effect."""
+    if not args and not kwargs:
+        return b"{}"
+    remote = _cached_remote_function(callback, callback.__name__)
+    try:
+        encoded = encode_arguments(callback, args, kwargs)
+        remote.decode_arguments(encoded)
+    except (
+        InvalidCommand,
+        msgspec.DecodeError,
+    ) as error:  # Its message may contain values, which callers must not see.
+        raise UnsupportedOperation(
+            f"the extra arguments of then() do not have the types that the callback {callback.__qualname__} declares "
+            f"for {remote.describe_parameters()}"
+        ) from error
+    return encoded
+
+
+@lru_cache(maxsize=1024)
+def _callback_parameter(cls: Any, name: str, source: Any, extra_count: int, extra_names: frozenset[str]) -> str:
+    """Return the parameter through which a method receives the outcome, if any. Raises `UnsupportedOperation`.
+
+    `source` is the function whose result the method receives, None for an HTTP response, or `TaskFailure`. The last two
+    parameters describe the positional and the keyword arguments that `then` adds.
     """
     object_type, label = object_type_of(cls), f"the callback {cls.__name__}.{name}"
     try:
@@ -429,13 +515,17 @@ def _callback_parameter(cls: Any, name: str, source: Any) -> str:
         raise UnsupportedOperation(f"the callback {error}") from None
     parameters = msgspec.structs.fields(method.arguments_struct)
     expected = "a quorate.TaskFailure" if source is TaskFailure else "the task's result"
-    if any(parameter.required for parameter in parameters[1:]):
+    parameter = parameters[0].name if parameters and parameters[0].name not in extra_names else ""
+    try:
+        bind_arguments(without_parameter(method.run, parameter), [None] * extra_count, dict.fromkeys(extra_names))
+    except TypeError as error:
         raise UnsupportedOperation(
-            f"{label} must take one parameter, {expected}, but its signature has: {method.describe_parameters()}"
-        )
-    if not parameters:
+            f"{label} must take one parameter, {expected}, followed by the extra arguments of then(), but its "
+            f"signature has: {method.describe_parameters()} ({error})"
+        ) from None
+    if not parameter:
         return ""
-    parameter, hint = parameters[0].name, parameters[0].type
+    hint = parameters[0].type
     if source is TaskFailure:
         if TaskFailure not in (hint, *get_args(hint)) or get_origin(hint) not in (None, Union, UnionType):
             raise UnsupportedOperation(f"{label} receives {expected}: write `{parameter}: quorate.TaskFailure`")

@@ -14,9 +14,10 @@ import msgspec
 
 from quorate.crdt.datatypes import Declaration, is_same_view, local_store
 from quorate.crdt.entry_store import EntryStore
-from quorate.objects.model.base import CALLER, ObjectBase, UnsupportedOperation
-from quorate.objects.model.object import prepare_subclass
-from quorate.objects.model.reflection import ObjectType, object_type_of
+from quorate.objects.model.base import CALLER, NO_DEFAULT, ObjectBase, UnsupportedOperation
+from quorate.objects.model.object import prepare_subclass, take_local_key
+from quorate.objects.model.read_only import check_writable, is_read_only, make_read_only
+from quorate.objects.model.reflection import ObjectType, class_attribute, object_type_of
 
 
 class EventualType(ObjectType["EventualObject"]):
@@ -26,7 +27,7 @@ class EventualType(ObjectType["EventualObject"]):
         class_name = self.cls.__name__
         self._fields = {name: Declaration(hint, f"{class_name}.{name}") for name, hint in self.hints.items()}
         for name in self._fields:
-            if hasattr(self.cls, name):
+            if class_attribute(self.cls, name) is not NO_DEFAULT:
                 raise TypeError(
                     f"{class_name}.{name} cannot have a default value or share its name with a method: a CRDT always "
                     "starts empty"
@@ -37,7 +38,7 @@ class EventualType(ObjectType["EventualObject"]):
 
     def bind(self, instance: EventualObject, key: str, store: EntryStore) -> EventualObject:
         """Make a new instance present the entries of `store`, and return it."""
-        object.__setattr__(instance, "_key", key)
+        object.__setattr__(instance, "_quorate_key", key)
         views = vars(instance)
         for name, field in self._fields.items():
             views[name] = field.view(store, (name,))
@@ -127,22 +128,22 @@ class EventualObject(ObjectBase):
         super().__init_subclass__(**kwargs)
         prepare_subclass(cls, {"read": allow_read, "list": allow_list, "delete": allow_delete})
 
-    def __init__(self, *, key: str = "", **fields: Any) -> None:
+    def __init__(self, /, **fields: Any) -> None:
         """Create a local, unreplicated instance, for example to unit test the class without a cluster.
 
         Args:
-            key: The value of `self.key`.
             **fields: Initial contents as plain values, as in `Cart(items=["tea"], views=3)`. Other fields are empty.
+                `key=` sets the key of the object.
 
         Raises:
             TypeError: A field is unknown, a value has the wrong type, or the class definition is invalid.
         """
-        cast(EventualType, object_type_of(type(self))).fill(self, key, fields)
+        cast(EventualType, object_type_of(type(self))).fill(self, take_local_key(type(self), fields), fields)
 
     @property
     def key(self) -> str:
         """The key that identifies this object within its class."""
-        return self._key
+        return self._quorate_key
 
     @property
     def caller(self) -> str | None:
@@ -150,11 +151,12 @@ class EventualObject(ObjectBase):
         return CALLER.get()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _local_copy, (type(self), self._key, {name: view.to_plain() for name, view in vars(self).items()})
+        fields = {name: view.to_plain() for name, view in vars(self).items()}
+        return _local_copy, (type(self), self._quorate_key, fields, is_read_only(self))
 
     def __repr__(self) -> str:
         fields = "".join(f", {name}={value!r}" for name, value in vars(self).items())
-        return f"{type(self).__name__}({self._key!r}{fields})"
+        return f"{type(self).__name__}({self._quorate_key!r}{fields})"
 
     if not TYPE_CHECKING:  # a type checker reports these mistakes only if it does not see the methods
 
@@ -170,6 +172,7 @@ class EventualObject(ObjectBase):
             )
 
         def __setattr__(self, name, value):
+            check_writable(self)
             label, view = f"{type(self).__name__}.{name}", vars(self).get(name)
             if view is not None:
                 if not is_same_view(value, view):  # `self.views += 1` assigns the view itself
@@ -185,6 +188,7 @@ class EventualObject(ObjectBase):
             raise UnsupportedOperation(f"{type(self).__name__}.{name} cannot be deleted: call its clear() or reset()")
 
 
-def _local_copy(cls: type[EventualObject], key: str, fields: dict[str, Any]) -> EventualObject:
+def _local_copy(cls: type[EventualObject], key: str, fields: dict[str, Any], read_only: bool) -> EventualObject:
     """Return the unreplicated instance that `copy` and `pickle` produce."""
-    return cast(EventualType, object_type_of(cls)).fill(object.__new__(cls), key, fields)
+    instance = cast(EventualType, object_type_of(cls)).fill(object.__new__(cls), key, fields)
+    return make_read_only(instance) if read_only else instance

@@ -14,10 +14,11 @@ from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, cast
+from typing import Any
 
 from quorate.objects.model.base import (
     ACTIVITY_ATTR,
+    ACTIVITY_NAME_ATTR,
     ObjectBase,
     is_activity,
     is_transaction,
@@ -59,8 +60,7 @@ class UserCode:
                 ):
                     self._add_type(object_type_of(definition))
             elif is_transaction(definition) and not isinstance(definition, type):
-                name = definition.__name__
-                self.transactions[name] = RemoteFunction(cast(Any, definition), name)
+                self._add_transaction(definition)
             elif is_activity(definition):
                 self._add_activity(definition)
         members = [
@@ -90,11 +90,22 @@ class UserCode:
             digest, tuple(self.object_types), tuple(public), openapi, disabled, eventual, self.schema.to_json(), options
         )
 
-    def _add_activity(self, function: Any) -> None:
+    def _add_transaction(self, function: Any) -> None:
         name = function.__name__
+        existing = self.transactions.setdefault(name, RemoteFunction(function, name)).run
+        if existing is not function:
+            raise TypeError(
+                f"{existing.__module__} and {function.__module__} both have a transaction {name}: rename one"
+            )
+
+    def _add_activity(self, function: Any) -> None:
+        name = getattr(function, ACTIVITY_NAME_ATTR)
         existing = self.activities.setdefault(name, RemoteFunction(function, name)).run
         if existing is not function:
-            raise TypeError(f"{existing.__module__} and {function.__module__} both have an activity {name}: rename one")
+            raise TypeError(
+                f"{existing.__module__} and {function.__module__} both have an activity {name}: give one another name "
+                "with @quorate.activity(name=...)"
+            )
 
     def _add_type(self, object_type: ObjectType[Any]) -> None:
         existing = self.object_types.setdefault(object_type.name, object_type)

@@ -5,23 +5,27 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Sequence
-from datetime import timedelta
+from datetime import datetime
 from types import FunctionType
-from typing import Any, Final, dataclass_transform
+from typing import Any, Final, cast, dataclass_transform
 
+from quorate.common.duration import Duration
 from quorate.objects.model.base import (
     CALLER,
+    NO_DEFAULT,
     OWNER_ATTR,
-    RESERVED_NAMES,
     KeyedBase,
     ObjectBase,
     PendingRevision,
     RevisionNotAssigned,
     init_metadata,
+    public_base,
 )
 from quorate.objects.model.deferred_calls import TaskBuilder
+from quorate.objects.model.read_only import check_writable
 from quorate.objects.model.reflection import check_synchronous, object_type_of
 
+_BUILT_IN_NAMES: Final = ("key", "revision", "caller", "later", "__upgrade__")
 _NO_UNIQUE_INDEXES: Final = "an index cannot be unique; to make a value unique, use it as the key of an object"
 
 
@@ -41,9 +45,12 @@ class Object(KeyedBase):
     therefore have no external side effects. Schedule those with `later`. Clients cannot call a method whose name begins
     with `_`, but it can be scheduled with `later`.
 
+    A field or method may replace `key`, `revision`, `caller` or `later`. `quorate.meta` then gives the original.
+
     The class statement accepts these keyword arguments:
 
     - `version` (default 1): Increase it when stored objects no longer match the fields, and override `__upgrade__`.
+      A subclass has at least the version of its bases.
     - `indexes`: The fields by which `Objects.list` can select and order objects, such as `["customer", "status"]`.
       A subclass also has the indexes of its bases.
     - `allow_read` and `allow_list`: By default, any client can read and list objects without calling a method. Pass
@@ -79,7 +86,7 @@ class Object(KeyedBase):
     def __init_subclass__(
         cls,
         *,
-        version: int = 1,
+        version: int | None = None,
         indexes: Sequence[str] = (),
         allow_read: bool | None = None,
         allow_list: bool | None = None,
@@ -89,29 +96,31 @@ class Object(KeyedBase):
         if any(name.startswith("unique") for name in kwargs):
             raise TypeError(f"{cls.__name__}: {_NO_UNIQUE_INDEXES}")
         super().__init_subclass__(**kwargs)
-        if not isinstance(version, int) or version < 1:
-            raise TypeError(f"{cls.__name__}: version={version!r} must be an integer of at least 1")
+        inherited = max(base._quorate_version for base in cls.__bases__ if issubclass(base, ObjectBase))
+        version = inherited if version is None else version
+        if not isinstance(version, int) or version < inherited:
+            reason = ", the version of its base class" if inherited > 1 else ""
+            raise TypeError(f"{cls.__name__}: version={version!r} must be an integer of at least {inherited}{reason}")
         cls._quorate_version = version
         cls._quorate_indexes = _indexed_fields(cls, indexes)
         prepare_subclass(cls, {"read": allow_read, "list": allow_list, "delete": allow_delete})
 
-    def __init__(self, *, key: str = "", **fields: Any) -> None:
+    def __init__(self, /, **fields: Any) -> None:
         """Create a local, unreplicated instance, for example to unit test the class without a cluster.
 
         Args:
-            key: The value of `self.key`.
-            **fields: Initial field values. Omitted fields get their defaults.
+            **fields: Initial field values. Omitted fields get their defaults. `key=` sets the key of the object.
 
         Raises:
             TypeError: A field is unknown, a field without a default is missing, or the class definition is invalid.
         """
-        init_metadata(self, key, 0)
+        init_metadata(self, take_local_key(type(self), fields), 0)
         vars(self).update(object_type_of(type(self)).with_defaults(fields))
 
     @property
     def key(self) -> str:  # type: ignore[override]
         """The key that identifies this object within its class."""
-        return self._key
+        return self._quorate_key
 
     @property
     def revision(self) -> int:
@@ -120,7 +129,7 @@ class Object(KeyedBase):
         It increases with every change, though not always by one, and equals the `ETag` that a GET returns.  Inside a
         method or transaction it is the revision of the state on which that call started.
         """
-        revision = self._revision
+        revision = self._quorate_revision
         if isinstance(revision, PendingRevision):
             revision.was_read = True
             raise RevisionNotAssigned
@@ -139,7 +148,13 @@ class Object(KeyedBase):
         return CALLER.get()
 
     def later(
-        self, delay: float | timedelta = 0.0, name: str = "", *, cron: str | None = None, timezone: str | None = None
+        self,
+        delay: Duration = 0.0,
+        name: str = "",
+        *,
+        at: datetime | None = None,
+        cron: str | None = None,
+        timezone: str | None = None,
     ) -> TaskBuilder:
         """Return a builder that schedules a method call, a transaction, an activity or an HTTP request.
 
@@ -147,9 +162,10 @@ class Object(KeyedBase):
         Once committed, it runs at least once unless it is replaced or cancelled.
 
         Args:
-            delay: Seconds or a `timedelta` to wait. With 0, the task runs as soon as possible after the commit.
+            delay: Seconds or a `timedelta` to wait. With 0 or less, the task is due as soon as it is committed.
             name: An optional name, scoped to this object. A named task replaces the pending task with the same name,
                 and can be cancelled.
+            at: The time at which the task is due, instead of a delay. It needs a time zone. A past time is due now.
             cron: A cron expression such as `0 3 * * *`, which repeats the task until it is cancelled. It needs a name.
                 Runs never overlap, and runs that were missed are replaced by a single one.
             timezone: The IANA time zone of `cron`, such as `Europe/Berlin`. The default is UTC.
@@ -158,7 +174,7 @@ class Object(KeyedBase):
             A `TaskBuilder`. Nothing is scheduled until one of its methods is called.
 
         Raises:
-            ValueError: `delay` is not a duration or is out of range, or `cron` or `timezone` is invalid.
+            ValueError: `delay`, `at`, `cron` or `timezone` is invalid, or both `delay` and `at` are given.
             TypeError: `name` is not a string.
 
         Example:
@@ -166,7 +182,8 @@ class Object(KeyedBase):
             self.later(60, name="restock").call(Stock.add, "apples", 3)
             ```
         """
-        return TaskBuilder(self._quorate_tasks, delay, name, cron, timezone, self)
+        check_writable(self)
+        return TaskBuilder(self._quorate_tasks, delay, name, cron, timezone, self, at)
 
     @classmethod
     def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
@@ -194,7 +211,38 @@ class Object(KeyedBase):
 
     def __repr__(self) -> str:
         fields = "".join(f", {name}={value!r}" for name, value in vars(self).items())
-        return f"{type(self).__name__}({self._key!r}{fields})"
+        return f"{type(self).__name__}({self._quorate_key!r}{fields})"
+
+
+def meta(instance: ObjectBase) -> Object:
+    """Return a view of an object's built-in `key`, `revision`, `caller` and `later`.
+
+    Use it if the class has a field or a method with one of these names. It works in methods, in transactions and on the
+    copies that a client receives.
+
+    Raises:
+        TypeError: The argument is not an `Object` or an `EventualObject`.
+
+    Example:
+        ```python
+        class Drawing(quorate.Object):
+            revision: str = "A"
+
+            def etag(self) -> int:
+                return quorate.meta(self).revision
+        ```
+    """
+    if not isinstance(instance, ObjectBase):
+        raise TypeError(f"meta() takes an instance of a quorate.Object, not a {type(instance).__name__}")
+    bases = type(instance).__mro__
+    return cast(Object, super(cast(Any, bases[bases.index(public_base(type(instance))) - 1]), instance))
+
+
+def take_local_key(cls: type[ObjectBase], fields: dict[str, Any]) -> str:
+    """Return a constructor's argument `key`, and remove it from `fields` unless it is also the name of a field."""
+    if "key" not in object_type_of(cls).hints:
+        return cast(str, fields.pop("key", ""))
+    return key if isinstance(key := fields.get("key"), str) else ""
 
 
 def prepare_subclass(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> None:
@@ -209,16 +257,69 @@ def prepare_subclass(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> 
             raise TypeError(f"{cls.__name__}.{name} would never be called: {advice}")
     _check_migration_hook(cls)
     cls._quorate_disabled = _disabled_operations(cls, allowed)
-    for name in dir(cls):
-        method = inspect.getattr_static(cls, name)
-        if name.startswith("__") or name in RESERVED_NAMES or not isinstance(method, FunctionType):
+    _replace_built_ins(cls)
+    _mark_methods(cls)
+
+
+def _replace_built_ins(cls: type[ObjectBase]) -> None:
+    """Let fields without a default replace built-in attributes. Raises `TypeError` if one hides that of a mixin."""
+    root = public_base(cls)
+    for name in _BUILT_IN_NAMES:
+        if name not in vars(root) or inspect.getattr_static(cls, name) is not vars(root)[name]:
+            continue
+        for base in cls.__mro__:
+            if base is not root and name in vars(base):
+                raise TypeError(
+                    f"{base.__name__}.{name} would be ignored: list {base.__name__} first among the base classes of "
+                    f"{cls.__name__}"
+                )
+            if name in _annotations(base):
+                setattr(cls, name, NO_DEFAULT)
+
+
+def _annotations(cls: type) -> dict[str, Any]:
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
+    else:
+        return inspect.get_annotations(cls)
+
+
+class _InheritedMethod:
+    """Makes `Sub.take` a function whose owner is `Sub`, although a base class defines the method.
+
+    Any other lookup continues with the next base class. A plain copy of the function would hide the override in `B`
+    from `class C(Sub, B)`.
+    """
+
+    def __init__(self, owner: Any, method: FunctionType) -> None:
+        self._owner = owner
+        self._method = method
+
+    def __get__(self, instance: object, cls: type | None = None) -> Any:
+        if cls is self._owner:
+            return self._method.__get__(instance, cls)
+        return getattr(super(self._owner, cls if instance is None else instance), self._method.__name__)
+
+
+def _mark_methods(cls: type[ObjectBase]) -> None:
+    """Record the class and the name through which each method is accessed. A call is addressed by them."""
+    definitions = {
+        name: (base, value)
+        for base in reversed(cls.__mro__)
+        for name, value in vars(base).items()
+        if type(value) is not _InheritedMethod
+    }
+    for name, (base, method) in definitions.items():
+        if name.startswith("__") or type(method) is not FunctionType or base is public_base(cls):
             continue
         if name.startswith("_") and name != method.__name__:
-            continue  # a mangled name or an alias: a task could not find the method by its `__name__`
-        # Copy an inherited method, so that `Stock.take` records `Stock` as its owner and not the base class.
-        if name not in vars(cls) or hasattr(method, OWNER_ATTR):
+            continue  # a mangled name or an alias, which is only a helper
+        if base is not cls or hasattr(method, OWNER_ATTR) or name != method.__name__:
             method = _copy_function(method)
-            setattr(cls, name, method)
+            method.__name__ = name
+            setattr(cls, name, method if base is cls else _InheritedMethod(cls, method))
         setattr(method, OWNER_ATTR, cls)
 
 

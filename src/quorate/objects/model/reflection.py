@@ -34,8 +34,8 @@ from quorate.common.serialization.type_codecs import NotInLayout, SerializationE
 from quorate.crdt.datatypes import CRDT, is_crdt
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import (
+    NO_DEFAULT,
     OWNER_ATTR,
-    RESERVED_NAMES,
     ObjectBase,
     init_metadata,
     public_base,
@@ -43,6 +43,7 @@ from quorate.objects.model.base import (
     to_url_name,
 )
 from quorate.objects.model.pydantic_json import Mode, json_type, needs_pydantic
+from quorate.objects.model.read_only import make_read_only
 from quorate.objects.protocol.indexes import MAX_INDEXES, Index, ValueKind, with_entries
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
 
@@ -251,7 +252,7 @@ class ObjectType(Generic[O]):
             raise TypeError(
                 f"{cls.__name__}: dict keys must be strings, numbers or dates, so {invalid_hint} is not supported"
             )
-        self.defaults = {name: value for name in self.hints if (value := _class_attribute(cls, name)) is not _MISSING}
+        self.defaults = {name: value for name in self.hints if (value := class_attribute(cls, name)) is not NO_DEFAULT}
         self.has_defaults = len(self.defaults) == len(self.hints)
         """Whether every field has a default. If so, an object that was never written still has a state."""
         for name, value in self.defaults.items():
@@ -516,7 +517,8 @@ def decode_custom_type(hint: Any, value: Any, mode: Mode = "output") -> Any:
             if origin is defaultdict and type_args
             else origin(value)
         )
-    return object_type_of(origin).from_plain("", value, mode)
+    instance = object_type_of(origin).from_plain("", value, mode)
+    return make_read_only(instance) if mode == "output" else instance
 
 
 def encode_custom_type(value: Any) -> Any:
@@ -531,15 +533,8 @@ def encode_custom_type(value: Any) -> Any:
     raise TypeError(f"the return value contains a {type(value).__name__}, which cannot be encoded as JSON")
 
 
-class _Missing:
-    """The type of the sentinel for a class attribute that does not exist."""
-
-
-_MISSING: Final = _Missing()
-
-
-def _class_attribute(cls: type, name: str) -> Any:
-    return inspect.getattr_static(cls, name, _MISSING)
+def class_attribute(cls: type, name: str) -> Any:
+    return next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), NO_DEFAULT)
 
 
 def walk_types(hints: Iterable[Any], into_models: bool = True) -> Iterator[Any]:
@@ -620,17 +615,14 @@ def _has_non_finite(value: Any) -> bool:
 def _is_constant(cls: type, name: str, hint: Any) -> bool:
     """Return whether the annotation declares a class constant instead of a state field."""
     origin = get_origin(hint) or hint
-    return origin is ClassVar or (origin is Final and _class_attribute(cls, name) is not _MISSING)
+    return origin is ClassVar or (origin is Final and class_attribute(cls, name) is not NO_DEFAULT)
 
 
 def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
     """Raise `TypeError` for class attributes that Python accepts, but that would cause lost or stale state."""
     for name in [name for name in dir(cls) if not name.startswith("_")]:
         attribute, label = inspect.getattr_static(cls, name), f"{cls.__name__}.{name}"
-        if name in RESERVED_NAMES:
-            if name in hints or attribute is not vars(public_base(cls)).get(name):
-                raise TypeError(f"{label}: the name `{name}` is reserved by quorate.Object; choose another name")
-        elif name in hints:
+        if name in hints:
             if inspect.ismemberdescriptor(attribute):
                 raise TypeError(f"{label} is in `__slots__`, which objects do not support: remove `__slots__`")
         elif isinstance(attribute, cached_property) or hasattr(attribute, "cache_clear"):
@@ -664,7 +656,7 @@ def _public_methods(cls: type) -> dict[str, Callable[..., Any]]:
     methods: dict[str, Callable[..., Any]] = {}
     for name in dir(cls):
         method = getattr(cls, name)
-        if name.startswith("_") or name in RESERVED_NAMES or not isinstance(method, FunctionType):
+        if name.startswith("_") or not isinstance(method, FunctionType) or not hasattr(method, OWNER_ATTR):
             continue
         if isinstance(inspect.getattr_static(cls, name), staticmethod):
             continue

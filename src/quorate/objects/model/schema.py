@@ -367,10 +367,12 @@ def _old_definition(part: str, layout: Layout, with_classes: bool) -> Iterator[s
         yield from (f"    {declare(*item)}" for item in record.fields.items())
     owner, _, name = layout.name.rpartition(".")
     parameters = "".join(f", {declare(*item)}" for item in layout.records[ROOT].fields.items())
-    if owner:
+    if part.startswith(ACTIVITY_SCHEME):
+        name = re.sub(r"\W", "_", layout.name)
+        yield "@quorate.activity" + ("" if name == layout.name else f'(name="{layout.name}")')
+        yield f"def {name}({parameters.removeprefix(', ')}):"
+    elif owner:
         yield f"def {name}(self{parameters}) -> None:"
-    elif part.startswith(ACTIVITY_SCHEME):
-        yield from ("@quorate.activity", f"def {name}({parameters.removeprefix(', ')}):")
     else:
         yield from ("@quorate.transaction", f"async def {name}(t: quorate.Transaction{parameters}) -> None:")
     yield "    ...  # convert the arguments, and call the new code"

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from datetime import timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 import msgspec
 
+from quorate.common.duration import Duration
 from quorate.errors import ObjectExists, ObjectNotFound
 from quorate.objects.model.base import (
     CALLER,
@@ -145,13 +146,13 @@ class Transaction:
                 raise
         return cast("O", tracked.instance)
 
-    async def create(self, cls: type[O], /, key: str = "", **fields: Any) -> O:
+    async def create(self, cls: type[O], key: str | None = None, /, **fields: Any) -> O:
         """Create an object and return it.
 
         Args:
             cls: A subclass of `quorate.Object`.
             key: The key of the new object. If it is empty, a unique key is generated. Generated keys sort by creation
-                time.
+                time. It can also be passed as `key=`, unless the class has a field with that name.
             **fields: Initial field values. Omitted fields get their defaults.
 
         Returns:
@@ -167,6 +168,13 @@ class Transaction:
             order = await t.create(Order, item="apples", count=3)
             ```
         """
+        if key is None and "key" in fields:
+            if "key" in object_type_of(cls).hints:
+                raise UnsupportedOperation(
+                    f"{cls.__name__} has a field named `key`, so pass the object's own key by position: "
+                    f't.create({cls.__name__}, "id", key=...), or "" to generate one'
+                )
+            key = fields.pop("key")
         tracked = await self._load(cls, key or self._new_key())
         if tracked.exists:
             raise ObjectExists(f"{cls.__name__} {key}")
@@ -211,14 +219,21 @@ class Transaction:
         tracked.baseline_state = tracked.stored_state
 
     def later(
-        self, delay: float | timedelta = 0.0, name: str = "", *, cron: str | None = None, timezone: str | None = None
+        self,
+        delay: Duration = 0.0,
+        name: str = "",
+        *,
+        at: datetime | None = None,
+        cron: str | None = None,
+        timezone: str | None = None,
     ) -> TaskBuilder:
         """Return a builder that schedules a task as part of this transaction. See also `Object.later`.
 
         Args:
-            delay: Seconds or a `timedelta` to wait. With 0, the task runs as soon as possible after the commit.
+            delay: Seconds or a `timedelta` to wait. With 0 or less, the task is due as soon as it is committed.
             name: An optional name. A named task replaces the pending task with the same name, and can be cancelled. All
                 transactions share one namespace, so include a key in the name.
+            at: The time at which the task is due, instead of a delay. It needs a time zone. A past time is due now.
             cron: A cron expression such as `0 3 * * *`, which repeats the task until it is cancelled. It needs a name.
                 Runs never overlap, and runs that were missed are replaced by a single one.
             timezone: The IANA time zone of `cron`, such as `Europe/Berlin`. The default is UTC.
@@ -227,7 +242,7 @@ class Transaction:
             A `TaskBuilder`. Nothing is scheduled until one of its methods is called.
 
         Raises:
-            ValueError: `delay` is not a duration or is out of range, or `cron` or `timezone` is invalid.
+            ValueError: `delay`, `at`, `cron` or `timezone` is invalid, or both `delay` and `at` are given.
             TypeError: `name` is not a string.
 
         Example:
@@ -235,7 +250,7 @@ class Transaction:
             t.later(86_400, name=f"remind-{customer}").run(send_reminder, customer)
             ```
         """
-        return TaskBuilder(self._pending_tasks, delay, name, cron, timezone)
+        return TaskBuilder(self._pending_tasks, delay, name, cron, timezone, at=at)
 
     if not TYPE_CHECKING:
 
@@ -314,7 +329,7 @@ class _TrackedObject:
             else object_type.decode_state(name.key, state.revision or 0, state.state, formats)
         )
         if self.instance is not None and state.revision is None:
-            self.instance._revision = pending_revision
+            self.instance._quorate_revision = pending_revision
         self.baseline_state = None if self.instance is None else self.encode(self.instance, state.state)
         """The object is written only if its state differs from this. It is re-encoded, so that an upgrade alone is not
         a change.

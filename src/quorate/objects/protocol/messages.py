@@ -117,9 +117,18 @@ class Callback(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     path: str
     parameter: str
-    """The name of its parameter, or empty if it has none."""
+    """The name of the parameter that receives it, or empty if there is none."""
     schema: int = 0
-    """The number of the schema that describes the parameter."""
+    """The number of the schema that describes the parameters."""
+    arguments: bytes = b"{}"
+    """The extra arguments of `then`, as a JSON object."""
+    is_secret: bool = False
+    """Whether task lists must omit the extra arguments."""
+
+    def body(self, value: bytes) -> bytes:
+        """Return all arguments as a JSON object, given the JSON of the task's result or failure."""
+        extra = msgspec.json.decode(self.arguments, type=dict[str, msgspec.Raw])
+        return msgspec.json.encode({**extra, self.parameter: msgspec.Raw(value)} if self.parameter else extra)
 
 
 MAX_TRACE_DEPTH: Final = 32
@@ -172,7 +181,7 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     origin: ObjectName | None = None
     """Within a transaction, the object that scheduled the task, or None if the transaction function itself did."""
     is_timer: bool = False
-    """Whether the task was scheduled with a delay or a cron expression."""
+    """Whether the task was scheduled with a delay, a time or a cron expression."""
     schema: int = 0
     """The number of the schema that describes the arguments. See `schema_parts`."""
     on_result: Callback | None = None
@@ -185,6 +194,10 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_orphan: bool = False
     """Whether the object that receives the callback was deleted, which makes the callback a dead letter."""
     trace: TraceContext | None = None
+
+    def argument_bytes(self) -> int:
+        """Return the size of the user's data in this task and its callbacks."""
+        return len(self.body) + sum([len(each.arguments) for each in (self.on_result, self.on_error) if each])
 
     def has_callbacks(self) -> bool:
         return self.on_result is not None or self.on_error is not None

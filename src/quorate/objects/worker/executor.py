@@ -35,8 +35,10 @@ from quorate.crdt.context import Dot
 from quorate.crdt.entries import Entry
 from quorate.crdt.entry_store import EntryStore
 from quorate.errors import ObjectError, ObjectNotFound
+from quorate.objects.model.activity import IS_METHOD_WORKER
 from quorate.objects.model.base import (
     CALLER,
+    IN_OBJECT_CODE,
     PendingRevision,
     PendingTask,
     RevisionNotAssigned,
@@ -140,7 +142,7 @@ class _CachedObject:
 
     def decode_again(self, object_type: ObjectType[Any]) -> None:
         """Replace the instance with the one that any other worker would decode from `state`."""
-        self.instance = object_type.decode_state(self.instance.key, 0, self.state, self.formats)
+        self.instance = object_type.decode_state(self.instance._quorate_key, 0, self.state, self.formats)
         self.is_pristine = True
 
     def is_unchanged(self, object_type: ObjectType[Any]) -> bool:
@@ -178,9 +180,11 @@ class UserCodeExecutor:
     def handle(self, message: ToWorker) -> None:
         """Process a message from the node. Responses go to the `send` callback, either immediately or later."""
         previous_clock = WORKER_CLOCK.set(self._environment.now_ms)  # The asyncio task of a transaction inherits it.
+        previous_flag = IN_OBJECT_CODE.set(not isinstance(message, ActivityWork))
         try:
             self._dispatch(message)
         finally:
+            IN_OBJECT_CODE.reset(previous_flag)
             WORKER_CLOCK.reset(previous_clock)
 
     def _dispatch(self, message: ToWorker) -> None:
@@ -232,6 +236,7 @@ class UserCodeExecutor:
         respond(await send_outbound(request, self._environment.post))
 
     async def _run_activity(self, request: RunActivity, respond: Respond) -> None:
+        IS_METHOD_WORKER.clear()
         attempt = self._prepare_activity(request)
         if isinstance(attempt, Problem):
             respond(ActivityResult(request.work_id, problem=attempt, is_final=True))
@@ -361,7 +366,7 @@ class UserCodeExecutor:
         if isinstance(decoded, Problem):
             return CallResult(problem=decoded)
         method, args, kwargs = decoded
-        cached.instance._revision = revision
+        cached.instance._quorate_revision = revision
         cached.is_pristine = False
         thread_count = threading.active_count()
         reference_count = sys.getrefcount(cached.instance) if self._can_count_references else None
@@ -461,10 +466,10 @@ class UserCodeExecutor:
         try:
             return CallResult(object_type.to_json(instance))
         except (TypeError, ValueError, RecursionError, TypeMismatchError) as error:
-            self._report_error(error, f"reading {name} {instance.key!r}")
+            self._report_error(error, f"reading {name} {instance._quorate_key!r}")
             if isinstance(error, TypeMismatchError):
                 return CallResult(problem=problem_from_exception(error, name))
-            message = f"{name} {instance.key} cannot be encoded as JSON; {SEE_LOG}"
+            message = f"{name} {instance._quorate_key} cannot be encoded as JSON; {SEE_LOG}"
             return CallResult(problem=Problem("failed", type(error).__name__, message))
 
     def _decode_call(
@@ -509,13 +514,16 @@ class UserCodeExecutor:
         """Give new tasks their due times and schema numbers. Raises `NewerSchema` or `UnsupportedOperation`."""
         now_ms, specs = self._environment.now_ms(), []
         for task in tasks:
-            spec, due_ms = task.spec, now_ms + int(task.delay_s * 1000)
+            spec, due_ms = task.spec, task.due_ms(now_ms)
             if spec.cron:
                 due_ms = CronSchedule(spec.cron, spec.timezone).next_after_ms(due_ms)
             if name := activity_name(spec.url):
                 served = self._code.activities.get(name)
                 if served is None or served.run is not task.function:
-                    raise UnsupportedOperation(f"the activity {name} is not served: import it in the served file")
+                    advice = "" if served is None else ", and give it a unique name with @quorate.activity(name=...)"
+                    raise UnsupportedOperation(
+                        f"the activity {name} is not served: import it in the served file{advice}"
+                    )
             specs.append(self._history.mark_task(msgspec.structs.replace(spec, due_ms=due_ms)))
         return tuple(specs)
 

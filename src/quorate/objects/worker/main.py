@@ -23,6 +23,7 @@ from typing import Final, NoReturn, Protocol
 from quorate.common.platforms import IS_POSIX
 from quorate.common.runtime.background_loop import loop_factory
 from quorate.common.runtime.log_config import LogConfig, configure_logging
+from quorate.objects.model.activity import IS_METHOD_WORKER
 from quorate.objects.model.loader import LoadError, UserCode, load, make_importable
 from quorate.objects.protocol.messages import FromWorker, ToWorker
 from quorate.objects.protocol.pipe import WorkerPipe
@@ -73,6 +74,7 @@ def _run_worker(file: Path, args: list[str]) -> NoReturn:
     except LoadError as error:
         _log.error("%s", error, exc_info=error.__cause__)
         _exit_now(EXIT_CANNOT_LOAD)
+    IS_METHOD_WORKER.set()
     start_export(node)
     memory.exit_if_exceeded()
     marker = ProgressMarker(marker_fd)

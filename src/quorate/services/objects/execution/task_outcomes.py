@@ -86,8 +86,8 @@ def _successors(
 ) -> tuple[Task, ...]:
     spec, successors = task.spec, []
     if callback is not None:
-        body = msgspec.json.encode({callback.parameter: msgspec.Raw(value)} if callback.parameter else {})
-        headers = (HIDDEN_ARGUMENTS,) if is_secret or HIDDEN_ARGUMENTS in spec.headers else ()
+        body = callback.body(value)
+        headers = (HIDDEN_ARGUMENTS,) if is_secret or callback.is_secret or HIDDEN_ARGUMENTS in spec.headers else ()
         # The predecessor's due time has passed on the leader's clock, even if this node's clock is ahead.
         call = TaskSpec(
             min(spec.due_ms, now_ms), callback.path, body, headers, schema=callback.schema, trace=spec.trace

@@ -68,13 +68,16 @@ class ListQuery:
         order_by, order = self.parameters.get("order_by", ""), None
         if not order_by:
             order = next((condition for condition in conditions.values() if not condition.is_equality), None)
-        elif order_by not in ("key", "-key"):
+        elif order_by not in ("key", "-key") or self._has_field("key"):
             index_id = self._use_index(order_by.removeprefix("-"), "field in order_by").id
             order = conditions.setdefault(index_id, Condition(index_id))
         prefix = self.parameters.get("prefix", "").encode()
         self.selection: Final = Query(type_name, (*conditions.values(),), order, order_by.startswith("-"), prefix)
         self.after: Final = self.parameters.get("after", "")
         self.after_position: Final = self._parse_cursor() if self.after else b""
+
+    def _has_field(self, name: str) -> bool:
+        return name in _parse_schema(self._catalogue.schema).classes[self.type_name].layout.records[ROOT].fields
 
     def _use_index(self, field: str, role: str) -> Index:
         state = _parse_schema(self._catalogue.schema).classes[self.type_name]
@@ -83,7 +86,7 @@ class ListQuery:
         if self._has_newer_index(self.type_name, field):
             message = f"the index of {state.name}.{field} is not ready until every node runs the code that declares it"
             raise RequestError("unavailable", message, INDEX_NOT_READY)
-        if field in state.layout.records[ROOT].fields:
+        if self._has_field(field):
             declaration = f"class {state.name}(quorate.Object, indexes={json.dumps([*state.indexes, field])})"
             raise RequestError("invalid", f"{state.name}.{field} has no index: declare it with `{declaration}`")
         raise RequestError(

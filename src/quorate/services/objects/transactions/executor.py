@@ -548,7 +548,7 @@ def _check_size_limits(response: TransactionResult | None) -> RequestResult | No
         return too_large(f"a transaction can schedule at most {MAX_TASKS_PER_COMMIT} tasks")
     if max(sizes, default=0) > MAX_STATE_BYTES:
         return too_large(f"an object's state would be {max(sizes)} bytes, but the limit is {MAX_STATE_BYTES}")
-    total_bytes = sum(sizes) + len(response.value) + sum(len(spec.body) for spec in response.tasks)
+    total_bytes = sum(sizes) + len(response.value) + sum(spec.argument_bytes() for spec in response.tasks)
     if total_bytes > MAX_COMMIT_BYTES:
         return too_large(f"the transaction would write {total_bytes} bytes, but the limit is {MAX_COMMIT_BYTES}")
     return None

@@ -1,0 +1,94 @@
+"""Tests that the copies that a client receives refuse changes, and still answer questions."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+
+import quorate
+from quorate import crdt
+
+
+@dataclass(eq=False)
+class Night:
+    cents: int
+
+
+class Booking(quorate.Object):
+    status: str = "new"
+    nights: list[Night] = []  # noqa: RUF012
+
+    def extend(self) -> list[Booking]:
+        self.nights.append(Night(5))
+        return [self]
+
+    def reset(self) -> None:
+        with suppress(Exception):
+            self.status = "new"
+
+    def discount(self) -> None:
+        self._first().cents -= 1
+
+    def remind(self) -> None:
+        self.later(60).call(Booking.reset, "b")
+
+    def price(self, guests: int) -> int:
+        return guests * self._first().cents
+
+    def _first(self) -> Night:
+        return self.nights[0]
+
+    @property
+    def single_price(self) -> int:
+        return self.price(1)
+
+
+class Likes(quorate.EventualObject):
+    count: crdt.Counter
+
+    def add(self) -> Likes:
+        self.count += 1
+        return self
+
+    def total(self) -> int:
+        return self.count.value
+
+
+@pytest.fixture(scope="module")
+def objects() -> Iterator[quorate.Objects]:
+    with quorate.Server(objects=[Booking, Likes]) as server, quorate.Objects(server.objects) as objects:
+        yield objects
+
+
+def test_every_copy_refuses_changes(objects: quorate.Objects) -> None:
+    copies = [*objects.call(Booking.extend, "b"), *objects.list(Booking), read := objects.get(Booking, "b")]
+    copies += [next(iter(objects.watch(Booking, "b"))), pickle.loads(pickle.dumps(read)), copy.copy(read)]
+    for booking in copies:
+        for name in "extend", "reset", "discount", "remind":
+            with pytest.raises(quorate.InvalidCommand, match=rf"objects.call\(Booking.{name}, '{booking.key}'\)"):
+                getattr(booking, name)()
+        with pytest.raises(quorate.InvalidCommand, match="read-only"):
+            booking.status = "paid"
+        with pytest.raises(quorate.InvalidCommand, match="read-only"):
+            del booking.status
+        assert (type(booking), len(booking.nights), booking.price(2), booking.single_price) == (Booking, 1, 10, 5)
+    with pytest.raises(quorate.InvalidCommand, match="bound to an instance"):
+        objects.call(read.price, "b")
+    local = Booking(key=read.key, **copy.deepcopy(vars(read)))
+    local.status = "paid"
+    assert len(local.extend()[0].nights) == 2
+
+
+def test_copy_of_an_eventual_object_refuses_changes(objects: quorate.Objects) -> None:
+    for likes in objects.call(Likes.add, "a"), objects.get(Likes, "a"), *objects.list(Likes):
+        with pytest.raises(quorate.InvalidCommand, match=r"objects.call\(Likes.add, "):
+            likes.add()
+        with pytest.raises(quorate.InvalidCommand, match="read-only"):
+            likes.count.increment()
+        assert likes.total() == 1
+    assert Likes().add().total() == 1
