@@ -13,7 +13,9 @@ from pydantic import SecretStr
 
 import quorate
 from quorate import Objects, Server
+from quorate.objects.protocol.messages import TaskSpec
 from quorate.testing import ScheduledTask, scheduled_tasks
+from tests.support.objects.releases import Releases, refusal
 
 
 @quorate.activity
@@ -181,3 +183,31 @@ def test_object_code_cannot_call_an_activity(shop: Objects) -> None:
     with pytest.raises(TypeError, match=r"later\(\).run"):
         shop.get(Order, "a").call_directly(False)
     assert charge(1) == asyncio.run(refund(1)) == 1 and inspect.iscoroutinefunction(refund)
+
+
+RELEASE = """
+@quorate.activity(name="billing.pay")
+def pay() -> int: ...
+
+class Box(quorate.Object):
+    def start(self) -> None:
+        self.later().run(pay).then(Box._paid, "r1")
+
+    def _paid(self, cents: int, id: str, unit: str = "USD") -> str:
+        return f"{id} {cents} {unit}"
+"""
+
+
+def test_callback_keeps_its_arguments_and_defaults_across_releases() -> None:
+    releases = Releases(RELEASE, RELEASE.replace("USD", "JPY"))
+    for scheduler, runner, expected in (1, 2, "r1 5 USD"), (2, 1, "r1 5 JPY"):
+        callback = releases.schedule(scheduler).on_result
+        assert callback is not None
+        task = TaskSpec(0, callback.path, callback.body(b"5"), schema=callback.schema)
+        assert releases.run_task(runner, task) == expected
+    assert "Box._paid" in refusal(RELEASE, RELEASE.replace("id: str", "id: int"))
+
+
+def test_schema_knows_an_activity_by_its_name() -> None:
+    assert not refusal(RELEASE, RELEASE.replace("def pay", "def charge").replace("(pay)", "(charge)"))
+    assert '@quorate.activity(name="billing.pay")' in refusal(RELEASE, RELEASE.replace("billing.", ""))

@@ -36,6 +36,7 @@ pytestmark = pytest.mark.processes
 
 CODE = """
 import logging, os, re, subprocess, time
+from concurrent.futures import ThreadPoolExecutor
 import quorate
 
 print("nobody takes this for a message")
@@ -78,6 +79,12 @@ class Wild(quorate.Object):
 
     def die(self) -> None:
         os._exit(3)
+
+    def charge_in_thread(self) -> None:
+        ThreadPoolExecutor(1).submit(charge).result()
+
+@quorate.activity
+def charge() -> None: ...
 
 @quorate.transaction
 async def doze(t: quorate.Transaction) -> None:
@@ -371,3 +378,17 @@ class Solver(quorate.Object):
             await harness.worker.stop()
 
     asyncio.run(main())
+
+
+def test_thread_of_a_method_cannot_call_an_activity(tmp_path: Path) -> None:
+    (file := tmp_path / "wild.py").write_text(CODE)
+
+    async def call() -> BatchResult:
+        harness = WorkerHarness(file, time_limit_s=60)
+        await harness.start()
+        try:
+            return await harness.call(1, "charge_in_thread")
+        finally:
+            await harness.worker.stop()
+
+    assert "cannot be called directly" in str(asyncio.run(call()).results[0].problem)

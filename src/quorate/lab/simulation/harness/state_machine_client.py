@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Final, cast
 
+from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.framing import FrameDecoder
 from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import OutcomeUnknown, Refused
@@ -32,12 +33,12 @@ class StateMachineClient:
         timeout_s: Seconds to wait for each response.
     """
 
-    def __init__(self, servers: Sequence[str], random: RandomSource, timeout_s: float = 2.0) -> None:
+    def __init__(self, servers: Sequence[str], random: RandomSource, timeout_s: Duration = 2.0) -> None:
         if not servers:
             raise ValueError("servers: expected at least one host:port")
         self._servers = [_parse_address(server) for server in servers]
         self._next_server = random.randrange(0, len(servers))
-        self._timeout_s = timeout_s
+        self._timeout_s = to_seconds(timeout_s)
         self._connection: _Connection | None = None
         self._connect_lock = asyncio.Lock()
         self._has_connected = False

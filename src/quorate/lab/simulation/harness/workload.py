@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final, Protocol, TypeAlias
 
+from quorate.common.duration import Duration, to_seconds
 from quorate.consensus.api.replica import NodeId
 from quorate.lab.checking.history import HistoryError, Operation
 from quorate.lab.checking.linearizability import Verdict, check
@@ -96,9 +97,9 @@ class ClientWorld:
         """Return the Unix time in seconds according to an accurate clock."""
         return EPOCH_MS / 1000 + self._machine.true_s()
 
-    async def block(self, duration_s: float) -> None:
+    async def block(self, duration_s: Duration) -> None:
         """Block this client's event loop for `duration_s` seconds, as a long computation would."""
-        self._machine.spend(duration_s)
+        self._machine.spend(to_seconds(duration_s))
         # The other machines run in the meantime, and this task is the first to resume on this machine.
         await asyncio.sleep(0)
 
