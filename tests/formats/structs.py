@@ -581,7 +581,9 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     cluster_commands.SetLabels(node=1, incarnation="s2", labels=cluster_commands.NodeLabels("s3", "s4")),
     cluster_commands.SetLeaderZone(zone="s1"),
     cluster_commands.ChangeSchemas(group=1, registry_version=2, change=schema_registry.SetRetirement(None)),
-    schema_registry.RunSchema(node=1, digest="s2", json="s3"),
+    schema_registry.RunSchema(node=1, digest="s2", record=schema_registry.SchemaRecord("s3", "s4"), stranded=()),
+    schema_registry.ConfirmAccess(),
+    routing_messages.ChangedFunctions(schema_count=1, names=("s2",)),
     schema_registry.SetRetirement(retirement=_RETIREMENT),
     schema_registry.SchemaRecord(digest="s1", json="s2"),
     schema_registry.SchemaRegistry(

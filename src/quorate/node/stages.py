@@ -28,7 +28,7 @@ from quorate.net.server.input_scheduler import InputScheduler
 from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.admin.console import Console
 from quorate.node.admin.operations import AdminOperations
-from quorate.node.admin.schemas import check_schema
+from quorate.node.admin.schemas import check_schema, confirm_access, roll_back_schema
 from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse, Handler, Route, read_only_routes
 from quorate.node.admin.services import ServiceOperations
 from quorate.node.admin.shards import ShardRoutes
@@ -587,6 +587,8 @@ class AdminStage:
             **self.shard_routes.routes(),
             **TaskRoutes(replication.router_set.routers).routes(),
             ("POST", "/schemas/check"): partial(check_schema, replication.router_set.routers),
+            ("POST", "/schemas/rollback"): partial(roll_back_schema, replication.router_set.routers),
+            ("POST", "/schemas/confirm-access"): partial(confirm_access, replication.router_set.routers),
             ("GET", "/diagnostics"): diagnostics.respond,
             ("POST", "/put"): console.put,
             ("POST", "/delete"): console.delete,

@@ -64,13 +64,17 @@ MUTANTS: Final = (
     _mutant(
         "task_arguments_are_not_checked",
         "Pending tasks keep their meaning: code is accepted although it has renamed a field in a task's argument",
-        Change("quorate.objects.model.schema", "if can_be_scheduled and (message", "if False and (message"),
+        Change(
+            "quorate.objects.model.schema",
+            "if can_be_scheduled and (message := _task",
+            "if False and (message := _task",
+        ),
         check="releases",
     ),
     _mutant(
         "watch_reads_any_replica_state",
         "Watches never go backwards: a watch that resumes on a lagging node reads without a read index",
-        Change(_WATCHES, "STRONG_READ, READ_TIMEOUT_S", "type(STRONG_READ)(type(STRONG_READ.level).EVENTUAL), 3.0"),
+        Change(_WATCHES, "_CLIENT_READ, READ_TIMEOUT_S", "type(STRONG_READ)(type(STRONG_READ.level).EVENTUAL), 3.0"),
         check="watch order",
     ),
     _mutant(

@@ -64,7 +64,7 @@ async def _settle(t: quorate.Transaction, day: int) -> None: ...
         ("day: int", "day: float | None, year: int = 0", ""),
         ("express: bool = False", "express: bool", ""),
         ('"late"', '"late"\n    LOST = "lost"', ""),
-        ("-> int", "-> str", ""),
+        ("-> int", "-> str", "pass the result of Order.ship to a callback"),
         ("def _helper", "def _renamed", ""),
     ],
 )

@@ -343,7 +343,9 @@ class ClusterView:
         common code.
         """
         hashes = {status.node: found for status in self.statuses() if (found := status.code_hash()) is not None}
-        hashes = {node: found for node, found in hashes.items() if node not in self.refusals()}
+        superseded = [s.node for s in self.statuses() for router in s.routers if router.schemas.superseded]
+        reported = {*self.refusals(), *superseded}  # These have conditions of their own.
+        hashes = {node: found for node, found in hashes.items() if node not in reported}
         running = [each.nodes for each in self.registered_schemas() if each.nodes]
         reference = next((node for node in running[-1] if hashes.get(node)), None) if len(running) > 1 else None
         if reference is not None:

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from quorate.cli.common.admin_client import Endpoints
-from quorate.cli.common.cluster_status import ClusterView, admin_address
+from quorate.cli.common.cluster_status import ClusterView, admin_address, query_members
 from quorate.cli.common.endpoints import Command, endpoint_option, fetch_cluster_view, format_command, timeout_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.tables import render_table
@@ -23,6 +23,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.registry import SERVICES
 
 DEFAULT_TIMEOUT_S = 60.0
+ROLLBACK_POLL_INTERVAL_S = 0.1
 
 EPILOG = """\b
 Examples:
@@ -425,10 +426,36 @@ def _run_change(
                 f"the change was committed (version {response.version}) but has not finished after {timeout_s:g} s: "
                 f"{'; '.join(reasons)}. {continuation_hint}"
             )
+        await _wait_for_rollback(status, members, options)
         if (message := success_message(members, status)) is not None:
             click.echo(message)
 
     asyncio.run(run())
+
+
+async def _wait_for_rollback(before: NodeStatus, members: MemberList, options: ChangeOptions) -> None:
+    """If the last member with the newest object code has left, wait until the other nodes have rolled back."""
+    newest = {node for router in before.routers for each in router.schemas.registered[-1:] for node in each.nodes}
+    if not newest or any(map(members.member, newest)):
+        return
+    admins = {member.node: admin_address(member) for member in members.members}
+    try:
+        async with asyncio.timeout(options.timeout_s):
+            while True:
+                view = await query_members(admins, options.endpoints.credentials, before.cluster)
+                reports = [router.schemas for status in view.statuses() for router in status.routers]
+                running = {node for report in reports for each in report.registered for node in each.nodes}
+                if reports and running.isdisjoint(newest) and not any(report.is_rollback_due for report in reports):
+                    break
+                await asyncio.sleep(ROLLBACK_POLL_INTERVAL_S)
+    except TimeoutError:
+        raise CliError(
+            f"the member was removed, but the rollback of its object code has not finished after {options.timeout_s:g} "
+            f"s. It continues in the background: follow it with `{format_command('status', options.endpoints)}`."
+        ) from None
+    click.echo("no other member has the newest object code, so its rollout has ended")
+    for message in dict.fromkeys(name for report in reports for name in report.stranded):
+        click.echo(f"warning: stored data needs that code: {message}")
 
 
 def single_voter_warning(members: MemberList) -> str:

@@ -1,4 +1,4 @@
-"""`quorate schema`: checks object code against a running cluster, and lists the schemas that it has registered."""
+"""`quorate schema`: checks object code against a running cluster, and lists and rolls back its schemas."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ import click
 import msgspec
 
 from quorate.cli.common.admin_client import AdminRequestError, Endpoints, request_schema_check
-from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view, find_node
+from quorate.cli.common.cluster_status import ClusterView
+from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view, find_node, format_command
 from quorate.cli.common.errors import EXIT_FAILURE, CliError, UnavailableError
 from quorate.cli.common.tables import render_table
+from quorate.cli.ops.member_change import submit_change
 from quorate.cli.run.serve import load_schema
 from quorate.net.wire.admin import SchemaCheck
 
@@ -22,6 +24,8 @@ Examples:
   quorate schema check shop.py
   quorate schema check shop.py --endpoint 10.0.0.1:4181
   quorate schema list
+  quorate schema rollback
+  quorate schema confirm-access
 
 A schema describes the fields of the classes, and the parameters of the methods and transactions. A node registers the
 schema of its code when it starts. See docs/guides/object-upgrades.md.
@@ -42,7 +46,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 
 @click.group(epilog=EPILOG)
 def schema() -> None:
-    """Check object code against the stored data, and list schemas."""
+    """Check object code against the stored data, list schemas, and roll back."""
 
 
 @schema.command(epilog=CHECK_EPILOG)
@@ -80,6 +84,54 @@ def list_(endpoints: Endpoints, as_json: bool) -> None:
         for each in registered
     ]
     click.echo(render_table(("SCHEMA", "DIGEST", "NODES", "RETIRED"), rows) if rows else "no schemas")
+
+
+@schema.command(epilog=EPILOG)
+@click.argument("number", type=click.IntRange(1, 999_999_999), required=False)
+@endpoint_option
+def rollback(endpoints: Endpoints, number: int | None) -> None:
+    """Let the nodes run the earlier schema NUMBER again.
+
+    Restart one node with the older code, run this command, and then restart the others. NUMBER defaults to the schema
+    of that node, or else to the release before the newest. It is refused if stored data needs the newer code.
+    """
+    number = number or _rollback_target(fetch_cluster_view(endpoints))
+    is_changed = asyncio.run(_change(endpoints, "/schemas/rollback", {"number": number}))
+    outcome = f"rolled back to schema {number}" if is_changed else f"schema {number} is already the current one"
+    click.echo(f"{outcome}; restart every node that has other code")
+
+
+@schema.command("confirm-access", epilog=EPILOG)
+@endpoint_option
+def confirm_access(endpoints: Endpoints) -> None:
+    """Confirm that looser access rules may apply after a rollback or the removal of a member.
+
+    Clients then get the access that the code of all members allows, also to data that stricter code has written.
+    """
+    is_changed = asyncio.run(_change(endpoints, "/schemas/confirm-access", {}))
+    click.echo("only the access rules of the members' code apply now" if is_changed else "there is nothing to confirm")
+
+
+def _rollback_target(view: ClusterView) -> int:
+    """Return the default schema for a rollback. Repeating the command must not undo it, or go back further."""
+    digests = [each.digest for each in view.registered_schemas()]
+    if len(digests) < 2:
+        raise CliError(
+            "there is no earlier schema; if only the bodies of methods have changed, just deploy the old code"
+        )
+    waiting = {router.schemas.superseded or 0 for status in view.statuses() for router in status.routers} - {0}
+    if len(waiting) > 1:
+        raise CliError(f"nodes have the superseded schemas {sorted(waiting)}: name the one to roll back to")
+    number = max(waiting, default=len(digests) - 1)
+    return number if digests.index(digests[number - 1]) < digests.index(digests[-1]) else len(digests)
+
+
+async def _change(endpoints: Endpoints, path: str, body: dict[str, object]) -> bool:
+    address, _ = await find_node(endpoints)
+    response = await submit_change(address, endpoints.credentials, path, body, format_command("status", endpoints))
+    if not response.done:
+        raise CliError(response.problem or "the node gave no reason")
+    return response.changed
 
 
 async def _check(endpoints: Endpoints, schema_json: str) -> SchemaCheck:

@@ -311,6 +311,16 @@ class SchemaStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Why the node's code must not run."""
     is_refusal_final: bool = False
     """Whether the code was refused although no member runs other code any more."""
+    superseded: int | None = None
+    """The schema of the node's code, if the node hands on all requests only because the cluster runs a later one."""
+    is_rollback_due: bool = False
+    """Whether the node is registering its schema again, because no member runs a later one any more."""
+    is_code_awaited: bool = False
+    """Whether an operator has rolled back to a schema that no member has run since."""
+    stranded: tuple[str, ...] = ()
+    """The classes and functions whose objects or tasks need code that was rolled back."""
+    held_rules: tuple[tuple[str, str], ...] = ()
+    """The class and operation of each access rule that is in force although no member's code declares it."""
 
 
 class SchemaCheck(msgspec.Struct, frozen=True):

@@ -77,17 +77,19 @@ class UserCode:
         declarations = [f"{name} {object_type.declaration}" for name, object_type in sorted(self.object_types.items())]
         digest = hashlib.sha256(source + repr([declarations, sorted(self.transactions)]).encode()).hexdigest()
         public = {name: function for name, function in self.transactions.items() if not name.startswith("_")}
-        disabled = tuple(
-            (name, operation)
-            for name, object_type in self.object_types.items()
-            for operation in sorted(object_type.disabled)
-        )
         eventual = tuple(name for name, object_type in self.object_types.items() if object_type.is_eventual)
         openapi = build_openapi(title, self.object_types, public)
         self.schema = describe_code(self.object_types, self.transactions, self.activities)
         options = {name: getattr(function.run, ACTIVITY_ATTR) for name, function in self.activities.items()}
         self.catalogue = Catalogue(
-            digest, tuple(self.object_types), tuple(public), openapi, disabled, eventual, self.schema.to_json(), options
+            digest,
+            tuple(self.object_types),
+            tuple(public),
+            openapi,
+            self.schema.disabled,
+            eventual,
+            self.schema.to_json(),
+            options,
         )
 
     def _add_transaction(self, function: Any) -> None:

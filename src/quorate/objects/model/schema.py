@@ -17,7 +17,16 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.serialization.layout import ROOT, Change, Comparison, Difference, Field, Layout
+from quorate.common.serialization.layout import (
+    ROOT,
+    Change,
+    Comparison,
+    Difference,
+    Field,
+    Layout,
+    Record,
+    canonical_json,
+)
 from quorate.common.serialization.layout_builder import (
     DeclaredField,
     JsonLayoutBuilder,
@@ -31,7 +40,7 @@ from quorate.objects.model.pydantic_json import encode_finite, encode_input, has
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, function_type_hints, object_type_of
 from quorate.objects.protocol.indexes import Index
 from quorate.objects.protocol.messages import ACTIVITY_SCHEME
-from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name
+from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name, result_part_name
 
 _SAMPLE_VALUES: Final[Mapping[Any, Any]] = MappingProxyType({int: 1, float: 1.5, str: "text", bool: True})
 
@@ -59,22 +68,20 @@ class Schema(msgspec.Struct, frozen=True):
     """The structure of everything that one release of the user's code can store."""
 
     digest: str
-    """A hash of the structure. It ignores the bodies of functions, and the values of defaults, which are recorded when
-    the schema is first registered.
+    """A hash of the structure. It ignores the bodies of functions, and the defaults of stored fields, which are
+    recorded when the schema is first registered.
     """
     classes: dict[str, StateSchema]
     functions: dict[str, Layout]
     """The parameters of each public or private method, transaction and activity, by `SchemaPart.name`."""
     results: dict[str, Layout]
-    """Their return types. A retry receives its cached result unchanged, so these never constrain later code."""
+    """Their return types. They constrain later code only while a task has to pass its result to a callback."""
     transactions: tuple[str, ...]
     """The names of the public transactions."""
     example: tuple[str, str] | None = None
     """The path and JSON body of a valid sample call, if one can be generated."""
-
-    def has_function(self, type_name: str, name: str) -> bool:
-        """Return whether the code has this method, or this transaction if `type_name` is empty."""
-        return function_part_name(type_name, name) in self.functions
+    disabled: tuple[tuple[str, str], ...] = ()
+    """The access rules. See `Catalogue.disabled`."""
 
     def to_json(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -86,9 +93,15 @@ def parse_schema(text: str) -> Schema:
         schema = msgspec.json.decode(text, type=Schema)
     except RecursionError as error:
         raise ValueError("it is nested too deeply") from error
-    for layout in (*(state.layout for state in schema.classes.values()), *schema.functions.values()):
+    for layout in (
+        *(state.layout for state in schema.classes.values()),
+        *schema.functions.values(),
+        *schema.results.values(),
+    ):
         if ROOT not in layout.records:
             raise ValueError(f"the fields of {layout.name} are missing")
+    if schema.results.keys() != schema.functions.keys():
+        raise ValueError("its functions and return types do not match")
     return schema
 
 
@@ -124,6 +137,7 @@ def describe_code(
         ]
         functions[part] = _describe_json(label, parameters)
         results[part] = _describe_json(label, [DeclaredField("result", hints.get("return", Any), "result")])
+    disabled = tuple(sorted((name, rule) for name, each in object_types.items() for rule in each.disabled))
     structure = (
         # Values in CRDTs are read with the defaults in the code, so a change of one must be checked.
         {
@@ -132,11 +146,17 @@ def describe_code(
             else msgspec.structs.replace(state, layout=state.layout.without_default_values())
             for name, state in classes.items()
         },
-        {part: (functions[part].without_default_values(), results[part].without_default_values()) for part in labeled},
+        {part: (signature_of(functions[part]), results[part].without_default_values()) for part in labeled},
+        disabled,
     )
     digest = hashlib.sha256(msgspec.json.encode(structure, order="sorted")).hexdigest()
     public = tuple(name for name in transactions if not name.startswith("_"))
-    return Schema(digest, classes, functions, results, public, next(_example_calls(object_types), None))
+    return Schema(digest, classes, functions, results, public, next(_example_calls(object_types), None), disabled)
+
+
+def signature_of(parameters: Layout) -> bytes:
+    """Return a value that is equal for two functions only if they give the same meaning to all arguments."""
+    return msgspec.json.encode(parameters.records, order="sorted")
 
 
 def describe_state(object_type: ObjectType[Any]) -> LayoutBuilder:
@@ -171,7 +191,21 @@ def _describe_json(label: str, fields: list[DeclaredField]) -> Layout:
 def _encode_default(value: Any) -> bytes:
     if has_hidden_values(value):
         raise ValueError("a recorded default may be copied into a task, whose listing would reveal the secret")
-    return encode_finite(value, encode_input)
+    encoded = encode_finite(value, encode_input)
+    # Defaults are part of the digest, and the order of a set differs between processes.
+    return msgspec.json.encode(_sort_sets(value, json.loads(encoded)))
+
+
+def _sort_sets(value: Any, parsed: Any) -> Any:
+    """Return the parsed JSON of a value, with the arrays that stand for its sets in a fixed order."""
+    if isinstance(parsed, list) and isinstance(value, list | tuple | set | frozenset) and len(value) == len(parsed):
+        items = [*map(_sort_sets, value, parsed)]
+        return sorted(items, key=canonical_json) if isinstance(value, set | frozenset) else items
+    if isinstance(parsed, dict):
+        is_mapping = isinstance(value, Mapping) and len(value) == len(parsed)
+        values = value.values() if is_mapping else [getattr(value, key, None) for key in parsed]
+        return dict(zip(parsed, map(_sort_sets, values, parsed.values()), strict=True))
+    return parsed
 
 
 def _example_calls(object_types: Mapping[str, ObjectType[Any]]) -> Iterator[tuple[str, str]]:
@@ -222,6 +256,8 @@ def incompatible_changes(registered: Sequence[Schema], new: Schema) -> list[Inco
             can_be_scheduled = state is None or not state.is_eventual
             if can_be_scheduled and (message := _task_incompatibility(name, layout, new.functions.get(name))):
                 found.append(Incompatibility(SchemaPart(number, name), message))
+            if can_be_scheduled and (message := _result_incompatibility(name, old, new)):
+                found.append(Incompatibility(SchemaPart(number, result_part_name(name)), message))
     return found
 
 
@@ -343,6 +379,34 @@ def _task_incompatibility(part: str, old: Layout, new: Layout | None) -> str:
         *(f"  {line}" for line in _old_definition(part, old, any(item.record != ROOT for item in differences))),
         "Remove it when `quorate task list` shows no task that calls it, or cancel those tasks first.",
     )
+
+
+def _result_incompatibility(part: str, old: Schema, new: Schema) -> str:
+    """Return why a function's results might not fit the callbacks that `old` has scheduled, or an empty string."""
+    before, after = old.results[part], new.results.get(part)
+    if after is None or after == before or _accepts(before, after):
+        return ""
+    if _accepts(after, before):
+        # The type was extended. That is safe if every method that could be the callback was extended with it.
+        methods = [name for name in old.functions if name.partition("/")[0] in old.classes and name in new.functions]
+        callbacks = [name for name in methods if _accepts(old.functions[name], before)]
+        if callbacks and all(_accepts(new.functions[name], after) for name in callbacks):
+            return ""
+    return _paragraph(
+        f"Pending tasks or dead letters pass the result of {before.name} to a callback, but its type has changed:",
+        argument_differences(before, Comparison(before, after, is_json=True)),
+        "Keep it with the old return type, and give the new function another name.",
+        "Remove it when `quorate task list` shows no task that calls it, or cancel those tasks first.",
+    )
+
+
+def _accepts(receiver: Layout, result: Layout) -> bool:
+    """Return whether the first field of `receiver` accepts every value of a return type."""
+    first = next(iter(receiver.records[ROOT].fields.values()), None)
+    if first is None:
+        return False
+    layout = Layout(receiver.name, {**receiver.records, ROOT: Record({"result": Field("result", first.type)})})
+    return not argument_differences(result, Comparison(result, layout, is_json=True))
 
 
 def _old_definition(part: str, layout: Layout, with_classes: bool) -> Iterator[str]:

@@ -202,6 +202,10 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def has_callbacks(self) -> bool:
         return self.on_result is not None or self.on_error is not None
 
+    def needs_result(self) -> bool:
+        """Return whether a callback receives the result."""
+        return self.on_result is not None and bool(self.on_result.parameter)
+
     def owner(self, origin: ObjectName | None) -> ObjectName | None:
         """Return the object whose deletion cancels this task, given the object that scheduled it.
 
@@ -419,6 +423,8 @@ class SetSchemas(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Se
     """The JSON of each schema, in the order of registration."""
     retired: tuple[tuple[int, str], ...] = ()
     """The number and name of each `SchemaPart` that must not be written."""
+    stranded: tuple[tuple[int, str], ...] = ()
+    """Likewise for the parts whose data must wait for the newer code that was rolled back."""
 
 
 class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Catalogue"):

@@ -26,13 +26,18 @@ class SchemaPart(msgspec.Struct, frozen=True, array_like=True, gc=False, order=T
     number: int
     name: str
     """`stock` for a class's states, `stock/add` for a method's tasks, `/restock` for a transaction's tasks, and
-    `activity:/charge` for an activity's tasks.
+    `activity:/charge` for an activity's tasks. See also `result_part_name`.
     """
 
 
 def function_part_name(type_name: str, function: str) -> str:
     """Return the `SchemaPart.name` of a method, a transaction (no `type_name`) or an activity (`ACTIVITY_SCHEME`)."""
     return f"{type_name}/{function}"
+
+
+def result_part_name(function: str) -> str:
+    """Return the `SchemaPart.name` of a function's return type, which a task needs if a callback takes its result."""
+    return f"{function}:result"
 
 
 def state_part(type_name: str, state: bytes) -> SchemaPart:
@@ -61,4 +66,6 @@ def task_parts(spec: TaskSpec) -> list[SchemaPart]:
     callbacks = [
         SchemaPart(each.schema, called_function(each.path)) for each in (spec.on_result, spec.on_error) if each
     ]
-    return [SchemaPart(spec.schema, called_function(spec.url)), *callbacks]
+    name = called_function(spec.url)
+    result = [SchemaPart(spec.schema, result_part_name(name))] if spec.needs_result() else []
+    return [SchemaPart(spec.schema, name), *result, *callbacks]

@@ -210,7 +210,8 @@ class UserCodeExecutor:
             self._start_task(message.work_id, self._run_work(self._send_outbound, message))
         elif isinstance(message, SetSchemas):
             retired = [SchemaPart(*part) for part in message.retired]
-            self._history = SchemaHistory(self._code.schema, [*map(parse_schema, message.schemas)], retired)
+            stranded = [SchemaPart(*part) for part in message.stranded]
+            self._history = SchemaHistory(self._code.schema, [*map(parse_schema, message.schemas)], retired, stranded)
             self._cache, self._cache_bytes = {}, 0  # the cached states may be encoded differently from now on
         elif message.work_id in self._running:
             assert isinstance(message, CancelWork)

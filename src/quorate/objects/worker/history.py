@@ -35,13 +35,19 @@ from quorate.objects.model.schema import (
     state_incompatibility,
 )
 from quorate.objects.protocol.messages import Callback, TaskSpec
-from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, called_function
+from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, called_function, result_part_name
 
 
 class SchemaHistory:
     """The registered schemas up to a worker's own, and the conversions that follow from them."""
 
-    def __init__(self, own: Schema, registered: Sequence[Schema] = (), retired: Collection[SchemaPart] = ()) -> None:
+    def __init__(
+        self,
+        own: Schema,
+        registered: Sequence[Schema] = (),
+        retired: Collection[SchemaPart] = (),
+        stranded: Collection[SchemaPart] = (),
+    ) -> None:
         """Without registered schemas, the worker writes every field, and tries to read whatever it is given."""
         self._own = own
         self._is_enabled = bool(registered)
@@ -49,8 +55,9 @@ class SchemaHistory:
         self._schemas = dict(enumerate(registered[: self.number], 1))
         self._later = registered[self.number :]
         self._retired = frozenset(retired)
+        self._stranded = frozenset(stranded)
         self._states: dict[str, StateFormats] = {}
-        self._functions: dict[str, _FunctionHistory] = {}
+        self._functions: dict[tuple[str, bool], _FunctionHistory] = {}
 
     def has_later_layout(self, type_name: str) -> bool:
         """Return whether a later schema has changed this class."""
@@ -63,7 +70,9 @@ class SchemaHistory:
         if not self._is_enabled or name not in self._own.classes:
             return object_type.formats
         if name not in self._states:
-            self._states[name] = _StateHistory(object_type, self._schemas, self._writable(name, self._schemas))
+            self._states[name] = _StateHistory(
+                object_type, self._schemas, self._writable(name, self._schemas), self._stranded
+            )
         return self._states[name]
 
     def mark_task(self, spec: TaskSpec) -> TaskSpec:
@@ -74,7 +83,7 @@ class SchemaHistory:
         name = called_function(spec.url)
         if not self._is_enabled or name not in self._own.functions:
             return spec
-        number, body = self._function(name).write(spec.body)
+        number, body = self._function(name, spec.needs_result()).write(spec.body)
         return msgspec.structs.replace(spec, schema=number, body=body)
 
     def _mark_callback(self, callback: Callback | None) -> Callback | None:
@@ -97,13 +106,21 @@ class SchemaHistory:
             return arguments
         if number > self.number:
             raise NewerSchema(f"the task was scheduled with schema {number}, and this node has schema {self.number}")
+        if self._stranded and self._stranded & {SchemaPart(number, name), SchemaPart(number, result_part_name(name))}:
+            raise NewerSchema(f"the task was scheduled with schema {number}, which was rolled back")
         return self._function(name).read(number, arguments) if name in self._own.functions else arguments
 
-    def _function(self, name: str) -> _FunctionHistory:
-        if name not in self._functions:
+    def _function(self, name: str, needs_result: bool = False) -> _FunctionHistory:
+        """If a callback `needs_result`, tasks are written only for the schemas that have this code's return type."""
+        if (key := (name, needs_result)) not in self._functions:
             layouts = {number: item.functions[name] for number, item in self._schemas.items() if name in item.functions}
-            self._functions[name] = _FunctionHistory(self._own.functions[name], layouts, self._writable(name, layouts))
-        return self._functions[name]
+            writable = self._writable(name, layouts)
+            if needs_result:
+                own = self._own.results[name].without_default_values()
+                same = [n for n in writable if self._schemas[n].results[name].without_default_values() == own]
+                writable = self._writable(result_part_name(name), same)
+            self._functions[key] = _FunctionHistory(self._own.functions[name], layouts, writable)
+        return self._functions[key]
 
     def _writable(self, name: str, numbers: Collection[int]) -> list[int]:
         return [number for number in numbers if SchemaPart(number, name) not in self._retired]
@@ -112,14 +129,23 @@ class SchemaHistory:
 class _StateHistory(StateFormats):
     """The formats of one class's states in all the schemas up to the worker's own."""
 
-    def __init__(self, object_type: ObjectType[Any], schemas: dict[int, Schema], writable: list[int]) -> None:
+    def __init__(
+        self,
+        object_type: ObjectType[Any],
+        schemas: dict[int, Schema],
+        writable: list[int],
+        stranded: Collection[SchemaPart],
+    ) -> None:
         super().__init__(object_type.formats.reader(NO_SCHEMA))
         self._object_type = object_type
         self._own_number = len(schemas)
+        self._stranded = stranded
         self._schemas = [*schemas.values()]
         name = object_type.name
         self._states = {number: item.classes[name] for number, item in schemas.items() if name in item.classes}
-        self._writable = [number for number in writable if number in self._states]
+        self._writable = [
+            number for number in writable if number in self._states and SchemaPart(number, name) not in stranded
+        ]
         self._additions: dict[int, Additions | None] = {}
         self._readers: dict[int, AttributesCodec] = {}
 
@@ -145,7 +171,7 @@ class _StateHistory(StateFormats):
     def reader(self, number: int) -> AttributesCodec:
         codec = self._readers.get(number)
         if codec is None:
-            if number > self._own_number:
+            if number > self._own_number or SchemaPart(number, self._object_type.name) in self._stranded:
                 raise NewerSchema(
                     f"{self._object_type.cls.__name__} was written with schema {number}, and this node has schema "
                     f"{self._own_number}"

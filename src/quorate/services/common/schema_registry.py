@@ -14,6 +14,9 @@ from msgspec.structs import replace
 
 from quorate.objects.protocol.schema_parts import SchemaPart
 
+AccessRule: TypeAlias = tuple[str, str]
+"""A class, and an operation on it that clients may not use. See `Catalogue.disabled`."""
+
 
 class CodeRefusedError(Exception):
     """A local or single-member cluster has code that cannot read the stored data. `reason` says what to change."""
@@ -30,34 +33,44 @@ class SchemaRecord(msgspec.Struct, frozen=True, array_like=True):
 
     digest: str
     json: str
+    disabled: tuple[AccessRule, ...] = ()
 
 
 class Retirement(msgspec.Struct, frozen=True, array_like=True):
-    """One node's attempt to retire parts of schemas. No other node changes the registry until it has ended."""
+    """One node's attempt to retire parts and tighten access rules. No other node changes the registry meanwhile."""
 
     node: int
     parts: tuple[SchemaPart, ...]
     timeout_ms: int
     """After this time, any node may cancel the attempt."""
+    disabled: tuple[AccessRule, ...] = ()
 
 
 class SchemaFence(msgspec.Struct, frozen=True, array_like=True):
-    """The parts of schemas for which a shard rejects commits. A fence replaces any that has a lower version."""
+    """The commits and the clients' operations that a shard rejects. A fence replaces any that has a lower version."""
 
     version: int = 0
     parts: tuple[SchemaPart, ...] = ()
     indexes: tuple[tuple[str, str], ...] = ()
     """The class name and id of each index that all members have. A shard rejects states without their entries."""
+    disabled: tuple[AccessRule, ...] = ()
+    """The access rules that a node with older code and a stale registry might not know."""
+
+    def must_replace(self, logged: SchemaFence) -> bool:
+        return self.version > logged.version and replace(logged, version=self.version) != self
 
 
 class RunSchema(msgspec.Struct, frozen=True, array_like=True, tag="RunSchema"):
     """Records the schema that a member runs, and completes the `Retirement` in progress, if there is one."""
 
-    node: int
+    node: int | None
+    """None for an operator's rollback, which registers the schema without changing what any member runs."""
     digest: str
     """This is empty if the member runs no user code."""
-    json: str = ""
+    record: SchemaRecord | None = None
     """If set, the schema is registered under the next number."""
+    stranded: tuple[SchemaPart, ...] | None = None
+    """If set, this replaces `SchemaRegistry.stranded`."""
 
 
 class SetRetirement(msgspec.Struct, frozen=True, array_like=True, tag="SetRetirement"):
@@ -66,7 +79,11 @@ class SetRetirement(msgspec.Struct, frozen=True, array_like=True, tag="SetRetire
     retirement: Retirement | None
 
 
-SchemaChange: TypeAlias = RunSchema | SetRetirement
+class ConfirmAccess(msgspec.Struct, frozen=True, array_like=True, tag="ConfirmAccess"):
+    """Drops the access rules that only a rollback or a removal has kept in force."""
+
+
+SchemaChange: TypeAlias = RunSchema | SetRetirement | ConfirmAccess
 
 
 class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
@@ -85,6 +102,14 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
     retirement: Retirement | None = None
     unconfirmed: tuple[SchemaPart, ...] = ()
     """The retired parts whose data a recovery may have brought back. They must be retired again."""
+    stranded: tuple[SchemaPart, ...] = ()
+    """The parts with data that the last schema cannot read, because newer code wrote it before a rollback."""
+    is_code_awaited: bool = False
+    """Whether an operator has registered the last schema, and no member has run it since."""
+    disabled: tuple[AccessRule, ...] = ()
+    """The access rules in force. They grow with each registration, and shrink when all members run the last schema."""
+    held: tuple[AccessRule, ...] = ()
+    """The rules that stay in force even then, until an operator confirms that they may be dropped."""
 
     def number_of(self, digest: str) -> int:
         """Return the number under which a schema was last registered, or 0 if it never was."""
@@ -94,24 +119,60 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
         """Return the members that run the schema with this number, or the same schema under another number."""
         return [node for node, digest in self.members.items() if digest == self.records[number - 1].digest]
 
+    def is_older(self, digest: str) -> bool:
+        """Return whether a schema was first registered before the last one was, so that deploying it is a rollback."""
+        digests = [record.digest for record in self.records]
+        return digest in digests and digests.index(digest) < digests.index(digests[-1])
+
+    def has_successor(self, digest: str, node: int) -> bool:
+        """Return whether a member other than `node` runs a later schema, or an operator has ordered that one will."""
+        number = self.number_of(digest)
+        others = {each for member, each in self.members.items() if member != node}
+        is_ordered = self.is_code_awaited and bool(self.members)
+        return 0 < number < len(self.records) and (is_ordered or any(self.number_of(each) > number for each in others))
+
+    def declared_rules(self) -> set[AccessRule]:
+        """Return the access rules of the last schema, and of all that members run."""
+        return self._rules_of({*self.members.values(), *(record.digest for record in self.records[-1:])})
+
+    def _rules_of(self, digests: Collection[str]) -> set[AccessRule]:
+        return {rule for record in self.records if record.digest in digests for rule in record.disabled}
+
     def fence(self) -> SchemaFence:
-        """Return the parts for which every shard must reject commits."""
-        return SchemaFence(self.version, (*self.retired, *(self.retirement.parts if self.retirement else ())))
+        """Return the fence that every shard must log, without its indexes."""
+        pending = self.retirement or Retirement(0, (), 0)
+        rules = [rule for rule in self.disabled if any(rule not in record.disabled for record in self.records)]
+        return SchemaFence(self.version, (*self.retired, *pending.parts), (), (*rules, *pending.disabled))
 
     def with_change(self, group: int, change: SchemaChange) -> SchemaRegistry:
         """Return the next version."""
         changed = replace(self, version=self.version + 1, group=group)
         if isinstance(change, SetRetirement):
             return replace(changed, retirement=change.retirement)
-        members = sorted({**self.members, change.node: change.digest}.items())
+        if isinstance(change, ConfirmAccess):
+            return replace(changed, disabled=tuple(sorted(self.declared_rules())), held=())
+        members = self.members if change.node is None else {**self.members, change.node: change.digest}
         confirmed = () if self.retirement is None else self.retirement.parts
-        return replace(
+        changed = replace(
             changed,
-            records=(*self.records, SchemaRecord(change.digest, change.json)) if change.json else self.records,
-            members={node: digest for node, digest in members if digest},
+            records=self.records if change.record is None else (*self.records, change.record),
+            members={node: digest for node, digest in sorted(members.items()) if digest},
             retired=tuple(dict.fromkeys(self.fence().parts)),
             retirement=None,
             unconfirmed=tuple(part for part in self.unconfirmed if part not in confirmed),
+            stranded=self.stranded if change.stranded is None else change.stranded,
+        )
+        if not change.digest:
+            return changed
+        # Only the last schema can gain a member, so these are its rules.
+        rules, running = changed._rules_of([change.digest]), {*changed.members.values()}
+        is_rollback = change.node is None or self.is_older(change.digest)
+        held = {*(self.disabled if is_rollback else self.held)} - rules
+        return replace(
+            changed,
+            is_code_awaited=change.digest not in running,
+            disabled=tuple(sorted(rules.union(held if running == {change.digest} else self.disabled))),
+            held=tuple(sorted(held)),
         )
 
     def after_recovery(self) -> SchemaRegistry:
@@ -121,4 +182,7 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
     def with_only_members(self, nodes: Collection[int]) -> SchemaRegistry:
         """Return a registry in which no other nodes run a schema."""
         members = {node: digest for node, digest in self.members.items() if node in nodes}
-        return self if members == self.members else replace(self, version=self.version + 1, members=members)
+        if members == self.members:
+            return self
+        held = {*self.held, *({*self.disabled} - self._rules_of(members.values()))}
+        return replace(self, version=self.version + 1, members=members, held=tuple(sorted(held)))

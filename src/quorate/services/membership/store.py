@@ -573,7 +573,7 @@ class ClusterStore:
             )
         if command.group not in self.group_versions:
             raise InvalidChangeError(f"there is no group {command.group}")
-        if isinstance(change, RunSchema) and change.node not in self.leaving:
+        if isinstance(change, RunSchema) and change.node is not None and change.node not in self.leaving:
             self.require_member(change.node)
         self.schemas = self.schemas.with_change(command.group, change)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from quorate.net.wire.admin import Condition, HealthCheck, NodeStatus, Severity
+from quorate.net.wire.admin import Condition, HealthCheck, NodeStatus, SchemaStatus, Severity
 from quorate.services.monitoring import ConditionType, MetricSpec, ServiceMonitoring
 
 # Failed readiness is the signal that stops a rollout.
@@ -39,11 +39,55 @@ WORKERS_FAILING: Final = ConditionType(
     "The worker processes cannot start or load the object code.",
     "fix the error in the node's log, then restart it if needed",
 )
+CODE_SUPERSEDED: Final = ConditionType(
+    "code_superseded",
+    Severity.WARNING,
+    (),
+    "The node has started with older object code than the cluster runs, so other nodes run its requests.",
+    "restart the node with the current code, or run `quorate schema rollback`",
+)
+ROLLBACK_INCOMPLETE: Final = ConditionType(
+    "rollback_incomplete",
+    Severity.WARNING,
+    (),
+    "No member runs the last registered schema, so requests that need it fail.",
+    "deploy the code of the rollback, and make sure that every shard has a leader",
+)
+NEWER_DATA: Final = ConditionType(
+    "newer_data",
+    Severity.CRITICAL,
+    (),
+    "Some objects or tasks need code that was rolled back. Only the requests for them fail.",
+    "deploy the newer code again, or delete those objects and cancel those tasks",
+)
+ACCESS_UNCONFIRMED: Final = ConditionType(
+    "access_unconfirmed",
+    Severity.WARNING,
+    (),
+    "After a rollback or the removal of a member, access rules are in force that the running code does not declare.",
+    "if clients may have this access, run `quorate schema confirm-access`",
+)
+
+
+def _find_release_conditions(node: int, service: str, schemas: SchemaStatus) -> Iterator[Condition]:
+    if schemas.superseded is not None:
+        message = f"node {node} hands on all requests: its code has schema {schemas.superseded}, which is superseded"
+        yield CODE_SUPERSEDED.report(message, service)
+    if schemas.is_code_awaited or schemas.is_rollback_due:
+        message = f"a rollback is incomplete: no member runs schema {len(schemas.registered)}"
+        yield ROLLBACK_INCOMPLETE.report(message, service)
+    if schemas.stranded:
+        message = f"stored data needs newer code that no member runs: {', '.join(schemas.stranded)}"
+        yield NEWER_DATA.report(message, service)
+    if schemas.held_rules:
+        rules = ", ".join(f"{name} ({operation})" for name, operation in schemas.held_rules)
+        yield ACCESS_UNCONFIRMED.report(f"the access rules of another release still apply: {rules}", service)
 
 
 def _find_conditions(status: NodeStatus) -> Iterator[Condition]:
     for router in status.routers:
         service, stats = router.service, router.frontend
+        yield from _find_release_conditions(status.node, service, router.schemas)
         prefix = f"node {status.node} cannot serve {service}"
         if (refusal := router.schemas.refusal) is not None:
             cause = f"its code is refused as incompatible with the stored data:\n{refusal}"
@@ -152,5 +196,16 @@ _METRICS: Final = (
 )
 
 OBJECTS_MONITORING: Final = ServiceMonitoring(
-    _METRICS, (CODE_REFUSED, CODE_PENDING, CODE_NOT_LOADED, WORKERS_FAILING), _find_conditions
+    _METRICS,
+    (
+        CODE_REFUSED,
+        CODE_PENDING,
+        CODE_NOT_LOADED,
+        CODE_SUPERSEDED,
+        ROLLBACK_INCOMPLETE,
+        NEWER_DATA,
+        ACCESS_UNCONFIRMED,
+        WORKERS_FAILING,
+    ),
+    _find_conditions,
 )

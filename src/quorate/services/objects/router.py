@@ -27,7 +27,7 @@ import msgspec
 
 from quorate.common.runtime.scheduler import Priority
 from quorate.consensus.api.replica import NodeId
-from quorate.net.wire.admin import EventualStatus, SchemaCheck, SchemaStatus
+from quorate.net.wire.admin import ChangeResponse, EventualStatus, SchemaCheck, SchemaStatus
 from quorate.objects.protocol.indexes import Query
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem, TraceContext
 from quorate.objects.protocol.task_info import TaskPage
@@ -56,6 +56,7 @@ from quorate.services.objects.routing.listing import KeyLister
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
     AskOutcome,
+    ChangedFunctions,
     DueActivity,
     FindLeader,
     FindShard,
@@ -126,7 +127,9 @@ class ObjectsRouter:
         self.locator: Final = ShardLocator(host, self._messenger)
         self._forwarder: Final = LeaderForwarder(host, self.locator, self._messenger)
         self.client: Final = ShardClient(host, self.locator, self._messenger)
-        self.schemas: Final = SchemaRegistrar(host, self._worker, PartScanner(self.locator, self.client))
+        self.schemas: Final = SchemaRegistrar(
+            host, self._messenger, self._worker, PartScanner(self.locator, self.client)
+        )
         self._activities: Final = ActivityRunner(
             host, self._messenger, self.client, self._worker, self.schemas, settings, config.outbound_policy
         )
@@ -390,6 +393,8 @@ class ObjectsRouter:
                 self._handed_work.on_request(sender, item)
             elif isinstance(item, HandOverResponse):
                 self.newer_code.on_response(item)
+            elif isinstance(item, ChangedFunctions):
+                self.schemas.on_changed_functions(item)
             elif isinstance(item, DueActivity):
                 self._activities.on_offer(item)
             elif isinstance(item, ShardRequest):
@@ -518,6 +523,12 @@ class ObjectsRouter:
     async def check_schema(self, schema_json: str) -> SchemaCheck | None:
         """Check an operator's code without deploying it. See `SchemaRegistrar.check`."""
         return await self.schemas.check(schema_json)
+
+    async def roll_back_schema(self, number: int) -> ChangeResponse:
+        return await self.schemas.roll_back(number)
+
+    async def confirm_access(self) -> ChangeResponse:
+        return await self.schemas.confirm_access()
 
     def data_browser(self) -> ObjectsBrowser:
         return ObjectsBrowser(self, self.lister, self._context.config.scheduler)

@@ -14,6 +14,7 @@ from quorate.services.objects.execution.commits import FutureWaiter
 from quorate.services.objects.execution.lock_waits import next_release
 from quorate.services.objects.execution.result import (
     RequestResult,
+    forbidden_by_other_code,
     locked_reason,
     no_quorum_reason,
     not_logged,
@@ -87,6 +88,10 @@ async def delete_object(
                     # A command submitted now could be executed after its caller has timed out.
                     await asyncio.sleep(LEADER_POLL_S)
                     continue
+                # A write that follows a later fence changes the revision, so the commit then returns to this check.
+                if call.caller is not None and (target.type_name, "delete") in store.fence.disabled:
+                    refusal = RequestResult(problem=forbidden_by_other_code(target.type_name, "delete"))
+                    return outcome_unknown() if in_doubt else refusal
                 revision, _ = store.objects.get(key) or (0, None)
                 existed = b"true" if revision else b"false"
                 encoded_result = msgspec.msgpack.encode(

@@ -23,6 +23,7 @@ from quorate.services.objects.execution.result import (
     ObjectReadOptions,
     RequestResult,
     check_session,
+    forbidden_by_other_code,
     locked_reason,
     refused,
     session_token,
@@ -158,6 +159,8 @@ class ReadOnlyCalls:
                 # This replica may only be lagging behind the slot's arrival.
                 read.read_options = read.read_options.as_strong()
                 self._await_consistency(read)
+        elif read.read_options.is_client and (target.type_name, "read") in store.fence.disabled:
+            self._respond(read, RequestResult(problem=forbidden_by_other_code(target.type_name, "read")))
         elif store.locks.is_write_locked(key) and read.read_options.level is not ConsistencyLevel.EVENTUAL:
             read.on_release = callback = partial(self._on_release, read, read_info)
             store.locks.watch(key, callback)

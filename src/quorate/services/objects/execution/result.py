@@ -43,6 +43,8 @@ class ObjectReadOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
     token: SessionToken = NO_TOKEN
     was_session: bool = False
     """Whether a node has raised the level of a session read, which must still fail if the session is lost."""
+    is_client: bool = False
+    """Whether the access rules apply. Operators are exempt."""
 
     @property
     def is_session(self) -> bool:
@@ -50,7 +52,8 @@ class ObjectReadOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def as_strong(self) -> ObjectReadOptions:
         """Return the options with which a node repeats the read after it has met a lagging replica."""
-        return ObjectReadOptions(token=self.token, was_session=True) if self.is_session else STRONG_READ
+        token = self.token if self.is_session else NO_TOKEN
+        return ObjectReadOptions(token=token, was_session=self.is_session, is_client=self.is_client)
 
 
 STRONG_READ: Final = ObjectReadOptions()
@@ -178,6 +181,15 @@ def not_logged(reason: RejectReason, in_doubt: bool) -> RequestResult:
         return _error_result("unknown", "OutcomeUnknown", f"{reason.value}; {_OUTCOME_UNKNOWN}")
     name = DISK_FULL if reason is RejectReason.DISK_FULL else "Unavailable"
     return _error_result("unavailable", name, f"not executed: {reason.value}")
+
+
+def forbidden_by_other_code(type_name: str, operation: str) -> Problem:
+    """Return the error for an operation that this node's code allows, but the rules of another release do not."""
+    message = (
+        f"the class {type_name} does not allow callers to {operation} objects in another release: finish the rollout, "
+        "or run `quorate schema confirm-access` after a rollback or the removal of a member"
+    )
+    return Problem("forbidden", "BadRequest", message)
 
 
 def needs_newer_code(reason: str) -> Problem:

@@ -1,6 +1,6 @@
 """Proposes `Sweep` commands on the leader, which delete expired request results and correct the store's clock.
 
-It also keeps the store's fence of retired schemas and required indexes up to date.
+It also keeps the store's fence of retired schemas, required indexes and access rules up to date.
 """
 
 from __future__ import annotations
@@ -56,8 +56,7 @@ class Sweeper:
         if self._is_in_flight or not self._is_leader():
             return
         store, wall_ms = self._store, self._group.wall_ms()
-        fence, logged = self._schema_fence(), store.fence
-        if fence.version > logged.version and (fence.parts or logged.parts or fence.indexes or logged.indexes):
+        if (fence := self._schema_fence()).must_replace(store.fence):
             self._is_in_flight = True
             self._group.submit([msgspec.msgpack.encode(SetFence(fence))], [self])
             return

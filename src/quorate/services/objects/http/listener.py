@@ -74,6 +74,7 @@ from quorate.services.objects.execution.result import (
     ObjectReadOptions,
     RequestResult,
     await_result,
+    forbidden_by_other_code,
     no_quorum_reason,
     shard_failure,
     unavailable,
@@ -100,7 +101,7 @@ from quorate.services.objects.http.watches import WatchRoutes, is_watch, outage_
 from quorate.services.objects.routing.listing import KeyLister, weakest_consistency
 from quorate.services.objects.routing.watches import WatchHub
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
-from quorate.services.objects.tasks.task_manager import TaskManager
+from quorate.services.objects.tasks.task_manager import TaskAccess, TaskManager
 from quorate.services.web import WEB_DIR, load_page
 
 KEEP_ALIVE_S: Final = 75.0
@@ -321,7 +322,8 @@ class HttpListener:
             if rejection := self._reject_if_leaderless(request):
                 return rejection
             if request.path.startswith(TASKS_PATH):
-                return self._tasks.handle(request, _split_path(request.path), self._require_catalogue(found))
+                access = TaskAccess(self._require_catalogue(found)).with_rules(self._executor.schemas.disabled)
+                return self._tasks.handle(request, _split_path(request.path), access)
             if request.method in ("GET", "HEAD"):
                 return self._get(request, found)
             if request.method == "DELETE":
@@ -356,10 +358,21 @@ class HttpListener:
         if isinstance(found, Problem):
             return found
         try:
-            _check_allowed(found, type_name, "read")
+            self._check_allowed(found, type_name, "read")
         except RequestError as error:
             return error.problem
         return None
+
+    def _check_allowed(self, catalogue: Catalogue, type_name: str, operation: str) -> None:
+        """Raise `RequestError` if this code or another release disables this built-in operation."""
+        if (type_name, operation) in catalogue.disabled:
+            raise RequestError(
+                "forbidden",
+                f"the class {type_name} does not allow callers to {operation} objects: use its methods, or add "
+                f"allow_{operation}=True to its class statement",
+            )
+        if (type_name, operation) in self._executor.schemas.disabled:
+            raise RequestError("forbidden", forbidden_by_other_code(type_name, operation).message)
 
     def _token_owner(self, request: Request) -> str | None:
         """Return the owner of the request's bearer token, or None if it has no valid token."""
@@ -507,7 +520,7 @@ class HttpListener:
         parts = _split_path(request.path)
         if len(parts) == 2:
             target = _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts)
-            _check_allowed(catalogue, target.type_name, "read")
+            self._check_allowed(catalogue, target.type_name, "read")
             read_query(request)
             if is_watch(request):
                 _check_watchable(catalogue, target.type_name, options)
@@ -518,10 +531,10 @@ class HttpListener:
             return self._submit_call(target, READ_FIELDS, False, read_options, options.timeout_s, options.token)
         if len(parts) == 1:
             _parse_target(catalogue := self._require_catalogue(found, parts[0]), [*parts, "-"])
-            _check_allowed(catalogue, parts[0], "list")
+            self._check_allowed(catalogue, parts[0], "list")
             if is_watch(request):
                 raise RequestError("invalid", f"a list cannot be watched: watch one object, at /{parts[0]}/KEY")
-            query = ListQuery(parts[0], request.query, catalogue, self._executor.schemas.has_newer_index)
+            query = ListQuery(parts[0], request.query, catalogue, self._executor.schemas.routes.has_newer_index)
             read_query(request, [*{"after": "", "limit": "", **query.parameters}])  # Refuses repeats and a body.
             if query.type_name in catalogue.eventual:
                 return self._eventual.list(query, options)
@@ -594,7 +607,7 @@ class HttpListener:
             _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts),
             CallOptions(request),
         )
-        _check_allowed(catalogue, target.type_name, "delete")
+        self._check_allowed(catalogue, target.type_name, "delete")
         read_query(request)
         if target.type_name in catalogue.eventual:
             return self._eventual.delete(target, options)
@@ -630,7 +643,7 @@ class HttpListener:
         token = self._extend_token(read_options.token, page.result.token)
         if read_options.level is not ConsistencyLevel.EVENTUAL:
             # Read states that are at least as recent as the list of keys.
-            read_options = ObjectReadOptions(ConsistencyLevel.SESSION, token=page.result.token)
+            read_options = ObjectReadOptions(ConsistencyLevel.SESSION, token=page.result.token, is_client=True)
         states: list[RequestResult] = []
         while batch := query.next_batch(page.keys, states):
             read = partial(self._executor.submit_call, read_options=read_options, timeout_s=step_timeout_s(deadline_s))
@@ -691,16 +704,6 @@ def _allowed_methods(catalogue: Catalogue, parts: list[str]) -> tuple[str, ...]:
     return tuple(method for route in routes if (name, route) not in catalogue.disabled for method in routes[route])
 
 
-def _check_allowed(catalogue: Catalogue, type_name: str, operation: str) -> None:
-    """Raise `RequestError` if the class disables this built-in operation."""
-    if (type_name, operation) in catalogue.disabled:
-        raise RequestError(
-            "forbidden",
-            f"the class {type_name} does not allow callers to {operation} objects: use its methods, or add "
-            f"allow_{operation}=True to its class statement",
-        )
-
-
 def _check_watchable(catalogue: Catalogue, type_name: str, options: CallOptions) -> None:
     """Raise `RequestError` unless the class has revisions. A watch's strong reads satisfy every valid level."""
     if type_name in catalogue.eventual:
@@ -743,7 +746,7 @@ def _parse_read_options(type_name: str, options: CallOptions) -> ObjectReadOptio
     text = "strong" if options.consistency is None else options.consistency
     reject_replica_count(type_name, text)
     level, max_age_ms = _parse_consistency(text)
-    return ObjectReadOptions(level, max_age_ms, options.token.strong)
+    return ObjectReadOptions(level, max_age_ms, options.token.strong, is_client=True)
 
 
 def _check_write_consistency(name: str, text: str) -> None:

@@ -16,7 +16,6 @@ import msgspec
 
 from quorate.net.http1.messages import Request, Response
 from quorate.net.http1.strict_input import NoFields, parse_body, read_json_object, read_query
-from quorate.objects.protocol.messages import Catalogue
 from quorate.services.objects.execution.result import unavailable
 from quorate.services.objects.http.common import (
     MAX_CONCURRENT_LISTS,
@@ -37,9 +36,9 @@ class TaskRoutes:
         self._manager: Final = manager
         self._list_semaphore: Final = asyncio.Semaphore(MAX_CONCURRENT_LISTS)
 
-    def handle(self, request: Request, parts: Sequence[str], catalogue: Catalogue) -> Awaitable[Response]:
+    def handle(self, request: Request, parts: Sequence[str], access: TaskAccess) -> Awaitable[Response]:
         """Handle a request with these path segments. Raises `RequestError` if there is no such route."""
-        access, options = TaskAccess(catalogue), CallOptions(request)
+        options = CallOptions(request)
         match request.method, parts[1:]:
             case "GET" | "HEAD", ["tasks"]:
                 return self._list(read_query(request, TaskQuery.__struct_fields__), access, options.timeout_s)

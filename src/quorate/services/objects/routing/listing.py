@@ -35,6 +35,7 @@ from quorate.services.objects.execution.result import (
     ObjectReadOptions,
     RequestResult,
     check_session,
+    forbidden_by_other_code,
     session_token,
     unavailable,
 )
@@ -187,6 +188,11 @@ class KeyLister:
             for key in store.locks.write_locked_keys(*((start, end) if query is None else query.key_range())):
                 if store.locks.is_write_locked(key):
                     await next_release(store.locks, key)
+        if request.options.is_client:
+            type_name = start.partition(b"\0")[0].decode() if query is None else query.type_name
+            if (type_name, "list") in store.fence.disabled:
+                refusal = RequestResult(problem=forbidden_by_other_code(type_name, "list"))
+                return ScannedKeys({}, None, store.held_slots(), refusal)
         if query is None:
             keys = store.objects.keys(start, end, limit + 1)
             if len(keys) > limit:

@@ -32,7 +32,7 @@ from quorate.objects.protocol.messages import (
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import RejectReason
-from quorate.services.common.schema_registry import SchemaFence
+from quorate.services.common.schema_registry import AccessRule, SchemaFence
 from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, ShardMap, SlotMove, SlotSpans
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
@@ -123,6 +123,15 @@ class HandOverResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, t
     """None if the node cannot run the work or has lost it, unless `is_running`."""
     is_running: bool = False
     """Whether the step was a duplicate, and its response will follow."""
+
+
+class ChangedFunctions(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
+    """Precedes a node's other messages during a rollout, in case the receiver has not heard of the new schema yet."""
+
+    schema_count: int
+    """The number of registered schemas that the sender knows."""
+    names: tuple[str, ...]
+    """See `CodeRoutes.changed`."""
 
 
 class DueActivity(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
@@ -217,6 +226,8 @@ class ScannedTasks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
     last_key: bytes | None
     """The last id that was examined, or None if the whole range was."""
     slots: tuple[tuple[int, int], ...]
+    disabled: tuple[AccessRule, ...] = ()
+    """The access rules in the shard's fence."""
 
 
 class ScanParts(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=110):
@@ -440,6 +451,7 @@ PeerMessage: TypeAlias = (
     | ShardLocation
     | HandOver
     | HandOverResponse
+    | ChangedFunctions
     | DueActivity
     | ShardRequest
     | ShardResponse
@@ -451,6 +463,7 @@ class PeerMessenger:
 
     def __init__(self, host: RouterHost) -> None:
         self._host: Final = host
+        self.preamble: ChangedFunctions | None = None
         self._outbox: dict[NodeId, list[PeerMessage]] = {}
         self._encode = msgspec.msgpack.Encoder().encode
         self._decode = msgspec.msgpack.Decoder(list[PeerMessage]).decode
@@ -463,6 +476,8 @@ class PeerMessenger:
     def _flush(self) -> None:
         outbox, self._outbox = self._outbox, {}
         for node, messages in outbox.items():
+            if self.preamble is not None:
+                messages.insert(0, self.preamble)
             self._host.send_message(node, self._encode(messages))
 
     def decode(self, data: bytes) -> list[PeerMessage]:

@@ -28,6 +28,7 @@ from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.result import (
     STRONG_READ,
+    ObjectReadOptions,
     RequestResult,
     await_result,
     no_quorum_reason,
@@ -48,6 +49,7 @@ PAUSE_PER_WATCHER_S: Final = 0.001
 MAX_PAUSE_S: Final = 1.0
 """An object with many watchers is sent less often. Without a pause, 1,000 of them made its calls six times slower."""
 READ_TIMEOUT_S: Final = 3.0
+_CLIENT_READ: Final = ObjectReadOptions(is_client=True)
 WAKE_WORK: Final = 100
 """The scheduler is charged this much for each task that is woken to read or to send a state."""
 BYTES_PER_WAKE: Final = 32 << 10
@@ -166,7 +168,7 @@ class WatchHub:
     async def _read(self, watched: _WatchedObject) -> ShardId | None:
         """Deliver the object's current state. Return the shard that has served it, or None after a failure."""
         watchers = [*watched.watchers]  # A watcher that joins later may have seen a newer state on another node.
-        read = partial(self._reads.submit, watched.target, Call("", b"{}"), STRONG_READ, READ_TIMEOUT_S)
+        read = partial(self._reads.submit, watched.target, Call("", b"{}"), _CLIENT_READ, READ_TIMEOUT_S)
         result = await await_result(read)
         assert result is not None, "reading the fields has no effects"
         watchers = [watcher for watcher in watchers if watcher.needs(result)]

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -40,6 +40,7 @@ from quorate.objects.protocol.messages import (
     RunTransaction,
     TransactionResult,
 )
+from quorate.objects.protocol.schema_parts import function_part_name
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.result import needs_newer_code
 from quorate.services.objects.routing.messages import HandOver, HandOverResponse, PeerMessenger
@@ -56,6 +57,8 @@ SESSION_TIMEOUT_MS: Final = 60_000
 """Work for another node is cancelled if that node has sent nothing about it for this long."""
 MAX_RESULT_BYTES: Final = 64 << 20
 """Keeps a result well below the size at which a peer would close the connection."""
+
+_NO_CODE: Final = "this node's code is refused or superseded"
 
 _Output: TypeAlias = Catalogue | BatchResult | ReadObject | TransactionResult
 _Responses: TypeAlias = "asyncio.Queue[HandOverResponse]"
@@ -82,8 +85,11 @@ class NewerCodeClient:
         self.handed_count = 0
         """The number of batches and transactions that other nodes have run for this one."""
 
-    def takes_all_work(self) -> bool:
-        return self._schemas.is_refused
+    def takes(self, work: UserWork) -> bool:
+        schemas = self._schemas
+        if schemas.routes.outdated and not schemas.routes.outdated.isdisjoint(_functions_of(work)):
+            return True
+        return schemas.is_refused
 
     def start(self, work: UserWork, local_result: WorkResult | None) -> None:
         states: asyncio.Queue[ObjectState] = asyncio.Queue()
@@ -117,7 +123,7 @@ class NewerCodeClient:
         tried: list[NodeId] = []
         is_current: bool | None = None
         while True:
-            node = next((node for node in self._nodes() if node not in tried), None)
+            node = next((node for node in self._nodes(_functions_of(work)) if node not in tried), None)
             if node is not None:
                 tried.append(node)
                 result = await self._run_on(node, work, states)
@@ -129,26 +135,23 @@ class NewerCodeClient:
                 is_current = await self._refresh()
             else:
                 break
-        if local_result is None:
-            return _fail(work, needs_newer_code("this node's code was refused"))
+        if local_result is None or self.takes(work):
+            reason = _NO_CODE if self._schemas.is_refused else "newer code has changed the parameters"
+            return _fail(work, needs_newer_code(reason))
         obstacle = self._find_obstacle(work, local_result, is_current)
         return local_result if obstacle is None else _fail(work, needs_newer_code(obstacle))
 
     def _find_obstacle(self, work: UserWork, result: WorkResult, is_current: bool = True) -> str | None:
         """Return why the result must wait for other code, or None. Unless `is_current`, any method may exist."""
-        if isinstance(work, CallBatch) and isinstance(result, BatchResult):
-            names = [(work.target.type_name, call.method) for call in work.calls]
-            problems = [call_result.problem or result.problem for call_result in result.results] or [result.problem]
-        else:
-            assert isinstance(work, RunTransaction)
-            names, problems = [("", work.transaction)], [result.problem]
-        for name, problem in zip(names, problems, strict=False):
+        results = result.results if isinstance(result, BatchResult) else ()
+        problems = [call_result.problem or result.problem for call_result in results] or [result.problem]
+        for name, problem in zip(_functions_of(work), problems, strict=False):
             if problem is None:
                 continue
             if problem.code == NEWER_SCHEMA:
                 return "the request needs data that newer code has written"
-            if is_unknown_target(problem) and (not is_current or self._schemas.is_known(*name)):
-                return f"this node's code does not have {'.'.join(filter(None, name))}"
+            if is_unknown_target(problem) and (not is_current or self._schemas.routes.is_known(name)):
+                return f"this node's code does not have {name.strip('/').replace('/', '.')}"
         return None
 
     async def _refresh(self) -> bool:
@@ -158,8 +161,8 @@ class NewerCodeClient:
         except TimeoutError:
             return False
 
-    def _nodes(self) -> list[NodeId]:
-        nodes = self._schemas.newer_nodes()
+    def _nodes(self, functions: Collection[str] = ()) -> list[NodeId]:
+        nodes = self._schemas.newer_nodes(functions)
         return sorted(nodes, key=lambda node: (not self._host.is_reachable(node), node in self._silent_nodes))
 
     async def find_catalogue(self, name: str) -> Catalogue | Problem:
@@ -188,10 +191,10 @@ class NewerCodeClient:
             if isinstance(found, Catalogue) and (not is_known or _has_name(found, name)):
                 self._catalogue, self._catalogue_expiry_ms = found, self._host.now_ms() + CATALOGUE_TTL_MS
                 return found
-        return needs_newer_code(f"this node's code {'was refused' if schemas.is_refused else f'does not have {name}'}")
+        return needs_newer_code(_NO_CODE if schemas.is_refused else f"this node's code does not have {name}")
 
     def _is_known(self, name: str) -> bool:
-        return self._schemas.is_known(name, "") or self._schemas.is_known("", name)
+        return any(map(self._schemas.routes.is_known, (name, function_part_name("", name))))
 
     # --- one session -----------------------------------------------------------------------------------
 
@@ -281,7 +284,7 @@ class NewerCodeServer:
             self._respond(key, request.step, catalogue)
         elif session is not None:
             self._continue(key, session, request)
-        elif isinstance(work, ObjectState):
+        elif isinstance(work, ObjectState) or (self._worker.fallback is not None and self._worker.fallback.takes(work)):
             self._respond(key, request.step, None)
         else:
             session = self._sessions[key] = _Session()
@@ -340,6 +343,14 @@ class NewerCodeServer:
         """Cancel the work of nodes that have failed."""
         for key in [key for key, session in self._sessions.items() if session.deadline_ms < now_ms]:
             self._close(key)
+
+
+def _functions_of(work: UserWork) -> list[str]:
+    """Return the `SchemaPart.name` of the transaction, or of each call. For a read, it is that of the class."""
+    if isinstance(work, RunTransaction):
+        return [function_part_name("", work.transaction)]
+    name = work.target.type_name
+    return [function_part_name(name, call.method) if call.method else name for call in work.calls]
 
 
 def _has_name(catalogue: Catalogue, name: str) -> bool:

@@ -98,7 +98,7 @@ async def _serve(shard: ScannedShard, request: ScanParts) -> ScannedParts | None
             if part in found:
                 break
             await asyncio.sleep(0)
-    for keys in _chunks(store.tasks.rows, b"", None):
+    for keys in _chunks(store.tasks.rows, b"", None) if request.parts else ():
         found.update(*[task_parts(task.spec) for key in keys if (task := store.tasks.find(key)) is not None])
         await asyncio.sleep(0)
     if store.ownership.version != ownership_version:

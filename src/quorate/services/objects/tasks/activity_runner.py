@@ -38,6 +38,7 @@ from quorate.objects.protocol.messages import (
     RunActivity,
     activity_name,
 )
+from quorate.objects.protocol.schema_parts import called_function
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.result import await_result
@@ -141,7 +142,7 @@ class ActivityRunner:
             self._waiters.setdefault(queue, {})[callback] = None
 
     def can_run(self, task: StoredTask) -> bool:
-        return self._options(queue_of(task.spec)) is not None and task.spec.schema <= self._schemas.number
+        return self._options(queue_of(task.spec)) is not None and self._schemas.may_run(task.spec)
 
     def start(self, due: DueActivity, on_done: Callable[[bool], None] = lambda has_failed: None) -> None:
         """Run one attempt of a task. `on_done` learns whether the task has failed for good, without a callback."""
@@ -154,7 +155,7 @@ class ActivityRunner:
 
     def offer(self, due: DueActivity) -> bool:
         """Ask a node with newer code to run a task. Return False if none is reachable. There is no response."""
-        if nodes := self._schemas.newer_nodes():
+        if nodes := self._schemas.newer_nodes([called_function(due.task.spec.url)]):
             self._messenger.send(nodes[self._host.random.randrange(0, len(nodes))], due)
         return bool(nodes)
 
@@ -239,7 +240,7 @@ class ActivityRunner:
 
     def _work(self, work_id: int, due: DueActivity, options: ActivityOptions) -> ActivityWork:
         spec, task_id = due.task.spec, due.key.decode()
-        needs_result = spec.on_result is not None and bool(spec.on_result.parameter)
+        needs_result = spec.needs_result()
         if name := activity_name(spec.url):
             attempt = due.task.attempts + 1
             return RunActivity(

@@ -13,7 +13,7 @@ access rules of the classes to clients. Operators are exempt, as in the console.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal
 
@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, Catalogue, Problem
 from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskInfo, TaskPage, TaskState, redact_url
+from quorate.services.common.schema_registry import AccessRule
 from quorate.services.objects.execution.result import (
     STRONG_READ,
     RequestResult,
@@ -99,8 +100,13 @@ class TaskAccess:
 
     def __init__(self, catalogue: Catalogue | None) -> None:
         """Without a catalogue, everything is allowed."""
+        self._catalogue: Final = catalogue
         self._disabled: Final = () if catalogue is None else catalogue.disabled
         self._type_names: Final = () if catalogue is None else catalogue.type_names
+
+    def with_rules(self, rules: Iterable[AccessRule]) -> TaskAccess:
+        """Return the access that also obeys the rules of other releases."""
+        return TaskAccess(self._catalogue and replace(self._catalogue, disabled=(*{*self._disabled, *rules},)))
 
     def may_see(self, task: Task) -> bool:
         return self._allows(task, "read") and self._allows(task, "list")
@@ -139,7 +145,8 @@ class TaskManager:
             request = ScanTasks(
                 after.encode() + b"\0", _END_OF_IDS, MAX_SCAN_ROWS, query.state == "failed", STRONG_READ
             )
-            tasks, last_key = await self._scan(request, deadline_s)
+            scanned = await self._scan(request, deadline_s)
+            tasks, last_key, access = scanned.tasks, scanned.last_key, access.with_rules(scanned.disabled)
             for key, task in tasks.items():
                 if query.state in (None, _state_of(task)) and access.may_see(task):
                     if len(infos) == query.limit or body_bytes >= MAX_SCAN_BYTES:
@@ -168,8 +175,9 @@ class TaskManager:
         deadline_s, key, in_doubt = asyncio.get_running_loop().time() + timeout_s, task_id.encode(), is_retry
         command = msgspec.msgpack.encode(RetryTask(task_id) if action == "retry" else CancelTask(task_id))
         while True:
-            tasks, _ = await self._scan(ScanTasks(key, key + b"\0", 1, False, STRONG_READ), deadline_s, in_doubt)
-            if (task := tasks.get(key)) is None or not access.may_see(task):
+            scanned = await self._scan(ScanTasks(key, key + b"\0", 1, False, STRONG_READ), deadline_s, in_doubt)
+            access = access.with_rules(scanned.disabled)
+            if (task := scanned.tasks.get(key)) is None or not access.may_see(task):
                 raise TaskRequestError(_not_found(task_id, in_doubt))
             if not access.may_change(task):
                 message = f"allow_delete=False protects task {task_id}: an operator can run `quorate task {action}`"
@@ -198,17 +206,16 @@ class TaskManager:
                 in_doubt = in_doubt or (outcome.result is None and outcome.rejection is None)
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _scan(
-        self, request: ScanTasks, deadline_s: float, in_doubt: bool = False
-    ) -> tuple[dict[bytes, StoredTask], bytes | None]:
-        """Return the first tasks of a range in order, and the last id that they cover, or None if they cover it all."""
+    async def _scan(self, request: ScanTasks, deadline_s: float, in_doubt: bool = False) -> ScannedTasks:
+        """Return the first tasks of a range in order, merged from all shards."""
         try:
             responses = await self._lister.ask_owners(request, deadline_s)
         except ScanFailed as failure:
             raise TaskRequestError(_as_unknown(failure.result) if in_doubt else failure.result.problem) from None
         last_key = min([response.last_key for response in responses if response.last_key is not None], default=None)
         tasks = {key: task for response in responses for key, task in response.tasks.items()}
-        return {key: tasks[key] for key in sorted(tasks) if last_key is None or key <= last_key}, last_key
+        first = {key: tasks[key] for key in sorted(tasks) if last_key is None or key <= last_key}
+        return ScannedTasks(first, last_key, (), tuple([rule for response in responses for rule in response.disabled]))
 
     async def _serve(self, shard: LocalShard, request: ScanTasks) -> ScannedTasks | None:
         if not shard.has_caught_up or not await shard.read_gate.wait(request.options):
@@ -228,7 +235,9 @@ class TaskManager:
                 is_shown = len(task.spec.body) <= MAX_BODY_BYTES and HIDDEN_ARGUMENTS not in task.spec.headers
                 body = task.spec.body if is_shown else b""
                 tasks[key] = replace(task, spec=replace(task.spec, body=body, headers=()))
-        return ScannedTasks(tasks, last_key, tuple([(first, stop) for first, stop, _ in store.ownership.ranges()]))
+        return ScannedTasks(
+            tasks, last_key, tuple([(first, stop) for first, stop, _ in store.ownership.ranges()]), store.fence.disabled
+        )
 
 
 def _not_found(task_id: str, in_doubt: bool) -> Problem:

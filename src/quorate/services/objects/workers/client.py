@@ -42,8 +42,8 @@ MAX_CACHE_ENTRIES: Final = 10_000
 class Fallback(Protocol):
     """The interface of `schemas.newer_code`, which runs work on another node if this node's code cannot."""
 
-    def takes_all_work(self) -> bool:
-        """Return whether this node's code must not run at all."""
+    def takes(self, work: UserWork) -> bool:
+        """Return whether the schemas forbid this node's code to run the work."""
         ...
 
     def start(self, work: UserWork, local_result: WorkResult | None) -> None:
@@ -88,9 +88,11 @@ class WorkerClient:
         """Return whether the worker cannot start. It may have loaded the code before it exited."""
         return self._worker.is_failing
 
-    def set_schemas(self, schemas: Sequence[str], retired: Collection[SchemaPart] = ()) -> None:
+    def set_schemas(
+        self, schemas: Sequence[str], retired: Collection[SchemaPart] = (), stranded: Collection[SchemaPart] = ()
+    ) -> None:
         """Give the worker the JSON of the registered schemas in order, now and whenever it restarts."""
-        message = SetSchemas(tuple(schemas), tuple([(part.number, part.name) for part in sorted(retired)]))
+        message = SetSchemas(tuple(schemas), _as_pairs(retired), _as_pairs(stranded))
         if message != self._schemas:
             self._schemas = message
             self._cache_entries.clear()
@@ -111,8 +113,8 @@ class WorkerClient:
         fallback = self.fallback
         if fallback is not None:
             if isinstance(message, (CallBatch, RunTransaction)) and self.catalogue is not None:
-                if fallback.takes_all_work():
-                    fallback.start(message, None)
+                if fallback.takes(message):
+                    self._hand_on(fallback, message, None)
                     return
                 self._local_work[message.work_id] = message
             elif isinstance(message, (ObjectState, CancelWork)) and fallback.receive(message):
@@ -152,11 +154,15 @@ class WorkerClient:
         if isinstance(message, (BatchResult, TransactionResult)):
             work = self._local_work.pop(message.work_id, None)
             if work is not None and self.fallback is not None and _may_need_newer_code(message):
-                if not isinstance(work, CallBatch) or not work.cache_tag:
-                    self.fallback.start(work, message)
-                    return
-                message = BatchResult(work.work_id, (), needs_state=True)  # No other worker has the state cached.
+                self._hand_on(self.fallback, work, message)
+                return
         self.deliver(message)
+
+    def _hand_on(self, fallback: Fallback, work: UserWork, local_result: WorkResult | None) -> None:
+        if isinstance(work, CallBatch) and work.cache_tag:
+            self.deliver(BatchResult(work.work_id, (), needs_state=True))  # No other worker has the state cached.
+        else:
+            fallback.start(work, local_result)
 
     def deliver(self, message: BatchResult | ReadObject | TransactionResult | ActivityResult) -> None:
         """Pass a message from the worker or from the `fallback` to its handler."""
@@ -219,13 +225,17 @@ class WorkerClient:
             self._cache_entries[target] = (result.work_id, revision, result.cache_tag)
 
 
+def _as_pairs(parts: Collection[SchemaPart]) -> tuple[tuple[int, str], ...]:
+    return tuple([(part.number, part.name) for part in sorted(parts)])
+
+
 def is_unknown_target(problem: Problem) -> bool:
     """Return whether the worker's code lacks the class, method or transaction."""
     return problem.code == "not_found" and problem.name == UNKNOWN_TARGET
 
 
 def _is_mismatch(problem: Problem) -> bool:
-    # Arguments may be invalid only because newer code has added a parameter.
+    # This node may not have heard yet of the schema that has added the function, or changed its parameters.
     return problem.code in (NEWER_SCHEMA, "invalid") or is_unknown_target(problem)
 
 

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
-from quorate.net.http1.client import HttpClient
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.task_info import TaskPage
-from quorate.services.api import FrontendConfig
-from quorate.services.objects.http.listener import HttpListener
-from tests.support.objects_cluster import SynchronizedCluster
+from tests.support.objects.deployment import HttpCluster
 
 pytestmark = pytest.mark.integration
 
@@ -69,7 +64,7 @@ def definitions(source: str) -> list[object]:
     return [*namespace.values()]
 
 
-class Shop(SynchronizedCluster):
+class Shop(HttpCluster):
     """Four nodes, of which the last has newer code and leads no shard."""
 
     def __init__(self, shard_count: int) -> None:
@@ -90,22 +85,6 @@ class Shop(SynchronizedCluster):
 
     def has_verdict(self, node: int) -> bool:
         return self.frontend(node).catalogue is not None or self.frontend(node).schemas.is_refused
-
-    def http(
-        self, method: str, path: str, body: object = None, node: int = OLD_NODE, **headers: str
-    ) -> tuple[int, Any]:
-        async def send() -> tuple[int, Any]:
-            listener, client = HttpListener(self.frontend(node), FrontendConfig(host, 8000)), HttpClient(host, 8000)
-            await listener.start()
-            await listener.open()
-            named = {"content-type": "application/json", **{k.replace("_", "-"): v for k, v in headers.items()}}
-            response = await client.request(method, path, named, b"" if body is None else json.dumps(body).encode())
-            await client.close()
-            await listener.stop()
-            return response.status, json.loads(response.body)
-
-        host = node_host(node)
-        return self.run(node, send())
 
     def tasks(self) -> TaskPage:
         page = self.run(OLD_NODE, self.frontend(OLD_NODE).list_tasks({}, 5))
@@ -156,7 +135,8 @@ def test_requests_are_retryable_and_tasks_wait_without_a_newer_node(shop: Shop) 
         assert (status, problem["error"]) == (503, "NeedsNewerCode"), request
     for number, request in enumerate(requests):
         assert shop.http(*request, idempotency_key=f"key-{number}")[0] in (503, 504)
-    assert shop.http("POST", "/stock/e/add", {"count": 1}) == (200, 1)
+    assert shop.http("POST", "/stock/e/add", {"count": 1})[0] == 503, "its parameters have changed"
+    assert shop.http("POST", "/restock", {"keys": ["e"]}) == (200, [100])
     assert shop.http("POST", "/stock/e/missing")[0] == shop.http("POST", "/missing")[0] == 404
     shop.sleep(5)
     assert [(task.state, task.attempts) for task in shop.tasks().tasks] == 6 * [("pending", 0)]

@@ -4,45 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import replace
 from typing import Any
 
 import msgspec
 import pytest
 
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
-from quorate.net.wire.admin import SchemaCheck, SchemaStatus
+from quorate.net.wire.admin import SchemaCheck
 from quorate.node.admin.health import readyz
 from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
-from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
-from quorate.services.api import FrontendConfig
-from quorate.services.common.schema_registry import RunSchema, SchemaFence, SchemaRegistry
+from quorate.services.common.schema_registry import RunSchema, SchemaFence
 from quorate.services.common.shard_map import SlotMove
 from quorate.services.membership.commands import ChangeSchemas, Remove
 from quorate.services.membership.sharding import replica_sets
-from quorate.services.objects.service import make_service
 from quorate.services.objects.store.commands import Adopt, Attempt, Commit, Prepare, SetFence
 from quorate.services.objects.store.state import Aborted, AbortReason
 from quorate.services.objects.store.store import ObjectsStore
-from quorate.services.sharded import Router, RouterHost
-from tests.support.objects_cluster import Cluster, NullHttpServer
+from tests.support.objects.deployment import FIRST, Deployment, load
 
-FIRST = """
-class Stock(quorate.Object):
-    items: int = 0
-
-    def add(self) -> int:
-        self.items += 1
-        return self.items
-
-    def add_later(self) -> None:
-        self.later(86_400).call(Stock.add, self.key)
-"""
 WITH_NOTE = FIRST + "\n    note: str = ''\n    def annotate(self) -> None: self.note = 'set'\n"
 RENAMED = FIRST.replace("items", "count")
 UPGRADE = "\n    @classmethod\n    def __upgrade__(cls, state, version): state['count'] = state.pop('items')\n"
@@ -50,80 +31,6 @@ WITHOUT_UPGRADE = RENAMED.replace("Object", "Object, version=2")
 MIGRATED = WITHOUT_UPGRADE + UPGRADE
 NEW_PARAMETER = FIRST.replace("add(self)", "add(self, count: int)").replace("self.key", "self.key, 1")
 STOCK_KEY = b"stock\0apples"
-
-
-def load(source: str) -> UserCode:
-    namespace: dict[str, Any] = {}
-    exec(compile("import quorate\n" + source, "stock.py", "exec", dont_inherit=True), namespace)
-    return UserCode([namespace["Stock"]])
-
-
-class Deployment(Cluster):
-    """A cluster in which each node can be restarted with other code."""
-
-    def __init__(self, node_count: int = 3, source: str = FIRST, unregistered: int | None = None) -> None:
-        """The node `unregistered` does not register its schema until it is restarted."""
-        self.sources = dict.fromkeys(range(node_count), source)
-
-        def create_router(host: RouterHost, config: FrontendConfig) -> Router:
-            worker = simulated_worker(load(self.sources[host.node_id]), ProcessBehavior())
-            return make_service(lambda: worker, NullHttpServer).create_router(host, config)
-
-        service = replace(make_service(lambda: pytest.fail("unused"), NullHttpServer), create_router=create_router)
-        self.simulation = Simulation(0)
-        self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
-        for node in range(node_count):
-            self.boot(node)
-        if unregistered is not None:
-            self.wait_until(lambda: unregistered in self.nodes.nodes and self.nodes.nodes[unregistered].routers())
-            self.frontend(unregistered).schemas.stop()
-        self.wait_for_acceptance(*self.sources)
-
-    def wait_for_acceptance(self, *nodes: int) -> None:
-        """Wait up to 3 s until the code of these nodes is accepted. A refusal may be temporary, so the wait goes on."""
-        deadline_s = self.simulation.now_s + 3
-        self.wait_until(
-            lambda: (
-                self.simulation.now_s >= deadline_s
-                or all(self.nodes.is_serving(node) and self.status(node).number for node in nodes)
-            )
-        )
-        self.sleep(0.3)  # The other nodes learn the result.
-
-    def wait_for_schema(self, node: int, number: int) -> None:
-        self.wait_until(lambda: self.status(node).number == number)
-        self.sleep(0.1)  # If the test ended before the resulting tasks start, Python would warn about their coroutines.
-
-    def restart(self, source: str, *nodes: int) -> None:
-        for node in nodes:
-            if self.nodes.is_up(node):
-                self.nodes.kill(node)
-            self.sources[node] = source
-            self.boot(node)
-
-    def deploy(self, source: str, *nodes: int) -> list[int | None]:
-        """Restart the nodes one at a time, and return the number of each one's schema, or None if it is refused."""
-        for node in nodes:
-            self.restart(source, node)
-            self.wait_for_acceptance(node)
-            assert not self.status(node).is_pending
-        return [self.status(node).number for node in nodes]
-
-    def status(self, node: int) -> SchemaStatus:
-        return self.frontend(node).describe_schemas()
-
-    def registry(self, node: int = 0) -> SchemaRegistry:
-        return self.nodes.nodes[node].members.schemas
-
-    def call(self, node: int, method: str, key: str = "apples") -> Any:
-        result = self.run(node, self.frontend(node).call(ObjectName("stock", key), method, b"{}"))
-        assert result.problem is None, result.problem
-        return json.loads(result.value)
-
-    def check(self, source: str, node: int = 0) -> SchemaCheck:
-        result = self.run(node, self.frontend(node).check_schema(load(source).catalogue.schema))
-        assert result is not None
-        return result
 
 
 def test_schemas_are_numbered_and_the_cluster_knows_who_runs_them() -> None:
@@ -135,7 +42,7 @@ def test_schemas_are_numbered_and_the_cluster_knows_who_runs_them() -> None:
     assert (old.newer_nodes(), new.newer_nodes()) == ([1], [])
     cluster.nodes.kill(1)
     cluster.sleep(1)
-    assert not old.newer_nodes() and old.is_known("stock", "annotate") and not old.is_known("stock", "other")
+    assert not old.newer_nodes() and old.routes.is_known("stock/annotate") and not old.routes.is_known("stock/other")
 
 
 @pytest.mark.integration
@@ -170,7 +77,7 @@ def test_only_one_of_two_concurrent_rollouts_is_accepted(addition: str) -> None:
     cluster.restart(FIRST + addition.format("second"), 1)
     cluster.sleep(10)
     assert {cluster.status(0).number, cluster.status(1).number} == {2, None}
-    stale = ChangeSchemas(cluster.registry().group, cluster.registry().version - 1, RunSchema(0, "other", "{}"))
+    stale = ChangeSchemas(cluster.registry().group, cluster.registry().version - 1, RunSchema(0, "other"))
     assert cluster.nodes.nodes[0].members.execute(stale).problem is not None
 
 
@@ -179,8 +86,8 @@ def test_new_member_with_the_older_code_does_not_reverse_a_rollout() -> None:
     cluster = Deployment(unregistered=2)
     assert [*cluster.registry().members] == [0, 1]
     assert cluster.deploy(WITH_NOTE, 0) == [2]
-    assert cluster.deploy(FIRST, 2) == [1]
-    assert [each.nodes for each in cluster.status(0).registered] == [(1, 2), (0,)]
+    assert cluster.deploy(FIRST, 2) == [None] and cluster.status(2).superseded == 1
+    assert [each.nodes for each in cluster.status(0).registered] == [(1,), (0,)]
     cluster.call(2, "annotate")
 
 
@@ -241,7 +148,7 @@ def test_replacing_the_only_member_with_the_newer_code_is_a_rollback() -> None:
         [group] = (each for each in node.groups() if each.shard is not None)
         assert cluster.run(leader, node.leader_transfer.transfer(group, "request", "a test", 0)) is None
     cluster.call(0, "add_later")
-    assert cluster.deploy(first, 3) == [1]
+    assert cluster.deploy(first, 3) == [None]
     cluster.nodes.kill(0)
     cluster.sleep(2)
     frontend = cluster.nodes.nodes[1].cluster_frontend
@@ -315,10 +222,9 @@ def test_incompatible_code_is_accepted_if_all_nodes_restart_and_there_is_no_data
 
 
 @pytest.mark.integration
-def test_write_between_the_scans_refuses_the_rollback() -> None:
+def test_write_between_the_scans_refuses_the_code() -> None:
     cluster = Deployment()
-    cluster.deploy(WITH_NOTE, 0, 1, 2)
-    cluster.restart(FIRST, 0)
+    cluster.restart(NEW_PARAMETER, 0)
     cluster.simulation.step_while(lambda: 0 not in cluster.routers())
     scanner = cluster.frontend(0).schemas._scanner
     find_stored, state = scanner.find_stored, "scanning"
@@ -333,22 +239,21 @@ def test_write_between_the_scans_refuses_the_rollback() -> None:
 
     scanner.find_stored = pause_after_first_scan  # type: ignore[method-assign, assignment]
     cluster.wait_until(lambda: state == "paused")
-    cluster.call(1, "annotate")
+    cluster.call(1, "add_later")
     state = "resumed"
     cluster.wait_until(lambda: cluster.status(0).refusal)
     assert not cluster.registry().retired
-    cluster.call(1, "annotate", "pears")
+    cluster.call(1, "add_later", "pears")
 
 
 @pytest.mark.integration
 def test_fence_is_lifted_if_the_node_dies_during_a_retirement() -> None:
     cluster = Deployment()
-    cluster.deploy(WITH_NOTE, 0, 1, 2)
-    cluster.restart(FIRST, 0)
+    cluster.restart(NEW_PARAMETER, 0)
     cluster.simulation.step_while(lambda: not any(cluster.shard(node).store.fence.parts for node in (1, 2)))
     cluster.nodes.kill(0)
     assert cluster.registry(1).retirement or cluster.registry(2).retirement
-    cluster.call(1, "annotate")
+    cluster.call(1, "add_later")
     assert cluster.registry(1).retirement is None and not cluster.registry(1).retired
 
 
@@ -398,6 +303,8 @@ def test_shard_recovery_that_brings_back_a_retired_version_requires_its_migratio
     assert not cluster.check(without_upgrade + "    note: str = ''", node).compatible
 
     cluster.deploy(migrated, node, other, survivor)
+    assert cluster.run(node, cluster.frontend(node).roll_back_schema(2)).done  # The lost nodes are still members.
+    cluster.sleep(1)
     assert cluster.call(node, "add") == 101
     assert None not in cluster.deploy(without_upgrade, node)
     assert not cluster.registry(node).unconfirmed

@@ -1,0 +1,259 @@
+"""Tests which release runs a request, and whose access rules apply, during rollouts and rollbacks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from quorate.node.admin.health import readyz
+from quorate.objects.protocol.messages import ObjectName
+from quorate.services.membership.commands import Remove
+from tests.support.objects.deployment import Deployment, load
+from tests.support.objects.releases import refusal
+
+pytestmark = pytest.mark.integration
+
+OLD = """
+import dataclasses
+
+@dataclasses.dataclass
+class Price:
+    currency: str = "USD"
+
+class Stock(quorate.Object, allow_delete=True):
+    log: list[str] = []
+
+    def release(self) -> str:
+        return "old"
+
+    def pay(self, price: Price) -> str:
+        return "old " + price.currency
+
+    def start(self, delay: float = 0) -> None:
+        self.later(delay).call(Stock.pay, self.key, Price("EUR")).then(Stock._done)
+        self.later(delay).run(charge, Price("EUR")).then(Stock._done)
+
+    def _done(self, result: str) -> None:
+        self.log.append(result)
+
+class Votes(quorate.EventualObject):
+    count: quorate.crdt.Counter
+
+    def pay(self, price: Price) -> str:
+        return "old " + price.currency
+
+@quorate.transaction
+async def order(t: quorate.Transaction, price: Price) -> str:
+    return "old " + price.currency
+
+@quorate.activity
+def charge(price: Price) -> str:
+    return "old " + price.currency
+"""
+NEW_DEFAULT = OLD.replace('"old', '"new').replace("USD", "JPY")
+WITH_PIN = OLD.replace('"old', '"new').replace(
+    "    def release",
+    """    pin: str = ""
+
+    def set_pin(self) -> None:
+        self.pin = "secret"
+
+    def remind(self, delay: float) -> None:
+        self.later(delay).call(Stock.set_pin, self.key)
+
+    def release""",
+)
+CLOSED = WITH_PIN.replace("allow_delete=True", "allow_read=False, allow_delete=False").replace(
+    "EventualObject", "EventualObject, allow_read=False"
+)
+NEW_RESULT = (
+    OLD.replace(
+        'charge(price: Price) -> str:\n    return "old " + price.currency', "charge(price: Price) -> int: return 7"
+    )
+    .replace('charge, Price("EUR")).then(Stock._done)', 'charge, Price("EUR")).then(Stock._count)')
+    .replace("    def _done", "    def _count(self, result: int) -> None: self._done(str(result))\n    def _done")
+    .replace("delay: float = 0", "delay: float = 0.1")
+)
+
+
+def conditions(cluster: Deployment, node: int = 0) -> list[str]:
+    return [each.code for each in cluster.nodes.nodes[node].status().conditions if each.subject == "objects"]
+
+
+def start_canary(cluster: Deployment, source: str, *, is_unnoticed: bool = False) -> tuple[int, int]:
+    """Deploy to one follower, and return the leader and that node. The leader's registry may stay stale."""
+    leader = cluster.leader
+    if is_unnoticed:
+        cluster.frontend(leader).schemas.stop()
+    canary = (leader + 1) % len(cluster.sources)
+    assert cluster.deploy(source, canary) == [2] and cluster.leader == leader
+    return leader, canary
+
+
+def remove(cluster: Deployment, node: int, via: int) -> None:
+    cluster.nodes.kill(node)
+    cluster.sleep(2)
+    frontend = cluster.nodes.nodes[via].cluster_frontend
+    assert frontend is not None
+
+    async def submit() -> None:
+        assert (await frontend.submit(Remove(0, node))).problem is None
+
+    cluster.run(via, submit())
+    cluster.sleep(2)
+
+
+def tasks(cluster: Deployment, node: int) -> Any:
+    return cluster.run(node, cluster.frontend(node).list_tasks({}, 5)).tasks  # type: ignore[union-attr]
+
+
+def test_function_with_a_changed_nested_default_runs_only_on_the_new_code() -> None:
+    cluster = Deployment(source=OLD)
+    old, new = start_canary(cluster, NEW_DEFAULT)
+    cluster.call(old, "start")
+    cluster.sleep(2)
+    assert cluster.http("GET", "/stock/apples", node=old)[1] == {"log": ["new EUR"] * 2}
+    paths = "/stock/apples/pay", "/order", "/votes/a/pay"
+    assert [cluster.http("POST", path, {"price": {}}, old)[1] for path in paths] == ["new JPY"] * 3
+    cluster.nodes.kill(new)
+    cluster.sleep(1)
+    assert [cluster.http("POST", path, {"price": {}}, old)[1]["error"] for path in paths] == ["NeedsNewerCode"] * 3
+    assert cluster.call(old, "release") == "old"
+
+
+def test_leader_with_a_stale_registry_does_not_apply_the_old_default() -> None:
+    cluster = Deployment(source=OLD)
+    _, new = start_canary(cluster, NEW_DEFAULT, is_unnoticed=True)
+    assert cluster.http("POST", "/stock/apples/pay", {"price": {}}, new)[0] == 503
+
+
+def test_order_of_a_set_in_a_default_does_not_change_the_schema() -> None:
+    source = OLD.replace("release(self)", "release(self, sizes: frozenset[int] = frozenset(SIZES))")
+    assert len({load(source.replace("SIZES", sizes)).schema.digest for sizes in ("[0, 8]", "[8, 0]")}) == 1
+
+
+def test_return_type_is_fixed_while_a_callback_depends_on_it() -> None:
+    cluster = Deployment(source=OLD)
+    assert cluster.http("POST", "/stock/a/start", {"delay": 2})[0] == 200
+    assert "pass the result of charge" in cluster.check(NEW_RESULT).problems[0]
+    cluster.sleep(3)
+    old, _ = start_canary(cluster, NEW_RESULT)
+    cluster.call(old, "start")
+    cluster.sleep(2)
+    assert sorted(cluster.http("GET", "/stock/apples")[1]["log"]) == ["7", "old EUR"]
+
+
+def test_result_may_gain_a_field_only_together_with_its_callback() -> None:
+    source = """
+    @dataclass
+    class Kept:
+        id: str
+    @dataclass
+    class Receipt:
+        id: str  # added
+    class Box(quorate.Object):
+        def charge(self) -> Receipt: ...
+        def paid(self, receipt: Receipt) -> None: ...
+    """
+    extended = source.replace("  # added", "; fee: int = 0")
+    assert not refusal(source, extended)
+    assert "pass the result of Box.charge" in refusal(source, extended.replace("receipt: Receipt", "receipt: Kept"))
+
+
+@pytest.mark.parametrize("is_unnoticed", [False, True], ids=["registry", "fence"])
+def test_old_node_obeys_tightened_rules(is_unnoticed: bool) -> None:
+    cluster = Deployment(source=OLD)
+    cluster.http("POST", "/stock/a/start", {"delay": 600})
+    old, new = start_canary(cluster, CLOSED, is_unnoticed=is_unnoticed)
+    cluster.nodes.kill(new)
+    for level in ("strong", "eventual"):
+        for path in ("/stock/a", "/stock", "/stock?order_by=-key"):
+            assert cluster.http("GET", path, node=old, quorate_consistency=level)[0] == 403
+    assert cluster.http("DELETE", "/stock/a", node=old)[0] == 403
+    assert cluster.http("GET", "/-/tasks", node=old)[1]["tasks"] == []
+    assert cluster.http("DELETE", f"/-/tasks/{tasks(cluster, old)[0].id}", node=old)[0] == 404
+    assert is_unnoticed or cluster.http("GET", "/votes/a", node=old)[0] == 403
+
+    async def watch() -> Any:
+        with cluster.frontend(old).watches.watch(ObjectName("stock", "a")) as watcher:
+            return await watcher.next(None)
+
+    assert cluster.run(old, watch()).problem.code == "forbidden"
+    assert cluster.run(old, cluster.frontend(old).delete(ObjectName("stock", "a"))).problem is None, "an operator may"
+
+
+def test_every_shard_logs_tightened_rules_before_the_code_runs() -> None:
+    cluster = Deployment(source=OLD)
+    cluster.reshard(3)
+    cluster.restart(CLOSED, 2)
+    cluster.simulation.step_while(lambda: len(cluster.registry().records) == 1)
+    for shard in cluster.frontend(0).shards:
+        assert any(("stock", "read") in each.store.fence.disabled for each in cluster.replicas(shard).values())
+    cluster.wait_for_schema(2, 2)
+
+
+@pytest.mark.parametrize("ending", ["rollout", "removal", "rollback"])
+def test_looser_rules_need_a_complete_rollout_or_a_confirmation(ending: str) -> None:
+    cluster = Deployment(source=WITH_PIN if ending == "rollback" else CLOSED)
+    cluster.deploy(*((CLOSED, 2) if ending == "rollback" else (WITH_PIN, 0, 1)))
+    assert not cluster.run(0, cluster.frontend(0).confirm_access()).changed
+    assert cluster.http("GET", "/stock/a")[0] == 403
+    if ending == "removal":
+        remove(cluster, 2, 0)
+    else:
+        cluster.deploy(WITH_PIN, 2)
+    if ending != "rollout":
+        cluster.deploy(WITH_PIN.replace("USD", "JPY"), *cluster.routers())
+        assert cluster.http("GET", "/stock/a")[0] == 403 and conditions(cluster) == ["access_unconfirmed"]
+        assert cluster.run(0, cluster.frontend(0).confirm_access()).changed
+    assert cluster.http("GET", "/stock/a")[0] == 200 and not conditions(cluster)
+
+
+def test_superseded_node_stands_by_until_the_operator_rolls_back() -> None:
+    cluster = Deployment(source=OLD)
+    cluster.deploy(WITH_PIN, 0, 1, 2)
+    assert cluster.deploy(OLD, 0) == [None]
+    assert conditions(cluster) == ["code_superseded"] and readyz(cluster.nodes.nodes[0].status())[0]
+    assert cluster.http("POST", "/order", {"price": {}})[1] == "new USD"
+    cluster.call(0, "set_pin")
+    assert "pin: str was removed" in (cluster.run(1, cluster.frontend(1).roll_back_schema(1)).problem or "")
+    cluster.http("DELETE", "/stock/apples")
+    assert [cluster.run(1, cluster.frontend(1).roll_back_schema(1)).changed for _ in range(2)] == [True, False]
+    cluster.wait_for_schema(0, 3)
+    assert cluster.http("POST", "/order", {"price": {}})[1] == "old USD" and not conditions(cluster)
+    assert cluster.deploy(WITH_PIN, 1) == [2], "a restart does not undo the rollback"
+    assert cluster.deploy(WITH_PIN, 0) == [4], "no member is left with the code of the rollback"
+    cluster.call(0, "set_pin")
+
+
+def test_rollback_may_be_ordered_before_any_node_has_the_code() -> None:
+    cluster = Deployment(source=OLD)
+    cluster.deploy(WITH_PIN, 0, 1, 2)
+    assert not cluster.run(0, cluster.frontend(0).roll_back_schema(3)).done
+    assert cluster.run(0, cluster.frontend(0).roll_back_schema(1)).changed
+    cluster.sleep(2)
+    assert conditions(cluster) == ["rollback_incomplete"] and cluster.call(0, "release") == "new"
+    assert cluster.deploy(OLD, 0) == [3] and not conditions(cluster)
+
+
+@pytest.mark.parametrize("remedy", ["deploy", "delete"])
+def test_removed_canary_strands_only_its_own_data(remedy: str) -> None:
+    cluster = Deployment(4, OLD)
+    cluster.deploy(WITH_PIN.replace("USD", "JPY"), 3)
+    cluster.call(0, "set_pin")
+    cluster.http("POST", "/stock/b/remind", {"delay": 5})
+    remove(cluster, 3, 0)
+    assert cluster.deploy(OLD, 1) == [3] and conditions(cluster) == ["newer_data"]
+    cluster.sleep(3)
+    assert cluster.http("POST", "/stock/b/pay", {"price": {}})[1] == "old USD"
+    assert cluster.http("GET", "/stock/apples")[1]["error"] == "NeedsNewerCode"
+    [task] = tasks(cluster, 0)
+    assert (task.state, task.attempts) == ("pending", 0)
+    if remedy == "deploy":
+        assert cluster.deploy(WITH_PIN.replace("USD", "JPY"), 2) == [4]
+        assert cluster.http("GET", "/stock/apples")[1]["pin"] == "secret"
+    else:
+        assert cluster.http("DELETE", "/stock/apples")[0] == cluster.http("DELETE", f"/-/tasks/{task.id}")[0] == 200
+    cluster.wait_until(lambda: not cluster.status(0).stranded and not len(cluster.shard(0).store.tasks.rows))
+    cluster.sleep(0.1)
