@@ -34,6 +34,8 @@ class SchemaRecord(msgspec.Struct, frozen=True, array_like=True):
     digest: str
     json: str
     disabled: tuple[AccessRule, ...] = ()
+    stranded: tuple[SchemaPart, ...] = ()
+    """The parts with data that this schema cannot read, because newer code wrote it before a rollback."""
 
 
 class Retirement(msgspec.Struct, frozen=True, array_like=True):
@@ -102,14 +104,17 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
     retirement: Retirement | None = None
     unconfirmed: tuple[SchemaPart, ...] = ()
     """The retired parts whose data a recovery may have brought back. They must be retired again."""
-    stranded: tuple[SchemaPart, ...] = ()
-    """The parts with data that the last schema cannot read, because newer code wrote it before a rollback."""
     is_code_awaited: bool = False
     """Whether an operator has registered the last schema, and no member has run it since."""
     disabled: tuple[AccessRule, ...] = ()
     """The access rules in force. They grow with each registration, and shrink when all members run the last schema."""
     held: tuple[AccessRule, ...] = ()
     """The rules that stay in force even then, until an operator confirms that they may be dropped."""
+
+    @property
+    def stranded(self) -> tuple[SchemaPart, ...]:
+        """The parts with data that the last schema cannot read."""
+        return self.records[-1].stranded if self.records else ()
 
     def number_of(self, digest: str) -> int:
         """Return the number under which a schema was last registered, or 0 if it never was."""
@@ -152,15 +157,17 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
         if isinstance(change, ConfirmAccess):
             return replace(changed, disabled=tuple(sorted(self.declared_rules())), held=())
         members = self.members if change.node is None else {**self.members, change.node: change.digest}
+        records = self.records if change.record is None else (*self.records, change.record)
+        if records and change.stranded is not None:
+            records = (*records[:-1], replace(records[-1], stranded=change.stranded))
         confirmed = () if self.retirement is None else self.retirement.parts
         changed = replace(
             changed,
-            records=self.records if change.record is None else (*self.records, change.record),
+            records=records,
             members={node: digest for node, digest in sorted(members.items()) if digest},
             retired=tuple(dict.fromkeys(self.fence().parts)),
             retirement=None,
             unconfirmed=tuple(part for part in self.unconfirmed if part not in confirmed),
-            stranded=self.stranded if change.stranded is None else change.stranded,
         )
         if not change.digest:
             return changed

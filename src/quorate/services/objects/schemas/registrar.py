@@ -196,7 +196,6 @@ class SchemaRegistrar:
         if _stored_formats(registry) != _stored_formats(previous):
             self._schemas += [parse_schema(record.json) for record in registry.records[len(self._schemas) :]]
             self._compared = None
-            self._worker.set_schemas([record.json for record in registry.records], registry.retired, registry.stranded)
         self.fence = replace(registry.fence(), indexes=self._common_indexes())
         self.disabled = frozenset((*registry.disabled, *self.fence.disabled))
         # The task that has begun a retirement must be left to finish it.
@@ -234,10 +233,13 @@ class SchemaRegistrar:
             self._update_routes()
             return
         catalogue, schema = self._loaded
+        own_number = registry.number_of(schema.digest)
+        stranded = registry.records[own_number - 1].stranded if own_number else ()
+        self._worker.set_schemas([record.json for record in registry.records], registry.retired, stranded)
         is_recorded = registry.members.get(node) == schema.digest
         # A stale registry is safe here, because the shards reject every part that was retired since.
         was_accepted = self.number > 0
-        self.number = registry.number_of(schema.digest) if is_recorded or self._is_usable(schema) else 0
+        self.number = own_number if is_recorded or self._is_usable(schema) else 0
         self._update_routes()
         if self.number:
             self._refusal, self._is_refusal_final, self._is_standing_by = None, False, False
@@ -459,7 +461,7 @@ def _registration(node: NodeId | None, schema: Schema) -> RunSchema:
 
 def _stored_formats(registry: SchemaRegistry) -> tuple[object, ...]:
     """Return the fields of a registry that determine which data code must read and may write."""
-    return registry.records, registry.retired, registry.unconfirmed, registry.stranded
+    return registry.records, registry.retired, registry.unconfirmed
 
 
 def _parts_of(conflicts: Iterable[Incompatibility]) -> tuple[SchemaPart, ...]:

@@ -303,8 +303,6 @@ def test_shard_recovery_that_brings_back_a_retired_version_requires_its_migratio
     assert not cluster.check(without_upgrade + "    note: str = ''", node).compatible
 
     cluster.deploy(migrated, node, other, survivor)
-    assert cluster.run(node, cluster.frontend(node).roll_back_schema(2)).done  # The lost nodes are still members.
-    cluster.sleep(1)
     assert cluster.call(node, "add") == 101
     assert None not in cluster.deploy(without_upgrade, node)
     assert not cluster.registry(node).unconfirmed
