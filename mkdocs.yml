@@ -117,6 +117,7 @@ nav:
           - guides/object-export.md
           - guides/object-inheritance.md
           - guides/object-upgrades.md
+          - guides/object-rollouts.md
           - guides/read-consistency.md
           - guides/eventual-objects.md
           - guides/state-machines.md

@@ -118,6 +118,13 @@ groups:
           summary: "A client has raised an etcd alarm in cluster {{ $labels.cluster }}"
           description: "Requests are rejected until the alarm is cleared with `etcdctl alarm disarm`."
           runbook: docs/operations/troubleshoot.md#a-quota-is-reached
+      - alert: QuorateNewerData
+        expr: max by (cluster) (quorate_condition{code="newer_data"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Data in cluster {{ $labels.cluster }} needs object code that was rolled back"
+          description: "Requests for that data fail until the newer code is deployed again."
+          runbook: docs/operations/troubleshoot.md#a-release-of-the-object-code-needs-attention
       - alert: QuorateRequestsFailing
         expr: |
           sum by (cluster, service) (rate(quorate_request_errors_total{fault="server"}[2m]))
@@ -253,6 +260,14 @@ groups:
           summary: "Frequent leader changes for service {{ $labels.service }} in cluster {{ $labels.cluster }}"
           description: "Writes pause during each election."
           runbook: docs/operations/troubleshoot.md#leaders-change-often-or-writes-are-slow
+      - alert: QuorateReleaseNeedsAttention
+        expr: max by (cluster, code) (quorate_condition{code=~"code_superseded|rollback_incomplete|access_unconfirmed"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} reports {{ $labels.code }} for its object code"
+          description: "A node has old code, or a rollback is unfinished. Run `quorate doctor` for the remedy."
+          runbook: docs/operations/troubleshoot.md#a-release-of-the-object-code-needs-attention
       - alert: QuorateDeadLetters
         expr: sum by (cluster) (max by (cluster, shard) (quorate_dead_letters)) > 0
         for: 1m

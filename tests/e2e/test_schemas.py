@@ -73,3 +73,24 @@ def test_operator_checks_code_follows_a_rollout_and_restores_a_backup(
     cluster.start_node(first)
     eventually(lambda: first.get_json("/readyz"), "the restored node is ready")
     assert request_json(url) == {"items": 1}
+
+
+def test_operator_rolls_back_confirms_access_and_removes_a_canary(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    code, closed = tmp_path / "shop.py", WITH_NOTE.replace("Object", "Object, allow_read=False")
+    code.write_text(FIRST)
+    settings = {"objects": {"code": str(code)}, "timing": {"election_timeout_ms": 1000}}
+    cluster = make_cluster(3, settings, services=["objects"]).start()
+    first, canary = cluster.node(0), cluster.node(2)
+    eventually(lambda: all(node.get_json("/readyz") for node in cluster.nodes), "all nodes are ready")
+    canary.stop()
+    code.write_text(closed)
+    cluster.start_node(canary)
+    eventually(lambda: schemas_of(canary).get("number") == 2, "the canary runs the new schema")
+
+    assert "rolled back to schema 1" in succeed(cluster.command("schema", "rollback"))
+    assert "already the current one" in succeed(cluster.command("schema", "rollback"))
+    succeed(cluster.command("schema", "rollback", "2"))
+    succeed(cluster.command("member", "remove", "2", "--force"))
+    assert schemas_of(first)["number"] == 5 and schemas_of(first)["held_rules"]
+    succeed(cluster.command("schema", "confirm-access"))
+    eventually(lambda: schemas_of(first).get("held_rules") == [], "the looser rules apply")

@@ -16,6 +16,18 @@ tests:
         exp_samples: [{labels: '{alertname="QuorateDeadLetters"}', value: 1}]
       - {expr: 'ALERTS{alertname="QuorateDeadLetters"}', eval_time: 250s, exp_samples: []}
 
+  - name: A removed canary leaves newer data and stricter access rules
+    interval: 1m
+    input_series:
+      - {series: 'quorate_condition{cluster="shop", instance="db0", code="newer_data"}', values: "1x9"}
+      - {series: 'quorate_condition{cluster="shop", instance="db0", code="access_unconfirmed"}', values: "1x9"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", cluster="shop"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="QuorateNewerData"}', value: 1}
+          - {labels: '{alertname="QuorateReleaseNeedsAttention"}', value: 1}
+
   - name: Two servers report an agent whose host reboots, and then two agents that fail from minute 5 to minute 15
     interval: 1m
     input_series:

@@ -86,6 +86,7 @@ class RecoveryCommands:
                 if member.voter:
                     member = replace(member, voter=False, auto_promote=True, replaces=NO_NODE)
                 cluster.members[node] = member
+        cluster.schemas = cluster.schemas.with_only_members(cluster.schemas.members.keys() - lost.keys())
         cluster.version += 1
         voters, registry = cluster.shard_voters, cluster.group_registry
         for shard, replica_set in replica_sets(cluster).items():

@@ -578,11 +578,10 @@ class ClusterStore:
         self.schemas = self.schemas.with_change(command.group, change)
 
     def _prune_schemas(self) -> None:
-        """Forget the schemas of a disabled service, and which schemas former or lost members ran."""
+        """Forget the schemas of a disabled service, and which schemas the former members ran."""
         if self.schemas.group and self.directory.is_dropped(self.schemas.group):
             self.schemas = SchemaRegistry(self.schemas.version + 1)
-        members, lost = (*self.members.values(), *self.leaving.values()), self.sharding.lost_incarnations
-        self.schemas = self.schemas.with_only_members({each.node for each in members if each.incarnation not in lost})
+        self.schemas = self.schemas.with_only_members({*self.members, *self.leaving})
 
     # --- cluster formation and recovery ------------------------------------------------------
 
