@@ -118,6 +118,7 @@ nav:
           - guides/object-inheritance.md
           - guides/object-upgrades.md
           - guides/object-rollouts.md
+          - guides/object-old-clients.md
           - guides/read-consistency.md
           - guides/eventual-objects.md
           - guides/state-machines.md

@@ -141,7 +141,7 @@ async def send_calls(machine: Machine, address: str, keys: Sequence[str], rate: 
     async def call(key: str) -> None:
         await asyncio.sleep(random.random() / rate)
         request_id = make_request_id(machine.wall_ms(), random.getrandbits(64))
-        headers = {"content-type": "application/json", "idempotency-key": request_id, "quorate-attempt": "1"}
+        headers = {"content-type": "application/json", "quorate-request-id": request_id, "quorate-attempt": "1"}
         response = await client.request("POST", f"/tally/{key}/increment", headers, b"{}")
         assert response.status == 200, response.body
 

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
         SessionLost,
         StateMachineFailed,
         Unavailable,
+        VersionMismatch,
     )
     from quorate.objects.model.activity import activity, current_activity
     from quorate.objects.model.clock import now
@@ -86,6 +87,7 @@ _MODULE_BY_NAME = MappingProxyType(
                 "Refused",
                 "StateMachineFailed",
                 "SessionLost",
+                "VersionMismatch",
                 "Unavailable",
             ),
             "quorate.errors",
@@ -168,6 +170,7 @@ __all__ = [
     "TaskInfo",
     "Transaction",
     "Unavailable",
+    "VersionMismatch",
     "activity",
     "command",
     "current_activity",

@@ -35,6 +35,7 @@ Raised by replicated objects (`quorate.Object`):
     ObjectNotFound      the object does not exist
     ObjectExists        the object already exists
   CallFailed            the code raised an unexpected exception or exceeded a resource limit
+  VersionMismatch       a state or result does not match the declarations in this program
   SessionLost           no replica has the writes that this client's session has seen
 ```
 """
@@ -44,6 +45,9 @@ from __future__ import annotations
 
 class QuorateError(Exception):
     """Base class of Quorate's public exceptions."""
+
+    replayed: bool = False
+    """Whether an earlier request with the same idempotency key recorded this error, so the code did not run again."""
 
 
 class Refused(QuorateError):
@@ -162,6 +166,10 @@ class ObjectError(QuorateError):
         ```
     """
 
+    def __str__(self) -> str:
+        # The client cannot put this notice in `args`, which belong to the application.
+        return f"{super().__str__()}{vars(self).get('__replay_notice__', '')}"
+
 
 class ObjectNotFound(ObjectError):
     """The object does not exist, and it cannot be created implicitly because some field has no default."""
@@ -169,6 +177,14 @@ class ObjectNotFound(ObjectError):
 
 class ObjectExists(ObjectError):
     """The object cannot be created because it already exists."""
+
+
+class VersionMismatch(QuorateError):
+    """A state or result does not match this program's declarations, because the cluster runs other code.
+
+    The class has another `version`, or a result lacks a declared field. If `call` or `run` raises this error, the
+    request was executed, and only its result is unreadable. Deploy the cluster's code to this program.
+    """
 
 
 class SessionLost(QuorateError):

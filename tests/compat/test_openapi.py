@@ -33,12 +33,16 @@ gc.set_threshold(25_000)
 # No schema can say that a token comes from a response, or that an idempotency key is used only once.
 schemathesis.openapi.format("quorate-token", strategies.just("0"))
 schemathesis.openapi.format("idempotency-key", strategies.just("unique"))
+schemathesis.openapi.format("quorate-cursor", strategies.just(""))
+schemathesis.openapi.format("json-array", strategies.sampled_from(["[]", "[null]"]))
 
 
 @schemathesis.hook
 def before_call(context, case, kwargs):
     if case.headers and case.headers.get("idempotency-key") == "unique":
         case.headers["idempotency-key"] = str(uuid.uuid4())
+    if case.headers and "quorate-retry-failed" in case.headers:  # No schema can say that it needs the other header.
+        case.headers.setdefault("idempotency-key", str(uuid.uuid4()))
 """
 
 

@@ -417,7 +417,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     objects_messages.CancelWork(work_id=1),
     objects_messages.OutboundRequest(work_id=1, url="s2", body=b"b3", headers=(("s4", "s5"),)),
-    BatchedRequest("POST", "s1", "s2", "s3"),
+    BatchedRequest("POST", "s1", "s2", "s3", "s4"),
     BatchedResponse(1, 2, (("s3", "s4"),), msgspec.Raw(b"5")),
     objects_messages.RunActivity(1, "s2", b"b3", 4, "s5", 6, 7.5, True),
     objects_messages.ActivityResult(work_id=1, value=b"b2", outcome_unknown=True),

@@ -32,7 +32,7 @@ MUTANTS: Final = (
     Mutant(
         "batch_checks_first_request",
         "Exactly once: only the first request of a commit is checked for a cached result",
-        (Change(_STATE, "for key, _ in commit.results:", "for key, _ in commit.results[:1]:"),),
+        (Change(_STATE, "for key, result in commit.results:", "for key, result in commit.results[:1]:"),),
         check=f"{_STORE_TESTS}::test_commit_with_one_refused_item_has_no_effect",
     ),
     Mutant(

@@ -38,6 +38,16 @@ MUTANTS: Final = (
         check="rollouts",
     ),
     _mutant(
+        "late_copy_supersedes_its_own_failure",
+        "A recorded failure is final for its request: a late copy of a request with retry_failed runs again",
+        Change(
+            "quorate.services.objects.store.commands",
+            "self.generation < generation",
+            "generation > 0",
+        ),
+        check="rejected requests",
+    ),
+    _mutant(
         "index_keeps_old_values",
         "An index equals a full scan: a write adds the entry for its new value, but keeps the previous one",
         Change("quorate.services.objects.store.indexes", "if new.get(index_id) != value:", "if index_id not in new:"),
@@ -131,7 +141,7 @@ MUTANTS: Final = (
     _mutant(
         "rerun_completed_requests",
         "At-most-once execution: a request that is retried after a lost response runs again",
-        Change(_STATE, "if results.rows.get(key) is not None:", "if results.rows.get(key) is not None and not key:"),
+        Change(_STATE, "and not supersedes(result, row[1]):", "and not key:"),
         Change(
             _CALL_QUEUES,
             "cached = self._store.results.rows.get(queued.result_key)",
@@ -167,8 +177,8 @@ MUTANTS: Final = (
         "Linearizable reads: a read-only transaction runs without a read index",
         Change(
             _TRANSACTIONS,
-            "if not await self._replica.read_index():",
-            "if False:",
+            "\n        if not await self._replica.read_index():",
+            "\n        if False:",
         ),
         check="strict serializability",
     ),

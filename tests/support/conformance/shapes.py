@@ -70,9 +70,9 @@ def _tasks(name_length: int) -> Shape:
     return lambda client, batch: client.call("POST", f"/entry/{batch}/schedule", {"names": _keys(0, 50, name_length)})
 
 
-def _cached_results(size_bytes: int, request_id: Callable[[int], str]) -> Shape:
+def _cached_results(size_bytes: int, header: str, request_id: Callable[[int], str]) -> Shape:
     def write(client: ObjectsClient, batch: int) -> None:
-        client.extra_headers = {"idempotency-key": request_id(batch)}
+        client.extra_headers = {header: request_id(batch)}
         client.call("POST", "/entry/key/echo", {"value": "x" * size_bytes})
 
     return write
@@ -126,8 +126,10 @@ SHAPES: Mapping[str, Mapping[str, Shape]] = {
         "eventual-objects": lambda client, batch: client.call("POST", f"/tally/{batch:x}/add", {}),
         "tasks": _tasks(0),
         "long-task-names": _tasks(1_000),
-        "opaque-results": _cached_results(1, str),
-        "large-results": _cached_results(100_000, lambda batch: f"{time.time_ns() // 1_000_000}-{batch:016}"),
+        "opaque-results": _cached_results(1, "idempotency-key", str),
+        "large-results": _cached_results(
+            100_000, "quorate-request-id", lambda batch: f"{time.time_ns() // 1_000_000}-{batch:016}"
+        ),
     },
     "consul": {
         "sessions": _put("session/create", lambda _: {"TTL": "1h"}),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -17,6 +18,7 @@ from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.objects.protocol.request_id import named_slot
 from quorate.objects.protocol.slots import key_slot
 from tests.support.deadlines import scaled
+from tests.support.objects.http_api import RawHttpClient
 
 
 class Overdrawn(quorate.ObjectError):
@@ -67,7 +69,7 @@ def intercept(monkeypatch: pytest.MonkeyPatch, *steps: ClientResponse | None) ->
         node: HttpClient, method: str, path: str, headers: Mapping[str, str], body: bytes = b"", *_: object
     ) -> ClientResponse:
         if method != "GET":
-            ids.append(headers["idempotency-key"])
+            ids.append(headers.get("idempotency-key") or headers["quorate-request-id"])
             if len(ids) <= len(steps):
                 if (response := steps[len(ids) - 1]) is not None:
                     return response
@@ -203,3 +205,48 @@ def test_full_disk_ends_the_retries_unless_the_outcome_is_in_doubt(
             assert bank.call(Account.add, "full", 1) == 1
         intercept(monkeypatch, None, *refusals)
         assert bank.call(Account.add, "full", 1) == 2
+
+
+@pytest.mark.parametrize("key", ["4006381333931-20270101", "0000000000001-abcdefgh~7", "key1:a", "x" * 255])
+def test_own_key_is_opaque(server: quorate.Server, key: str) -> None:
+    with quorate.Objects(server.objects) as bank:
+        assert [bank.run(refund, key, 1, idempotency_key=key) for _ in range(2)] == [1, 1]
+
+
+def test_keys_and_request_ids_have_separate_namespaces(server: quorate.Server) -> None:
+    http, key = RawHttpClient(server.objects), f"{time.time_ns() // 1_000_000}-abcdefgh"
+
+    def add(**headers: str) -> Any:
+        status, body, _ = http.request("POST", "/account/names/add", '{"amount": 1}', **headers)
+        return body if status == 200 else body["code"]
+
+    for _ in range(2):
+        assert [add(idempotency_key=key), add(quorate_request_id=key), add(idempotency_key=f'{key}"')] == [1, 2, 3]
+    assert add(idempotency_key=f'"{key}"') == 1
+    assert add(quorate_request_id="0000000000001-abcdefgh") == "too_old"
+    assert add(quorate_request_id=f"key0:{key}") == add(idempotency_key=key, quorate_request_id=key) == "invalid"
+    assert add(idempotency_key="") == add(quorate_retry_failed="1") == "invalid"
+    assert add(idempotency_key=key, quorate_retry_failed="true") == "invalid"
+
+
+@pytest.mark.parametrize("key", ["failed-call", "failed-run"])
+def test_error_is_replayed_until_it_is_superseded(server: quorate.Server, key: str) -> None:
+    def withdraw(retry_failed: bool) -> int:
+        if key == "failed-call":
+            return bank.call(Account.add, key, -1, idempotency_key=key, retry_failed=retry_failed)
+        return bank.with_options(idempotency_key=key, retry_failed=retry_failed).run(refund, key, -1)
+
+    with quorate.Objects(server.objects) as bank:
+        for retry_failed in (True, False, True, False):
+            with pytest.raises(Overdrawn) as caught:
+                withdraw(retry_failed)
+            assert caught.value.replayed == ("replayed" in str(caught.value)) == (not retry_failed)
+            assert caught.value.args == ()
+        bank.call(Account.add, key, 10)
+        with pytest.raises(quorate.InvalidCommand, match="different request"):
+            bank.call(Account.add, key, -2, idempotency_key=key, retry_failed=True)
+        with pytest.raises(quorate.InvalidCommand, match="needs a key"):
+            bank.call(Account.add, key, -2, idempotency_key=None, retry_failed=True)
+        with ThreadPoolExecutor(4) as pool:
+            assert {*pool.map(withdraw, [True] * 8), withdraw(False)} == {9}
+        assert bank.get(Account, key).balance == 9

@@ -59,7 +59,7 @@ def body(message: Any) -> Any:
 
 def test_operation_ids_are_unique() -> None:
     ids = [item[method]["operationId"] for item in API["paths"].values() for method in item if method != "parameters"]
-    assert ids[:5] == ["list_stock", "get_stock", "delete_stock", "stock_take", "stock_take_"]
+    assert ids[:6] == ["list_stock", "count_stock", "get_stock", "delete_stock", "stock_take", "stock_take_"]
 
 
 def test_list_has_the_type_of_its_class() -> None:

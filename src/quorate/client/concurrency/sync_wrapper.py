@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator, Sequence
 from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, TypeVar
 
+from quorate.client.concurrency.lazy_results import LazyResults
 from quorate.client.concurrency.portal import Portal
 
 A = TypeVar("A")
@@ -80,10 +81,13 @@ def blocking_page_iterator(
 
     @functools.wraps(method)
     def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
-        portal = self.portal
-        pages = method(self._wrapped, *args, **kwargs)
-        while (page := portal.run(_next_or_none(pages))) is not None:
-            yield from page
+        def items() -> Generator[R]:
+            portal = self.portal
+            pages = method(self._wrapped, *args, **kwargs)
+            while (page := portal.run(_next_or_none(pages))) is not None:
+                yield from page
+
+        return LazyResults(items())
 
     return wrapper
 

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, Self, Unpack
 
+from quorate.client.concurrency.lazy_results import lazy_results
 from quorate.client.etcd.errors import NotExecuted
 from quorate.client.kv.expiry import expiry_leases, whole_seconds
 from quorate.client.kv.lease import AsyncLease, LeaseLike
@@ -263,6 +264,7 @@ class AsyncKVClient:
             raise Conflict(conflict_message)
         return response.header.revision
 
+    @lazy_results
     async def scan(self, prefix: Key = "", *, revision: int = 0, keys_only: bool = False) -> AsyncIterator[Entry]:
         """Iterate over the keys that start with a prefix, in key order and as of a single revision.
 
@@ -284,6 +286,7 @@ class AsyncKVClient:
             for entry in page:
                 yield entry
 
+    @lazy_results
     async def scan_pages(
         self, prefix: Key = "", *, revision: int = 0, keys_only: bool = False
     ) -> AsyncIterator[list[Entry]]:

@@ -31,11 +31,13 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from quorate.client.concurrency.finalizer import close_automatically
+from quorate.client.concurrency.lazy_results import lazy_results
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
 from quorate.client.objects.errors import TaskNotFound
 from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistency, HttpClientFactory, NodePool
-from quorate.client.objects.sender import RequestSender
+from quorate.client.objects.queries import CountProgress, Page, encode_query
+from quorate.client.objects.sender import OwnKey, RequestSender
 from quorate.client.objects.watch import AsyncObjectWatch, EventReceiver, ObjectWatch
 from quorate.client.shared.config import (
     ClientOptions,
@@ -49,6 +51,7 @@ from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import (
     InvalidCommand,
     QuorateError,
+    VersionMismatch,
 )
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.objects.model.base import OWNER_ATTR
@@ -58,7 +61,8 @@ from quorate.objects.model.object import Object
 from quorate.objects.model.read_only import make_read_only
 from quorate.objects.model.reflection import decode_custom_type, function_type_hints, object_type_of, result_type
 from quorate.objects.model.transaction import Transaction
-from quorate.objects.protocol.request_id import request_timestamp_ms
+from quorate.objects.protocol.indexes import COUNT_PATH
+from quorate.objects.protocol.request_id import check_key
 from quorate.objects.protocol.task_info import TaskInfo, TaskPage, TaskState
 
 O = TypeVar("O", bound=Object | EventualObject)  # noqa: E741
@@ -69,6 +73,7 @@ R = TypeVar("R")
 Consistency = Literal["strong", "session", "eventual", "one", "quorum", "all"]
 
 ADDRESS_ENV_VAR: Final = "QUORATE_OBJECTS_URL"
+PAGE_SIZE: Final = 100
 
 
 class ObjectsOptions(TypedDict, total=False):
@@ -95,7 +100,7 @@ class ObjectsOptions(TypedDict, total=False):
     random: RandomSource
     """The source of all randomness, for reproducible simulations. Two clients must never have the same seed."""
     wall_clock: Callable[[], float]
-    """Returns the Unix time in seconds, for idempotency keys. Defaults to `time.time`."""
+    """Returns the Unix time in seconds, for request ids. Defaults to `time.time`."""
 
 
 _PickledClient = tuple[list[str], ObjectsOptions, dict[str, Any]]
@@ -105,7 +110,7 @@ _PickledClient = tuple[list[str], ObjectsOptions, dict[str, Any]]
 class AsyncObjects:
     """An asyncio client that calls methods and transactions of replicated objects.
 
-    If a response is lost, the client retries on another node with the same idempotency key, so the call still takes
+    If a response is lost, the client retries on another node with the same request id, so the call still takes
     effect at most once. A write to an `EventualObject` is not resent, and raises `OutcomeUnknown`. In a sharded
     cluster, the client sends each request directly to its shard. For blocking code, use `Objects`.
 
@@ -149,7 +154,7 @@ class AsyncObjects:
         self._tls = tls
         self._urls = urls
         self._options = options.copy()
-        self._options.pop("random", None)  # A copy of a seeded generator would repeat this client's idempotency keys.
+        self._options.pop("random", None)  # A copy of a seeded generator would repeat this client's request ids.
         # A token from a file may end in a newline.
         auth_headers = {"authorization": f"Bearer {token.strip()}"} if token else {}
         self._nodes = NodePool(
@@ -203,8 +208,8 @@ class AsyncObjects:
             method: The method, accessed through its class.
             key: The object's key.
             *args: Positional arguments for the method.
-            **kwargs: Keyword arguments for the method. `idempotency_key="..."` sets the request's own key, as
-                `with_options` does, unless that is the name of one of its parameters.
+            **kwargs: Keyword arguments for the method. `idempotency_key` and `retry_failed` are the options of
+                `with_options`, unless it has parameters with these names.
 
         Returns:
             The method's return value.
@@ -217,10 +222,11 @@ class AsyncObjects:
             InvalidCommand: The method, the key or the arguments are invalid, so the call was not executed.
             Refused: The call was not executed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
+            VersionMismatch: The call was executed, but its result does not match the declared return type.
         """
         return await self._call(method, key, args, kwargs, _take_own_key(method, kwargs))
 
-    async def _call(self, method: Callable[..., R], key: str, args: Any, kwargs: Any, own_key: str | None) -> R:
+    async def _call(self, method: Callable[..., R], key: str, args: Any, kwargs: Any, own_key: OwnKey | None) -> R:
         if own_key is not None:
             args, kwargs = _with_sorted_sets((args, kwargs))
         path, body = encode_call(method, key, args, kwargs)
@@ -274,8 +280,8 @@ class AsyncObjects:
         Args:
             function: A function that is decorated with `quorate.transaction`.
             *args: Positional arguments for the function, after its `Transaction` parameter.
-            **kwargs: Keyword arguments for the function. `idempotency_key="..."` sets the request's own key, as
-                `with_options` does, unless that is the name of one of its parameters.
+            **kwargs: Keyword arguments for the function. `idempotency_key` and `retry_failed` are the options of
+                `with_options`, unless it has parameters with these names.
 
         Returns:
             The function's return value.
@@ -286,16 +292,17 @@ class AsyncObjects:
             InvalidCommand: The function is not a transaction that the cluster serves, or the arguments are invalid.
             Refused: The transaction was not committed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
+            VersionMismatch: The transaction was committed, but its result does not match the declared return type.
         """
         return await self._run(function, args, kwargs, _take_own_key(function, kwargs))
 
-    async def _run(self, function: Callable[..., Awaitable[R]], args: Any, kwargs: Any, own_key: str | None) -> R:
+    async def _run(self, function: Callable[..., Awaitable[R]], args: Any, kwargs: Any, own_key: OwnKey | None) -> R:
         if own_key is not None:
             args, kwargs = _with_sorted_sets((args, kwargs))
         path, body = encode_transaction(function, args, kwargs)
         return cast(R, self._decode(function, await self._sender.request("POST", path, "", {}, body, own_key=own_key)))
 
-    def with_options(self, *, idempotency_key: str) -> AsyncKeyedRequest:
+    def with_options(self, *, idempotency_key: str, retry_failed: bool = False) -> AsyncKeyedRequest:
         """Return an object whose `call`, `run` and `delete` send a request with the caller's own idempotency key.
 
         Requests with the same key take effect once, and all receive the first one's result or error, also in another
@@ -304,8 +311,10 @@ class AsyncObjects:
         Args:
             idempotency_key: Identifies one request among those of all clients, with 1 to 255 printable ASCII
                 characters. The cluster remembers it for `objects.idempotency_retention_s`.
+            retry_failed: If an error is recorded for the key, run the call again and record the new result instead.
+                A recorded success is still returned, so the call takes effect at most once.
         """
-        return AsyncKeyedRequest(self, _validate_own_key(idempotency_key))
+        return AsyncKeyedRequest(self, _validate_own_key(idempotency_key, retry_failed))
 
     async def get(
         self, cls: type[O], key: str, *, consistency: Consistency | None = None, max_age: Duration | None = None
@@ -327,12 +336,15 @@ class AsyncObjects:
         Raises:
             ObjectNotFound: The object does not exist, and a field has no default.
             InvalidCommand: The key is invalid, or the cluster does not serve the class.
+            VersionMismatch: The cluster's class has another version.
             Unavailable: No node could serve the read within the timeout.
         """
         path = build_path(object_type_of(cls).name, validate_key(cls, key))
         response = await self._read(cls, path, key, consistency, max_age)
-        return _decode_object(cls, key, response.body, int(response.headers.get("etag", "0").strip('"')))
+        revision = int(response.headers.get("etag", "0").strip('"'))
+        return _decode_object(cls, key, response.body, revision, int(response.headers.get("quorate-class-version", 1)))
 
+    @lazy_results
     async def pages(
         self,
         cls: type[O],
@@ -341,6 +353,7 @@ class AsyncObjects:
         order_by: str | None = None,
         prefix: str = "",
         limit: int | None = None,
+        cursor: str | None = None,
         consistency: Consistency | None = None,
         max_age: Duration | None = None,
     ) -> AsyncIterator[Sequence[O]]:
@@ -349,11 +362,12 @@ class AsyncObjects:
         Args:
             cls: The class whose objects are listed.
             where: Conditions on indexed fields, all of which must hold. Each is a value, as in `{"status": "paid"}`,
-                or a dict of `gt`, `gte`, `lt`, `lte`, `prefix` and `null`, as in `{"cents": {"gte": 100, "lt": 500}}`.
+                or a dict of `in`, `gt`, `gte`, `lt`, `lte`, `prefix` and `null`, as in `{"cents": {"gte": 100}}`.
             order_by: An indexed field or `"key"`, with a leading `-` for descending order. The default is the first
                 field that has a range in `where`, or else the key.
             prefix: Return only the objects whose keys start with this text.
             limit: Return at most this many objects in total.
+            cursor: Start after the page that had this `Page.cursor`.
             consistency: The consistency level of each page, as for `get`.
             max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
 
@@ -361,21 +375,108 @@ class AsyncObjects:
             A page of objects from `AsyncObjects.pages`, or a single object from `Objects.list`.
 
         Raises:
-            InvalidCommand: A field has no index, or a condition is invalid.
+            InvalidCommand: A field has no index, or a condition or the cursor is invalid.
+            VersionMismatch: The cluster's class has another version.
             Unavailable: No node could serve a page within the timeout, or a new index is not ready yet.
         """
-        object_type = object_type_of(cls)
-        path: str | None = build_path(object_type.name) + _encode_query(where or {}, order_by, prefix, limit)
-        while path is not None and limit != 0:
-            response = await self._read(cls, path, "", consistency, max_age)
-            page = msgspec.json.decode(response.body, type=ListPage)
-            instances = [_decode_object(cls, item.key, item.state, item.revision) for item in page.objects]
-            if limit is not None:
-                del instances[limit:]
-                limit -= len(instances)
-            yield instances
-            path = page.next
+        query = encode_query(where, order_by=order_by, prefix=prefix)
+        async for page in self._fetch_pages(cls, query, limit, cursor, consistency, max_age):
+            yield page.objects
 
+    async def _fetch_pages(
+        self,
+        cls: type[O],
+        query: str,
+        limit: int | None,
+        cursor: str | None,
+        consistency: Consistency | None,
+        max_age: float | None,
+    ) -> AsyncIterator[Page[O]]:
+        """Yield the pages of the HTTP API, which may be short or empty, until they have had `limit` objects."""
+        if limit is not None and limit < 0:
+            raise InvalidCommand(f"limit={limit}: must not be negative")
+        while limit != 0:
+            paging = encode_query(None, limit=min(limit or PAGE_SIZE, PAGE_SIZE), cursor=cursor)
+            path = f"{build_path(object_type_of(cls).name)}?{paging}&{query}".removesuffix("&")
+            page = msgspec.json.decode((await self._read(cls, path, "", consistency, max_age)).body, type=ListPage)
+            objects = [_decode_object(cls, item.key, item.state, item.revision, item.version) for item in page.objects]
+            limit, cursor = None if limit is None else limit - len(objects), page.cursor
+            yield Page(objects, cursor)
+            if cursor is None:
+                return
+
+    async def page(
+        self,
+        cls: type[O],
+        *,
+        where: Mapping[str, Any] | None = None,
+        order_by: str | None = None,
+        prefix: str = "",
+        limit: int = PAGE_SIZE,
+        cursor: str | None = None,
+        consistency: Consistency | None = None,
+        max_age: float | None = None,
+    ) -> Page[O]:
+        """Return one page of a query's objects, with a cursor from which any process can continue.
+
+        Args:
+            cls: The class whose objects are listed.
+            where: Conditions on indexed fields, as for `list`.
+            order_by: The order, as for `list`.
+            prefix: Return only the objects whose keys start with this text.
+            limit: The number of objects on the page. Only the last page has fewer, and it may be empty.
+            cursor: The `Page.cursor` of the previous page. `None` or an empty string selects the first page.
+            consistency: The consistency level, as for `get`.
+            max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
+
+        Returns:
+            The objects, and the cursor of the next page.
+
+        Raises:
+            InvalidCommand: The query is invalid, or the cursor is damaged or belongs to another query.
+            VersionMismatch: The cluster's class has another version.
+            Unavailable: No node could serve the page within the timeout, or a new index is not ready yet.
+        """
+        if limit < 1:
+            raise InvalidCommand(f"limit={limit}: must be at least 1")
+        query = encode_query(where, order_by=order_by, prefix=prefix)
+        parts = [part async for part in self._fetch_pages(cls, query, limit, cursor, consistency, max_age)]
+        return Page([instance for part in parts for instance in part], parts[-1].cursor)
+
+    async def count(
+        self,
+        cls: type[Object | EventualObject],
+        *,
+        where: Mapping[str, Any] | None = None,
+        prefix: str = "",
+        consistency: Consistency | None = None,
+        max_age: float | None = None,
+    ) -> int:
+        """Count the objects that `list` would return, without fetching them. A count is not a snapshot.
+
+        Args:
+            cls: The class whose objects are counted.
+            where: Conditions on indexed fields, as for `list`.
+            prefix: Count only the objects whose keys start with this text.
+            consistency: The consistency level, as for `get`.
+            max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
+
+        Returns:
+            The number of matching objects.
+
+        Raises:
+            InvalidCommand: A field has no index, a condition is invalid, or the class does not allow listing.
+            Unavailable: No node could serve a request within the timeout, or a new index is not ready yet.
+        """
+        path = f"{COUNT_PATH}{build_path(object_type_of(cls).name)}?{encode_query(where, prefix=prefix)}"
+        while True:
+            response = await self._read(cls, path, "", consistency, max_age)
+            progress = msgspec.json.decode(response.body, type=CountProgress)
+            if progress.next is None:
+                return cast(int, progress.count)
+            path = progress.next
+
+    @lazy_results
     async def list(
         self,
         cls: type[O],
@@ -384,6 +485,7 @@ class AsyncObjects:
         order_by: str | None = None,
         prefix: str = "",
         limit: int | None = None,
+        cursor: str | None = None,
         consistency: Consistency | None = None,
         max_age: Duration | None = None,
     ) -> AsyncIterator[O]:
@@ -392,23 +494,32 @@ class AsyncObjects:
         Args:
             cls: The class whose objects are listed.
             where: Conditions on indexed fields, all of which must hold. Each is a value, as in `{"status": "paid"}`,
-                or a dict of `gt`, `gte`, `lt`, `lte`, `prefix` and `null`, as in `{"cents": {"gte": 100, "lt": 500}}`.
+                or a dict of `in`, `gt`, `gte`, `lt`, `lte`, `prefix` and `null`, as in `{"cents": {"gte": 100}}`.
             order_by: An indexed field or `"key"`, with a leading `-` for descending order. The default is the first
                 field that has a range in `where`, or else the key.
             prefix: Return only the objects whose keys start with this text.
             limit: Return at most this many objects in total.
+            cursor: Start after the page that had this `Page.cursor`.
             consistency: The consistency level of each page, as for `get`.
             max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
 
         Yields:
-            A local copy of each object.
+            A local copy of each object. Testing the iterator itself with `if` raises `TypeError`.
 
         Raises:
-            InvalidCommand: A field has no index, or a condition is invalid.
+            InvalidCommand: A field has no index, or a condition or the cursor is invalid.
+            VersionMismatch: The cluster's class has another version.
             Unavailable: No node could serve a page within the timeout, or a new index is not ready yet.
         """
         async for page in self.pages(
-            cls, where=where, order_by=order_by, prefix=prefix, limit=limit, consistency=consistency, max_age=max_age
+            cls,
+            where=where,
+            order_by=order_by,
+            prefix=prefix,
+            limit=limit,
+            cursor=cursor,
+            consistency=consistency,
+            max_age=max_age,
         ):
             for instance in page:
                 yield instance
@@ -457,6 +568,7 @@ class AsyncObjects:
         Raises:
             ObjectNotFound: The object was deleted, and a field has no default.
             InvalidCommand: The key or the token is invalid, or the class cannot be read or watched.
+            VersionMismatch: The cluster's class has another version.
             Unavailable: No node could serve the watch for the client's timeout.
         """
         object_type = object_type_of(cls)
@@ -465,6 +577,7 @@ class AsyncObjects:
 
     # --- tasks -------------------------------------------------------------------------------
 
+    @lazy_results
     async def task_pages(self, *, state: TaskState | None = None) -> AsyncIterator[Sequence[TaskInfo]]:
         """Iterate over the scheduled tasks of all shards, oldest first, fetching one page at a time.
 
@@ -488,6 +601,7 @@ class AsyncObjects:
             yield page.tasks
             after = page.next
 
+    @lazy_results
     async def tasks(self, *, state: TaskState | None = None) -> AsyncIterator[TaskInfo]:
         """Iterate over the scheduled tasks, for example `async for task in shop.tasks(state="failed")`.
 
@@ -558,7 +672,7 @@ class AsyncObjects:
         key: str,
         body: bytes,
         level: str | None = None,
-        own_key: str | None = None,
+        own_key: OwnKey | None = None,
     ) -> Awaitable[ClientResponse]:
         if object_type_of(cls).is_eventual:
             if own_key is not None:
@@ -597,9 +711,9 @@ class AsyncObjects:
 class AsyncKeyedRequest:
     """Sends one request with the caller's own idempotency key. `AsyncObjects.with_options` creates it."""
 
-    def __init__(self, client: AsyncObjects, idempotency_key: str) -> None:
+    def __init__(self, client: AsyncObjects, own_key: OwnKey) -> None:
         self._client = client
-        self._own_key = idempotency_key
+        self._own_key = own_key
 
     async def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a method of an object, like `AsyncObjects.call`."""
@@ -613,13 +727,13 @@ class AsyncKeyedRequest:
 
     async def delete(self, cls: type[Object], key: str) -> None:
         """Delete an object, like `AsyncObjects.delete`."""
-        await self._client.delete(cls, key, idempotency_key=self._own_key)
+        await self._client.delete(cls, key, idempotency_key=self._own_key.key)
 
 
 class Objects(SyncWrapper[AsyncObjects]):
     """A blocking, thread-safe client that calls methods and transactions of replicated objects.
 
-    If a response is lost, the client retries on another node with the same idempotency key, so the call still takes
+    If a response is lost, the client retries on another node with the same request id, so the call still takes
     effect at most once. A write to an `EventualObject` is not resent, and raises `OutcomeUnknown`. For asyncio code,
     use `AsyncObjects`.
 
@@ -655,7 +769,7 @@ class Objects(SyncWrapper[AsyncObjects]):
         """
         self._make_client = partial(AsyncObjects, address, **options)
         super().__init__(*self._recreate())
-        self._make_client.keywords.pop("random", None)  # A forked child must not repeat the idempotency keys.
+        self._make_client.keywords.pop("random", None)  # A forked child must not repeat the request ids.
 
     def __getstate__(self) -> _PickledClient:
         urls, options, _ = self._wrapped.__getstate__()
@@ -695,8 +809,8 @@ class Objects(SyncWrapper[AsyncObjects]):
             method: The method, accessed through its class.
             key: The object's key.
             *args: Positional arguments for the method.
-            **kwargs: Keyword arguments for the method. `idempotency_key="..."` sets the request's own key, as
-                `with_options` does, unless that is the name of one of its parameters.
+            **kwargs: Keyword arguments for the method. `idempotency_key` and `retry_failed` are the options of
+                `with_options`, unless it has parameters with these names.
 
         Returns:
             The method's return value.
@@ -709,6 +823,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             InvalidCommand: The method, the key or the arguments are invalid, so the call was not executed.
             Refused: The call was not executed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
+            VersionMismatch: The call was executed, but its result does not match the declared return type.
         """
         return self.portal.run(self._wrapped.call(method, key, *args, **kwargs), is_write=True)
 
@@ -757,8 +872,8 @@ class Objects(SyncWrapper[AsyncObjects]):
         Args:
             function: A function that is decorated with `quorate.transaction`.
             *args: Positional arguments for the function, after its `Transaction` parameter.
-            **kwargs: Keyword arguments for the function. `idempotency_key="..."` sets the request's own key, as
-                `with_options` does, unless that is the name of one of its parameters.
+            **kwargs: Keyword arguments for the function. `idempotency_key` and `retry_failed` are the options of
+                `with_options`, unless it has parameters with these names.
 
         Returns:
             The function's return value.
@@ -769,10 +884,11 @@ class Objects(SyncWrapper[AsyncObjects]):
             InvalidCommand: The function is not a transaction that the cluster serves, or the arguments are invalid.
             Refused: The transaction was not committed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
+            VersionMismatch: The transaction was committed, but its result does not match the declared return type.
         """
         return self.portal.run(self._wrapped.run(function, *args, **kwargs), is_write=True)
 
-    def with_options(self, *, idempotency_key: str) -> KeyedRequest:
+    def with_options(self, *, idempotency_key: str, retry_failed: bool = False) -> KeyedRequest:
         """Return an object whose `call`, `run` and `delete` send a request with the caller's own idempotency key.
 
         Requests with the same key take effect once, and all receive the first one's result or error, also in another
@@ -781,8 +897,10 @@ class Objects(SyncWrapper[AsyncObjects]):
         Args:
             idempotency_key: Identifies one request among those of all clients, with 1 to 255 printable ASCII
                 characters. The cluster remembers it for `objects.idempotency_retention_s`.
+            retry_failed: If an error is recorded for the key, run the call again and record the new result instead.
+                A recorded success is still returned, so the call takes effect at most once.
         """
-        return KeyedRequest(self, _validate_own_key(idempotency_key))
+        return KeyedRequest(self, _validate_own_key(idempotency_key, retry_failed))
 
     def watch(self, cls: type[O], key: str) -> ObjectWatch[O]:
         """Follow an object, for example `for order in shop.watch(Order, "1001")`.
@@ -803,12 +921,15 @@ class Objects(SyncWrapper[AsyncObjects]):
         Raises:
             ObjectNotFound: The object was deleted, and a field has no default.
             InvalidCommand: The key or the token is invalid, or the class cannot be read or watched.
+            VersionMismatch: The cluster's class has another version.
             Unavailable: No node could serve the watch for the client's timeout.
         """
         return wrapping(ObjectWatch[O], AsyncObjects.watch)(self, cls, key)
 
     get = blocking(AsyncObjects.get)
     list = blocking_page_iterator(AsyncObjects.pages)
+    page = blocking(AsyncObjects.page)
+    count = blocking(AsyncObjects.count)
     delete = blocking(AsyncObjects.delete, is_write=True)
     tasks = blocking_page_iterator(AsyncObjects.task_pages)
     retry_task = blocking(AsyncObjects.retry_task, is_write=True)
@@ -818,9 +939,9 @@ class Objects(SyncWrapper[AsyncObjects]):
 class KeyedRequest:
     """Sends one request with the caller's own idempotency key. `Objects.with_options` creates it."""
 
-    def __init__(self, client: Objects, idempotency_key: str) -> None:
+    def __init__(self, client: Objects, own_key: OwnKey) -> None:
         self._client = client
-        self._own_key = idempotency_key
+        self._own_key = own_key
 
     def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a method of an object, like `Objects.call`."""
@@ -836,27 +957,31 @@ class KeyedRequest:
 
     def delete(self, cls: type[Object], key: str) -> None:
         """Delete an object, like `Objects.delete`."""
-        self._client.delete(cls, key, idempotency_key=self._own_key)
+        self._client.delete(cls, key, idempotency_key=self._own_key.key)
 
 
-def _take_own_key(function: Callable[..., Any], kwargs: dict[str, Any]) -> str | None:
-    """Remove and return the keyword argument `idempotency_key`, unless it is one of the function's parameters."""
-    if "idempotency_key" not in kwargs or "idempotency_key" in inspect.signature(function).parameters:
+def _take_own_key(function: Callable[..., Any], kwargs: dict[str, Any]) -> OwnKey | None:
+    """Remove and return the options of `with_options`, except those that are parameters of the function."""
+    if "idempotency_key" not in kwargs and "retry_failed" not in kwargs:
         return None
-    own_key = kwargs.pop("idempotency_key")
-    return None if own_key is None else _validate_own_key(own_key)
+    parameters = inspect.signature(function).parameters
+    own_key = None if "idempotency_key" in parameters else kwargs.pop("idempotency_key", None)
+    retry_failed = "retry_failed" not in parameters and kwargs.pop("retry_failed", False)
+    if own_key is None and retry_failed:
+        raise InvalidCommand("retry_failed needs a key: use with_options(idempotency_key=..., retry_failed=True)")
+    return None if own_key is None else _validate_own_key(own_key, retry_failed)
 
 
-def _validate_own_key(own_key: object) -> str:
+def _validate_own_key(own_key: object, retry_failed: bool = False) -> OwnKey:
     if not isinstance(own_key, str):
         raise InvalidCommand(f"idempotency_key must be a string, not {type(own_key).__name__}")
     try:
-        request_timestamp_ms(own_key)
+        check_key(own_key)
     except ValueError as error:
         raise InvalidCommand(f"idempotency_key: {error}") from None
     if own_key != own_key.strip('" '):  # The server removes them, so two keys could become one.
         raise InvalidCommand(f"idempotency_key: {own_key!r} must not begin or end with a space or a double quote")
-    return own_key
+    return OwnKey(own_key, retry_failed)
 
 
 def _with_sorted_sets(value: Any) -> Any:
@@ -868,32 +993,12 @@ def _with_sorted_sets(value: Any) -> Any:
     return {name: _with_sorted_sets(item) for name, item in value.items()} if type(value) is dict else value
 
 
-def _encode_query(where: Mapping[str, Any], order_by: str | None, prefix: str, limit: int | None) -> str:
-    """Return the query string for the first page of a listing. Raises `InvalidCommand`."""
-    if limit is not None and limit < 0:
-        raise InvalidCommand(f"limit={limit}: must not be negative")
-    # An object whose sort field keeps changing could move beyond every page that has room for only one.
-    paging = {"order_by": order_by, "prefix": prefix, "limit": limit and min(max(limit, 2), 100)}
-    parameters = [(name, value) for name, value in paging.items() if value]
-    for field, condition in where.items():
-        for operator, operand in (condition if isinstance(condition, Mapping) else {"eq": condition}).items():
-            value = msgspec.to_builtins(operand, enc_hook=lambda _: [])
-            if value is None and operator == "eq":
-                parameters.append((f"{field}.null", "true"))
-            elif isinstance(value, str | int | float):
-                parameters.append((f"{field}.{operator}", value if isinstance(value, str) else str(value).lower()))
-            else:
-                raise InvalidCommand(
-                    f'{field} cannot be compared with {operand!r}: pass one value, or a range such as {{"gte": 1}}'
-                )
-    return f"?{urlencode(parameters)}" if parameters else ""
-
-
 class _PageItem(msgspec.Struct):
     """One replicated object in an HTTP listing, with its state still encoded as JSON."""
 
     key: str
     revision: int
+    version: int
     state: msgspec.Raw
 
 
@@ -902,10 +1007,12 @@ class ListPage(msgspec.Struct):
 
     objects: list[_PageItem]
     next: str | None
+    cursor: str | None = None
 
 
-def _decode_object(cls: type[O], key: str, state: bytes | msgspec.Raw, revision: int) -> O:
+def _decode_object(cls: type[O], key: str, state: bytes | msgspec.Raw, revision: int, version: int) -> O:
     try:
+        object_type_of(cls).check_version(version)
         return make_read_only(object_type_of(cls).from_json(key, state, revision))
     except msgspec.DecodeError as error:
         raise _schema_mismatch(f"{cls.__name__} {key}", error) from error
@@ -913,4 +1020,4 @@ def _decode_object(cls: type[O], key: str, state: bytes | msgspec.Raw, revision:
 
 def _schema_mismatch(subject: str, error: msgspec.DecodeError) -> QuorateError:
     """Return the error for a response that does not decode, because the cluster runs another version of the code."""
-    return QuorateError(f"{subject} does not match the type declarations in this program: {error}")
+    return VersionMismatch(f"{subject} does not match the type declarations in this program: {error}")

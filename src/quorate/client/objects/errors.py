@@ -30,6 +30,7 @@ from quorate.net.http1.client import ClientResponse
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
 from quorate.objects.debugging import find_exception
 from quorate.objects.model.reflection import decode_custom_type
+from quorate.objects.protocol.messages import REPLAY_NOTICE
 from quorate.objects.protocol.task_info import TASK_NOT_FOUND
 
 ERROR_TYPES_BY_CODE: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
@@ -61,6 +62,9 @@ class ProblemBody(msgspec.Struct):
     shard: int | None = None
     recorded: bool = False
     """Whether the error is the request's cached result. Any other error describes only one attempt."""
+    replayed: bool = False
+    failure: int = 0
+    """The number with which a request can supersede this replayed error, or 0."""
 
 
 class TaskNotFound(QuorateError):
@@ -90,6 +94,19 @@ def parse_problem(response: ClientResponse) -> ProblemBody:
 
 def error_from_problem(problem: ProblemBody) -> QuorateError:
     """Return the exception to raise for an error response. An `ObjectError` is rebuilt with its original class."""
+    error = _build_error(problem)
+    if problem.replayed:
+        attributes = vars(error)  # The application's class may be frozen, or have its own `replayed`.
+        attributes.setdefault("replayed", True)
+        if REPLAY_NOTICE not in str(error.args):
+            if type(error).__str__ is ObjectError.__str__:
+                attributes["__replay_notice__"] = REPLAY_NOTICE
+            else:
+                attributes.setdefault("__notes__", []).append(REPLAY_NOTICE.strip())
+    return error
+
+
+def _build_error(problem: ProblemBody) -> QuorateError:
     if problem.code == "not_found" and problem.error == ObjectNotFound.__name__:
         return ObjectNotFound(*problem.arguments)
     if problem.code == "not_found" and problem.error == TASK_NOT_FOUND:

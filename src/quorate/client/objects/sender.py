@@ -1,7 +1,7 @@
 """Sends the requests of the replicated-object client, and retries them while that is safe.
 
-A request for a strongly consistent object carries an idempotency key, and is retried until its outcome is known
-(`retry_state`).
+A request for a strongly consistent object carries a request id or an idempotency key, and is retried until its outcome
+is known (`retry_state`).
 
 Replicas of an eventually consistent object cannot recognize a retry, so a write to one moves to another node only if it
 was certainly not executed. A frozen or powered-off machine does not close its connections, and a write that is sent to
@@ -15,6 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import (
     Final,
+    NamedTuple,
     get_args,
 )
 from urllib.parse import unquote
@@ -49,7 +50,7 @@ from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation, track_servic
 from quorate.objects.debugging import DEBUGGER_CLOCK
 from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, SESSION_TOO_LARGE
-from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
+from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, id_of_key, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
 
@@ -64,17 +65,39 @@ DEADLINE_MARGIN_RATIO: Final = 0.03
 """The margin as a fraction of the timeout, used if that is larger than `MIN_DEADLINE_MARGIN_S`."""
 
 
+class OwnKey(NamedTuple):
+    """A caller's idempotency key, and whether the request may supersede a failure that is recorded for it."""
+
+    key: str
+    retry_failed: bool = False
+
+
 class _Request:
     """A request for strongly consistent objects, with the state that outlasts each attempt."""
 
-    __slots__ = ("body", "failed_primaries", "id", "is_transaction", "key", "method", "path", "retries")
+    __slots__ = (
+        "body",
+        "failed_primaries",
+        "failure",
+        "id",
+        "is_transaction",
+        "key",
+        "method",
+        "own_key",
+        "path",
+        "retries",
+    )
 
-    def __init__(self, method: str, path: str, key: str, body: bytes, own_key: str | None) -> None:
+    def __init__(self, method: str, path: str, key: str, body: bytes, own_key: OwnKey | None) -> None:
         self.method = method
         self.path = path
         self.key = key
         self.body = body
         self.id = ""
+        """The generated id, which is empty for a read and with the caller's own key."""
+        self.own_key = "" if own_key is None else own_key.key
+        self.failure = 0
+        """The number of the recorded failure that the request supersedes, or 0."""
         self.is_transaction = not key and method == "POST" and not path.startswith("/-/")
         self.retries = RetryState(
             is_write=method != "GET", is_transaction=self.is_transaction, has_own_key=own_key is not None
@@ -85,8 +108,15 @@ class _Request:
     def slot(self) -> int | None:
         """Return the slot whose shard executes the request, or None for a listing or a task."""
         if self.is_transaction:
-            return primary_slot(self.body, self.id)
+            return primary_slot(self.body, self.id or id_of_key(self.own_key))
         return key_slot(self.key) if self.key else None
+
+    def id_headers(self) -> dict[str, str]:
+        if self.failure:
+            return {"idempotency-key": self.own_key, "quorate-retry-failed": str(self.failure)}
+        if self.own_key:
+            return {"idempotency-key": self.own_key}
+        return {"quorate-request-id": self.id} if self.id else {}
 
     def unknown_outcome(self, summary: str, last_error: QuorateError) -> OutcomeUnknown:
         if not self.retries.may_have_executed:
@@ -142,7 +172,7 @@ class RequestSender:
         headers: Mapping[str, str],
         body: bytes,
         start_index: int | None = None,
-        own_key: str | None = None,
+        own_key: OwnKey | None = None,
     ) -> ClientResponse:
         """Send a request, retrying on other nodes until its outcome is known or the timeout expires.
 
@@ -155,7 +185,7 @@ class RequestSender:
         loop = asyncio.get_running_loop()
         deadline_s, attempts, needs_leader = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s, 0, start_index is None
         request = _Request(method, path, key, body, own_key)
-        request.id, retries = own_key or self._new_request_id(request), request.retries
+        request.id, retries = self._new_request_id(request), request.retries
         rotation = NodeRotation(self._nodes.failover, needs_leader=needs_leader)
         outage: QuorateError | None = None
         slot = request.slot() if self._nodes.slots else None
@@ -166,13 +196,15 @@ class RequestSender:
                 response = None
                 if attempts == 1 and self._should_batch(request, headers):
                     shared = node, needs_leader, retries.is_in_doubt, tuple(headers.items())
-                    part = BatchedRequest("GET" if method == "GET" else "POST", path, request.id, body.decode())
+                    part = BatchedRequest(
+                        "GET" if method == "GET" else "POST", path, request.own_key, body.decode(), request.id
+                    )
                     response = await self._batcher.add(shared, part, deadline_s)
                 if response is None:
                     own = self._attempt_headers(
                         deadline_s - DEBUGGER_CLOCK.loop_time_s(), attempts, needs_leader, retries.is_in_doubt
                     )
-                    own |= {"idempotency-key": request.id, **headers} if request.id else headers
+                    own |= {**request.id_headers(), **headers}
                     response = await self._send(
                         node, method, path, with_trace_headers(own), body, deadline_s, needs_leader
                     )
@@ -188,6 +220,9 @@ class RequestSender:
                         self._learn_key_parameter(path, response)
                     return response
                 problem = parse_problem(response)
+                if problem.failure and own_key is not None and own_key.retry_failed and not request.failure:
+                    request.failure = problem.failure  # All further attempts name it, so they record one result.
+                    continue
                 outage = error_from_problem(problem)
                 if self._prepare_retry(request, problem, outage) is not NextStep.CORRECT_CLOCK:
                     rotation.on_refusal(node, problem.code)
@@ -360,7 +395,7 @@ class RequestSender:
             self._nodes.slots.on_response(node, shard)
 
     def _new_request_id(self, request: _Request) -> str:
-        if request.method == "GET":
+        if request.method == "GET" or request.own_key:
             return ""
         slot = None
         if request.is_transaction:

@@ -153,7 +153,7 @@ class AsyncObjectWatch(Generic[T]):
     Cancelling a wait for the next state, for example with `asyncio.timeout`, leaves it open.
     """
 
-    def __init__(self, receiver: EventReceiver, decode: Callable[[bytes, int], T]) -> None:
+    def __init__(self, receiver: EventReceiver, decode: Callable[[bytes, int, int], T]) -> None:
         self._receiver = receiver
         self._decode = decode
         self._revision: int | None = None
@@ -171,7 +171,7 @@ class AsyncObjectWatch(Generic[T]):
                 if previous:
                     raise error_from_problem(msgspec.json.decode(event.data, type=ProblemBody))
             elif event.revision != previous:  # Each new connection begins with the current state.
-                return self._decode(event.data, event.revision or 0)
+                return self._decode(event.data, event.revision or 0, event.class_version)
         raise StopAsyncIteration
 
     async def __aenter__(self) -> Self:

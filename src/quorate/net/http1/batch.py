@@ -23,6 +23,7 @@ class BatchedRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     path: str
     idempotency_key: str
     body: str
+    request_id: str = ""
 
 
 class BatchedResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):

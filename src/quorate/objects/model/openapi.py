@@ -21,7 +21,8 @@ from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.model.pydantic_json import json_schemas, needs_pydantic
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction, walk_types
-from quorate.objects.protocol.indexes import OPERATORS, PAGING_PARAMETERS, Index
+from quorate.objects.protocol.indexes import COUNT_PATH, OPERATORS, PAGING_PARAMETERS, Index
+from quorate.objects.protocol.request_id import MAX_GENERATION
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.objects.protocol.watch_events import EVENT_STREAM
 
@@ -68,6 +69,15 @@ _IDEMPOTENCY_KEY: Final[Mapping[str, Any]] = MappingProxyType(
         "A retry with the same key receives the first response",
     }
 )
+_RETRY_FAILED: Final[Mapping[str, Any]] = MappingProxyType(
+    {
+        "name": "quorate-retry-failed",
+        "in": "header",
+        "schema": {"type": "integer", "minimum": 0, "maximum": MAX_GENERATION},
+        "description": "The `failure` of a replayed error. With the same `idempotency-key`, the call runs again, and "
+        "its result supersedes that error",
+    }
+)
 
 _RAISES_SECTION: Final = re.compile(r"^Raises:\n((?:[ \t]+.*\n?|\n)+)", re.MULTILINE)
 _RAISES_ENTRY: Final = re.compile(r"^([\w.]+)(?::(.*(?:\n[ \t]+.*)*))?$", re.MULTILINE)
@@ -85,7 +95,9 @@ class Problem(msgspec.Struct):
     shard: Annotated[int, msgspec.Meta(description="The shard that did not serve the request")] | msgspec.UnsetType = (
         msgspec.UNSET
     )
-    recorded: Annotated[bool, msgspec.Meta(description="No attempt with this idempotency key can take effect")] = False
+    recorded: Annotated[bool, msgspec.Meta(description="No attempt of this request can take effect")] = False
+    replayed: Annotated[bool, msgspec.Meta(description="An earlier request with this key recorded the error")] = False
+    failure: Annotated[int, msgspec.Meta(description="For a replayed error, the value for `quorate-retry-failed`")] = 0
     arguments: Annotated[list[Any], msgspec.Meta(description="The arguments of an `ObjectError`")] = []
     attributes: Annotated[dict[str, Any], msgspec.Meta(description="The attributes of an `ObjectError`")] = {}
 
@@ -115,7 +127,7 @@ def build_openapi(
         paths.update(_class_paths(object_type, schemas))
     for name, function in transactions.items():
         operation = _call_operation("Transactions", name, name, function, schemas)
-        paths[f"/{name}"] = {"post": {**operation, "parameters": [{**_IDEMPOTENCY_KEY}]}}
+        paths[f"/{name}"] = {"post": {**operation, "parameters": [{**_IDEMPOTENCY_KEY}, {**_RETRY_FAILED}]}}
     paths.update(_task_paths(schemas))
     _make_operation_ids_unique(paths)
     headers = {name: {"description": text, "schema": {"type": "string"}} for name, text in _RESPONSE_HEADERS}
@@ -144,6 +156,7 @@ def _class_paths(object_type: ObjectType[Any], schemas: _SchemaRegistry) -> dict
         paths[f"/{name}"] = {"get": _list_operation(name, tag, state, schemas)}
         if not object_type.is_eventual:
             paths[f"/{name}"]["get"]["parameters"] += _query_parameters(object_type.indexes)
+        paths[f"{COUNT_PATH}/{name}"] = {"get": _count_operation(name, tag, paths[f"/{name}"]["get"], schemas)}
     operations = {}
     if "read" in object_type.disabled:
         # The defaults would reveal the state of every object that was never written.
@@ -152,6 +165,8 @@ def _class_paths(object_type: ObjectType[Any], schemas: _SchemaRegistry) -> dict
     else:
         statuses = () if object_type.has_defaults else ("404",)
         operations["get"] = _operation(tag, "Read", f"get_{name}", state, statuses, schemas)
+        version = {"description": "The version of the class", "schema": {"type": "integer"}}
+        operations["get"]["responses"]["200"]["headers"]["quorate-class-version"] = version
         if not object_type.is_eventual:
             _describe_watch(operations["get"])
     if "delete" not in object_type.disabled:
@@ -166,7 +181,7 @@ def _class_paths(object_type: ObjectType[Any], schemas: _SchemaRegistry) -> dict
         if object_type.is_eventual:
             _describe_eventual_consistency(operation, schemas)
         elif http_method != "get":
-            operation["parameters"] = [{**_IDEMPOTENCY_KEY}]
+            operation["parameters"] = [{**_IDEMPOTENCY_KEY}, *([{**_RETRY_FAILED}] if http_method == "post" else [])]
     return paths
 
 
@@ -295,20 +310,39 @@ class _SchemaRegistry:
 
 def _list_operation(name: str, tag: str, state: dict[str, Any], schemas: _SchemaRegistry) -> dict[str, Any]:
     def define(suffix: str, **properties: Any) -> dict[str, Any]:
-        return schemas.define(tag + suffix, {"type": "object", "properties": properties, "required": [*properties]})
+        required = [member for member in properties if member != "cursor"]
+        return schemas.define(tag + suffix, {"type": "object", "properties": properties, "required": required})
 
-    entry = define("Entry", key={"type": "string"}, revision={"type": "integer"}, state=state)
+    entry = define(
+        "Entry", key={"type": "string"}, revision={"type": "integer"}, version={"type": "integer"}, state=state
+    )
     next_path = {"type": ["string", "null"], "description": "The path of the next page, or null on the last page"}
-    page = define("Page", objects={"type": "array", "items": entry}, next=next_path)
+    page = define("Page", objects={"type": "array", "items": entry}, next=next_path, cursor={"type": "string"})
     operation = _operation(tag, f"List {tag}", f"list_{name}", page, (), schemas)
-    return {**operation, "parameters": _page_parameters("objects whose keys")}
+    cursor = {
+        "name": "cursor",
+        "in": "query",
+        "schema": {"type": "string", "format": "quorate-cursor"},
+        "description": "Continue after the response that had this cursor. The conditions and order must be the same",
+    }
+    return {**operation, "parameters": [*_page_parameters("objects whose keys"), cursor]}
+
+
+def _count_operation(name: str, tag: str, listing: Mapping[str, Any], schemas: _SchemaRegistry) -> dict[str, Any]:
+    properties = {
+        "count": {"type": ["integer", "null"], "description": "The number of matches, or null if `next` is set"},
+        "next": {"type": ["string", "null"], "description": "The path that continues an unfinished count"},
+    }
+    result = schemas.define("ObjectCount", {"type": "object", "properties": properties, "required": [*properties]})
+    parameters = [each for each in listing["parameters"] if each["name"] not in ("after", "limit", "order_by")]
+    return {**_operation(tag, f"Count {tag}", f"count_{name}", result, (), schemas), "parameters": parameters}
 
 
 def _query_parameters(indexes: Mapping[str, Index]) -> list[dict[str, Any]]:
     orders = [sign + field for field in ("key", *indexes) for sign in ("", "-")]
     order_text = (
         "The order, which `-` reverses. The default is the first field that has a range, or else the key. In the order "
-        "of a field, `after` is the cursor in the previous page's `next`"
+        "of a field, use `cursor` instead of `after`"
     )
     parameters: list[tuple[str, dict[str, Any], str]] = [
         ("prefix", {"type": "string"}, "List only objects whose keys start with this text"),
@@ -320,7 +354,9 @@ def _query_parameters(indexes: Mapping[str, Index]) -> list[dict[str, Any]]:
         for operator, text in OPERATORS.items():
             if operator != "prefix" or index.kind == "string":
                 name = field if operator == "eq" and field not in PAGING_PARAMETERS else f"{field}.{operator}"
-                schema = {"type": "boolean"} if operator == "null" else value
+                schema = {"null": {"type": "boolean"}, "in": {"type": "string", "format": "json-array"}}.get(
+                    operator, value
+                )
                 parameters.append((name, schema, f"List only objects whose `{field}` {text}"))
     return [{"name": name, "in": "query", "schema": schema, "description": text} for name, schema, text in parameters]
 

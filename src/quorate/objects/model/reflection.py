@@ -433,6 +433,14 @@ class ObjectType(Generic[O]):
     def to_json(self, instance: O) -> bytes:
         return msgspec.json.encode(vars(instance), enc_hook=pydantic_json.encode_output)
 
+    def check_version(self, version: object) -> None:
+        """Raise `msgspec.ValidationError` if another version of the class has encoded a state as JSON."""
+        if version != self.version:
+            raise msgspec.ValidationError(
+                f"the state has version {version} of {self.cls.__name__}, but this program has version {self.version}; "
+                "deploy the same version, or call a method whose return type is the same in both"
+            )
+
     def from_json(self, key: str, data: bytes | msgspec.Raw, revision: int = 0) -> O:
         """Decode an instance from JSON. Raises `msgspec.DecodeError` if the JSON does not match the fields."""
         return self._instantiate(

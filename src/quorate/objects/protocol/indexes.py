@@ -19,6 +19,7 @@ import msgspec
 from quorate.objects.protocol.messages import Call
 
 MAX_INDEXES: Final = 16
+MAX_IN_VALUES: Final = 100
 MAX_VALUE_BYTES: Final = 1024
 """The limit for a value in a query. An entry keeps one byte more, so it compares correctly with every such value."""
 
@@ -29,11 +30,14 @@ NOT_NULL: Final = b"v"
 """The first byte of every other value. No encoded value contains a zero byte."""
 AFTER_VALUES: Final = b"w"
 
-PAGING_PARAMETERS: Final = ("after", "limit", "order_by", "prefix")
+COUNT_PATH: Final = "/-/count"
+"""Precedes the path of a listing to count its objects. A query parameter would clash with fields named `count`."""
+PAGING_PARAMETERS: Final = ("after", "limit", "order_by", "prefix", "cursor")
 """The query parameters of a listing that are not conditions. A field with such a name needs the operator `eq`."""
 OPERATORS: Final = MappingProxyType(
     {
         "eq": "equals this value",
+        "in": "equals one of the values in this JSON array",
         "gt": "is greater than this value",
         "gte": "is at least this value",
         "lt": "is less than this value",
@@ -91,10 +95,27 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     index_id: str
     start: bytes = NULL
     end: bytes = AFTER_VALUES
+    values: tuple[bytes, ...] | None = None
+    """If set, the value must also be one of these, which are sorted and within the range."""
 
     @property
     def is_equality(self) -> bool:
-        return self.end == self.start + b"\1"
+        """Whether each of the `ranges` holds a single value, so that its entries are sorted by key."""
+        return self.values is not None or self.end == self.start + b"\1"
+
+    def ranges(self) -> list[tuple[bytes, bytes]]:
+        """Return the sorted ranges of the index entries that match."""
+        return [(self.start, self.end)] if self.values is None else [(value, value + b"\1") for value in self.values]
+
+    def matches(self, value: bytes) -> bool:
+        return self.start <= value < self.end if self.values is None else value in self.values
+
+    def intersect(self, other: Condition) -> Condition:
+        """Return the condition that holds if this one and another on the same index both do."""
+        values = other.values if self.values is None else self.values
+        if values is not None:
+            values = tuple([value for value in values if self.matches(value) and other.matches(value)])
+        return Condition(self.index_id, max(self.start, other.start), min(self.end, other.end), values)
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -116,10 +137,17 @@ class Query(msgspec.Struct, frozen=True, array_like=True, gc=False):
         start = f"{self.type_name}\0".encode() + self.key_prefix
         return start, start + b"\xff"
 
+    def range_after(self, position: bytes) -> tuple[bytes, bytes]:
+        """Return the range of the positions that follow this one in the query's order, or of all if it is empty."""
+        start, end = self.key_range() if self.order is None else (self.order.start, self.order.end)
+        if not position:
+            return start, end
+        return (start, min(end, position)) if self.is_descending else (max(start, position + b"\0"), end)
+
     def position(self, key: bytes, entries: Mapping[str, bytes]) -> bytes | None:
         """Return the position of the object with this key and these entries, or None if it does not match."""
         for condition in self.conditions:
-            if not condition.start <= entries[condition.index_id] < condition.end:
+            if not condition.matches(entries[condition.index_id]):
                 return None
         head = self.type_name.encode() if self.order is None else entries[self.order.index_id]
         return head + b"\0" + key if key.startswith(self.key_prefix) else None

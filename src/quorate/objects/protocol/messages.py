@@ -51,6 +51,11 @@ DISK_FULL: Final = "DiskFull"
 """The `Problem.name` for a write that was not executed, because it does not fit on the disks."""
 REQUEST_REUSED: Final = "RequestReused"
 """The `Problem.name` for a request whose id belongs to another request or caller."""
+REPLAY_NOTICE: Final = (
+    " (replayed: this error was recorded for an earlier request with the same idempotency key, and the code did not "
+    "run again; see retry_failed in the guide to retries)"
+)
+"""Ends the `Problem.message` of a replayed error."""
 
 
 class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -263,6 +268,8 @@ class CallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_changed: bool = False
     """Whether this call changed the object's state."""
     tasks: tuple[TaskSpec, ...] = ()
+    class_version: int = 0
+    """For a read of the fields, the version of the class that has encoded them. That may be another node's class."""
 
 
 class BatchResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="BatchResult"):

@@ -1,12 +1,18 @@
-"""Creates and parses idempotency keys, which may carry a timestamp so that nodes can reject old requests.
+"""Creates and parses request ids, by which nodes recognize a retry.
 
-A *timestamped* id contains its creation time, so a node can reject an old one without remembering it:
+Clients and nodes generate *timestamped* ids, so a node can reject an old one without remembering it:
 
     1734800000000-f3a9c1...       13 digits of Unix time in milliseconds, "-", and 8 to 64 random characters
 
 A timestamped id that ends with "~" and a number names the primary slot of its transaction (see `slots`).
 
-Any other id, such as a UUID, is *opaque*. Its result is kept for a configured retention time.
+Any other id is *opaque*, and its result is kept for a configured retention time. A caller's idempotency key becomes an
+opaque id by getting a prefix, so no key can pass for a timestamped id or for the id of a task:
+
+    key0:refund-17                the key `refund-17`
+    key1:refund-17                the same key, in a request that supersedes its first recorded failure
+
+The number is the *generation*. All generations of a key share one cached result (`CachedResult.yields_to`).
 """
 
 from __future__ import annotations
@@ -16,9 +22,10 @@ from typing import Final
 
 MAX_TIMEOUT_S: Final = 60.0
 """The longest timeout of a request. After that, a timestamped id is too old for a retry."""
-MAX_ID_LENGTH: Final = 255
+MAX_KEY_LENGTH: Final = 255
+MAX_GENERATION: Final = 999_999_999
 
-# Task ids contain a dot, so they are opaque. Outbound requests use them as keys, and are retried for a day.
+_KEY_PREFIX: Final = re.compile(r"key([0-9]+):", re.ASCII)
 _TIMESTAMPED: Final = re.compile(r"([0-9]{13})-[A-Za-z0-9_~-]{8,64}", re.ASCII)
 _NAMES_SLOT: Final = re.compile(r"[0-9]{13}-[A-Za-z0-9_-]{8,58}~([0-9]{1,5})", re.ASCII)
 
@@ -41,17 +48,32 @@ def named_slot(request_id: str) -> int | None:
 
 
 def request_timestamp_ms(request_id: str) -> int | None:
-    """Return the timestamp of a request id, or None if the id is opaque.
-
-    Raises:
-        ValueError: The text cannot be a request id.
-    """
+    """Return the timestamp of a request id, or None if the id is opaque."""
     match = _TIMESTAMPED.fullmatch(request_id)
-    if match is not None:
-        return int(match[1])
-    if not (0 < len(request_id) <= MAX_ID_LENGTH and request_id.isascii() and request_id.isprintable()):
+    return None if match is None else int(match[1])
+
+
+def check_key(key: str) -> str:
+    """Return a caller's idempotency key unchanged. Raises `ValueError` if it is invalid."""
+    if not (0 < len(key) <= MAX_KEY_LENGTH and key.isascii() and key.isprintable()):
         raise ValueError(
-            f"{request_id[:80]!r} is not a valid request id: use 1 to {MAX_ID_LENGTH} printable ASCII characters, "
-            "such as a UUID"
+            f"{key[:80]!r} is not a valid key: use 1 to {MAX_KEY_LENGTH} printable ASCII characters, such as a UUID"
         )
-    return None
+    return key
+
+
+def id_of_key(key: str, generation: int = 0) -> str:
+    """Return the opaque id of a request with a caller's idempotency key."""
+    return f"key{generation}:{key}"
+
+
+def key_of(request_id: str) -> str:
+    """Return the idempotency key in a request id, or the id itself if it has none."""
+    match = _KEY_PREFIX.match(request_id)
+    return request_id if match is None else request_id[match.end() :]
+
+
+def generation_of(request_id: str) -> int:
+    """Return the number of the recorded failure that a request supersedes, or 0."""
+    match = _KEY_PREFIX.match(request_id)
+    return 0 if match is None else int(match[1])

@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.common.runtime.random_source import RandomSource
-from quorate.objects.protocol.request_id import named_slot
+from quorate.objects.protocol.request_id import key_of, named_slot
 
 SLOT_COUNT: Final = 16_384
 
@@ -46,7 +46,7 @@ def key_slot(key: str) -> int:
 def primary_slot(arguments: bytes, request_id: str) -> int:
     """Return the slot whose shard decides a transaction and caches its result.
 
-    It is the slot that the request id names, else that of a hash tag in the JSON arguments, else that of the id itself.
+    It is the slot that the request id names, else that of a hash tag in the JSON arguments, else that of `key_of(id)`.
     Among the least deeply nested tags, the smallest counts, because a retry may list members and sets in another order.
     """
     if (slot := named_slot(request_id)) is not None:
@@ -55,7 +55,7 @@ def primary_slot(arguments: bytes, request_id: str) -> int:
         for strings in _strings_by_depth([*_parse_arguments(arguments).values()]):
             if tags := [tag for tag in map(hash_tag, strings) if tag]:
                 return key_slot(min(tags))
-    return key_slot(request_id)
+    return key_slot(key_of(request_id))
 
 
 class PrimaryChooser:

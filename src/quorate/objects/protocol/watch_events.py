@@ -22,11 +22,15 @@ class WatchEvent(NamedTuple):
     kind: str
     data: bytes
     revision: int | None = None
+    class_version: int = 1
+    """The version of a state's class, in the field `version`, which a browser's `EventSource` ignores."""
 
     def encode(self) -> bytes:
         head = "" if self.kind == STATE else f"event: {self.kind}\n"
         if self.kind == PROBLEM:
             head += "retry: 1000\n"
+        if self.kind == STATE:
+            head += f"version: {self.class_version}\n"
         if self.revision is not None:
             head += f"id: {self.revision}\n"
         # JSON has line breaks only between tokens.
@@ -50,5 +54,6 @@ class EventParser:
             fields = dict(line.partition(b": ")[::2] for line in bytes(block).split(b"\n"))
             if b"data" in fields:
                 revision = int(fields[b"id"]) if b"id" in fields else None
-                events.append(WatchEvent(fields.get(b"event", b"").decode() or STATE, fields[b"data"], revision))
+                kind = fields.get(b"event", b"").decode() or STATE
+                events.append(WatchEvent(kind, fields[b"data"], revision, int(fields.get(b"version", 1))))
         return events

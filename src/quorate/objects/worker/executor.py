@@ -465,7 +465,7 @@ class UserCodeExecutor:
     def _read_fields(self, object_type: ObjectType[Any], instance: Object | EventualObject) -> CallResult:
         name = object_type.cls.__name__
         try:
-            return CallResult(object_type.to_json(instance))
+            return CallResult(object_type.to_json(instance), class_version=object_type.version)
         except (TypeError, ValueError, RecursionError, TypeMismatchError) as error:
             self._report_error(error, f"reading {name} {instance._quorate_key!r}")
             if isinstance(error, TypeMismatchError):

@@ -29,6 +29,7 @@ from quorate.objects.protocol.messages import (
     TraceContext,
     TransactionResult,
 )
+from quorate.objects.protocol.request_id import key_of
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
@@ -134,7 +135,7 @@ def _start_span(name: str, kind: str, parent: TraceContext, attributes: Mapping[
 def trace_call(class_name: str, key: str, call: Call, run: Callable[..., R], *args: object) -> R:
     """Return `run(*args)`, which executes a method call that has a trace context, from within a span."""
     assert call.trace is not None
-    attributes = {"quorate.object.key": key, "quorate.request.id": call.request_id}
+    attributes = {"quorate.object.key": key, "quorate.request.id": key_of(call.request_id)}
     with _start_span(f"{class_name}.{call.method}", _kind_of(call), call.trace, attributes) as span:
         return span.annotate(run(*args))
 
@@ -146,7 +147,7 @@ async def trace_work(
     assert work.trace is not None
     attributes: dict[str, str | int]
     if isinstance(work, RunTransaction):
-        name, kind, attributes = work.transaction, _kind_of(work), {"quorate.request.id": work.request_id}
+        name, kind, attributes = work.transaction, _kind_of(work), {"quorate.request.id": key_of(work.request_id)}
     elif isinstance(work, RunActivity):
         name, kind = work.activity, "CONSUMER"
         attributes = {"quorate.request.id": work.task_id, "quorate.attempt": work.attempt}

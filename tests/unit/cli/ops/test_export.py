@@ -79,7 +79,7 @@ def test_failure_after_the_first_page_keeps_the_old_file(
     read, file = RequestSender.read, tmp_path / "old.jsonl"
 
     def read_first_page(sender: RequestSender, path: str, key: str, level: str) -> Any:
-        if "after=" in path:
+        if "cursor=" in path:
             raise error
         return read(sender, path, key, level)
 

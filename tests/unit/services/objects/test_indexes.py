@@ -53,23 +53,38 @@ class Boxes(Cluster):
             )
         self.sleep(3)
 
-    def query(self, parameters: str, node: int = 0) -> Any:
-        """Return the numbers of the boxes on all pages, or the name of the error."""
+    def query(self, parameters: str, node: int = 0, path: str = "/box") -> Any:
+        """Return the numbers of the boxes on all pages, their count, or the name of the error."""
 
         async def fetch() -> Any:
             listener = HttpListener(self.frontend(node), FrontendConfig(node_host(node), 8000))
             await listener.start()
             await listener.open()
             client, numbers = HttpClient(node_host(node), 8000), []
-            page: dict[str, Any] = {"next": f"/box?{parameters}"}
+            page: dict[str, Any] = {"next": f"{path}?{parameters}"}
             while page.get("next"):
                 page = json.loads((await client.request("GET", page["next"], {})).body)
                 numbers += [int(item["key"]) for item in page.get("objects", ())]
             await client.close()
             await listener.stop()
-            return page.get("error", numbers)
+            return page.get("error", page.get("count", numbers))
 
         return self.run(node, fetch())
+
+
+def test_in_and_count_equal_a_full_scan_on_several_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    boxes = Boxes(INDEXED, 90)
+    boxes.reshard(3, 1)
+    monkeypatch.setattr(listing, "MAX_PAGE_SIZE", 3)
+    monkeypatch.setattr(listing, "MAX_COUNT_SCANS", 2)
+    monkeypatch.setattr(indexes, "MAX_EXAMINED", 4)
+    condition = "size.in=[9,1,4]&group.in=[0,2]"
+    matches = [n for n in range(90) if n * 7 % 11 in (1, 4, 9) and n % 3 != 1]
+    for field, key in ("key", int), ("size", lambda n: n * 7 % 11), ("group", lambda n: n % 3):
+        assert boxes.query(f"{condition}&order_by={field}") == sorted(matches, key=key)
+        assert boxes.query(f"{condition}&order_by=-{field}") == sorted(matches, key=key)[::-1]
+    for parameters, count in (condition, len(matches)), ("", 90), ("group.gt=0", 60), ("prefix=1", 10):
+        assert boxes.query(parameters, path="/-/count/box") == count
 
 
 def test_every_plan_equals_a_full_scan_after_a_reshard(monkeypatch: pytest.MonkeyPatch) -> None:

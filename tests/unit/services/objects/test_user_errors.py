@@ -353,7 +353,7 @@ def test_page_of_large_objects_is_limited_by_size(server: quorate.Server, hotel:
     page = json.loads(connection.getresponse().read())
     connection.close()
     assert [item["key"] for item in page["objects"]] == [f"large-{number}" for number in range(5)]
-    assert page["next"] == "/room?after=large-4&limit=100"
+    assert page["next"] == f"/room?cursor={page['cursor']}"
 
 
 def test_listing_fails_instead_of_omitting_unreadable_objects(tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ import msgspec
 
 from quorate.client.objects.client import AsyncObjects, Consistency, ListPage, ObjectsOptions
 from quorate.client.objects.errors import parse_problem
+from quorate.client.objects.sender import OwnKey
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.lab.simulation.harness.workload import ClientWorld
 from quorate.net.http1.batch import BATCH_PATH, BatchedRequest, BatchedResponse
@@ -160,7 +161,9 @@ class SimulatedObjects(AsyncObjects):
     ) -> bool:
         """Like `delete`, but return whether the object existed."""
         path = build_path(object_type_of(cls).name, key)
-        response = await self._write(cls, "DELETE", path, key, b"", level, idempotency_key)
+        response = await self._write(
+            cls, "DELETE", path, key, b"", level, OwnKey(idempotency_key) if idempotency_key else None
+        )
         return msgspec.json.decode(response.body, type=bool)
 
     async def keys(self, cls: AnyClass, query: Mapping[str, object], level: str = "strong") -> Sequence[str]:

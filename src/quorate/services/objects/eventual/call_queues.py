@@ -219,7 +219,11 @@ class CallQueues:
             call.is_logged = call_result.has_changed
             self._monitor.write_count += call_result.has_changed
             is_read = isinstance(call.operation, Call) and not call.operation.method
-            results.append(EventualResult(call_result.value, call_result.problem, observed, revision * is_read))
+            results.append(
+                EventualResult(
+                    call_result.value, call_result.problem, observed, revision * is_read, call_result.class_version
+                )
+            )
         self._host.local_log.when_durable(partial(self._finish_all, batch, results))
         return len(results)
 

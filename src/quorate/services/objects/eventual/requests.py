@@ -55,6 +55,8 @@ class EventualResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The updates that the request has seen or made. The client merges them into its session token."""
     revision: int = 0
     """For a read of the fields, a hash of the state, or 0 if the object does not exist."""
+    class_version: int = 0
+    """See `CallResult.class_version`."""
 
 
 class EventualPage(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -33,18 +33,21 @@ import msgspec
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName
+from quorate.objects.protocol.request_id import generation_of
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.commits import submit_commit
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
     RequestResult,
+    is_replayed_failure,
     locked_reason,
     not_logged,
     not_run,
     outcome_unknown,
     over_quota,
     recorded,
+    refused,
     replay_cached_result,
     request_id_reused,
     session_token,
@@ -56,6 +59,7 @@ from quorate.services.objects.execution.result import (
 from quorate.services.objects.execution.speculative_state import SpeculativeState
 from quorate.services.objects.execution.task_outcomes import successors_of
 from quorate.services.objects.store.commands import (
+    OPAQUE_PREFIX,
     CachedResult,
     Commit,
     Task,
@@ -452,10 +456,15 @@ class CallQueues:
             MAX_ARGUMENT_BYTES,
         )
         is_owned = self._owns(queue)
+        opaque_keys: set[bytes] = set()
         while queue.waiting and len(calls) < max_calls and budget_bytes > 0:
             queued = queue.waiting[0]
             if isinstance(queued, TransactionLock):
                 break
+            if queued.result_key.startswith(OPAQUE_PREFIX):
+                if calls and queued.result_key in opaque_keys:
+                    break  # Another generation of the same key must see this batch's result first.
+                opaque_keys.add(queued.result_key)
             queue.waiting.popleft()
             if queue.unbatched_count:
                 queue.unbatched_count -= 1
@@ -475,18 +484,30 @@ class CallQueues:
                 self._respond(queued, RequestResult())
                 return True
             return False
-        cached = self._store.results.rows.get(queued.result_key)
-        if cached is not None:
-            token, fingerprint = (
-                session_token(self._store, self._group),
-                request_fingerprint(queued.target, queued.call),
-            )
-            self._respond(queued, replay_cached_result(cached[1], token, fingerprint, queued.call.caller))
+        replay = self._replay(queued)
+        if replay is not None and is_replayed_failure(replay):
+            del self._by_request_id[queued.call.request_id]  # A later duplicate needs a later read index.
+            self._group.read_index(partial(self._replay_after_read_index, queued))
+        elif replay is not None:
+            self._respond(queued, replay)
         elif not self._store.results.is_in_window(queued.result_key):
             self._respond(queued, outcome_unknown() if queued.in_doubt else too_old(self._store, self._group.wall_ms()))
         else:
             return False
         return True
+
+    def _replay(self, queued: QueuedCall) -> RequestResult | None:
+        cached = self._store.results.rows.get(queued.result_key)
+        if cached is None:
+            return None
+        call, token = queued.call, session_token(self._store, self._group)
+        fingerprint = request_fingerprint(queued.target, call)
+        return replay_cached_result(cached[1], token, call.request_id, fingerprint, call.caller)
+
+    def _replay_after_read_index(self, queued: QueuedCall, is_confirmed: bool) -> None:
+        is_current = is_confirmed and self._store.ownership.owns(key_slot(queued.target.key))
+        replay = self._replay(queued) if is_current else None
+        queued.respond(refused() if replay is None else replay)
 
     def _on_batch_result(self, batch: _Batch, response: BatchResult | None) -> None:
         """Check the worker's response against the limits, then commit it or confirm it with a read index."""
@@ -710,6 +731,7 @@ def _build_commit(batch: _Batch, state: bytes | None, slot: int | None) -> Commi
                 request_fingerprint(queued.target, queued.call),
                 slot=slot,
                 caller=queued.call.caller,
+                generation=generation_of(queued.call.request_id) if queued.is_retry else 0,
             )
             results.append((queued.result_key, msgspec.msgpack.encode(cached_result)))
             batch.cached_calls[queued] = None

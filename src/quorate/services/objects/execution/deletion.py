@@ -20,6 +20,7 @@ from quorate.services.objects.execution.result import (
     not_logged,
     outcome_unknown,
     replay_cached_result,
+    request_id_reused,
     session_token,
     too_old,
     unavailable,
@@ -78,7 +79,9 @@ async def delete_object(
                     return wrong_shard(in_doubt)
                 cached = store.results.rows.get(result_key)
                 if cached is not None:
-                    return replay_cached_result(cached[1], session_token(store, group), fingerprint, call.caller)
+                    token = session_token(store, group)
+                    replay = replay_cached_result(cached[1], token, call.request_id, fingerprint, call.caller)
+                    return replay or request_id_reused()  # A deletion records no failure that it could supersede.
                 if not store.results.is_in_window(result_key):
                     return outcome_unknown() if in_doubt else too_old(store, group.wall_ms())
                 if group.leadership.leader is None:

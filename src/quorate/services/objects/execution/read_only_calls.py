@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from quorate.common.runtime.deadlines import DeadlineQueue
-from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
+from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel, Group, ReadInfo
@@ -67,24 +67,24 @@ class JsonCache:
     def __init__(self, max_entries: int, max_size_bytes: int) -> None:
         self._max_entries: Final = max_entries
         self._max_size_bytes: Final = max_size_bytes
-        self._entries: dict[ObjectName, tuple[int, bytes]] = {}
-        """Maps each object to its revision and its whole state as JSON."""
+        self._entries: dict[ObjectName, tuple[int, CallResult]] = {}
+        """Maps each object to its revision and the result of reading its fields."""
         self._size_bytes = 0
 
-    def get(self, target: ObjectName, revision: int) -> bytes | None:
-        cached_revision, body = self._entries.get(target, (0, b""))
-        return body if cached_revision == revision else None
+    def get(self, target: ObjectName, revision: int) -> CallResult | None:
+        entry = self._entries.get(target)
+        return entry[1] if entry is not None and entry[0] == revision else None
 
-    def put(self, target: ObjectName, revision: int, body: bytes) -> None:
+    def put(self, target: ObjectName, revision: int, result: CallResult) -> None:
         self._evict(target)
-        self._entries[target] = revision, body
-        self._size_bytes += len(body)
+        self._entries[target] = revision, result
+        self._size_bytes += len(result.value)
         while len(self._entries) > self._max_entries or self._size_bytes > self._max_size_bytes:
             self._evict(next(iter(self._entries)))
 
     def _evict(self, target: ObjectName) -> None:
-        _, body = self._entries.pop(target, (0, b""))
-        self._size_bytes -= len(body)
+        if (entry := self._entries.pop(target, None)) is not None:
+            self._size_bytes -= len(entry[1].value)
 
 
 class ReadOnlyCalls:
@@ -177,7 +177,7 @@ class ReadOnlyCalls:
         token = session_token(self._store, self._group)
         cached = None if row is None or read.call.method else self._json_cache.get(read.target, row[0])
         if row is not None and cached is not None:
-            self._respond(read, RequestResult(cached, None, token, info.level, info.age_ms, row[0]))
+            self._respond(read, _read_result(cached, row[0], info, token))
         else:
             self._send_to_worker(read, row, info, token)
 
@@ -198,7 +198,11 @@ class ReadOnlyCalls:
             call_result = response.results[0]
             revision = 0 if row is None or read.call.method else row[0]
             if revision and call_result.problem is None:
-                self._json_cache.put(read.target, revision, call_result.value)
-            self._respond(
-                read, RequestResult(call_result.value, call_result.problem, token, info.level, info.age_ms, revision)
-            )
+                self._json_cache.put(read.target, revision, call_result)
+            self._respond(read, _read_result(call_result, revision, info, token))
+
+
+def _read_result(result: CallResult, revision: int, info: ReadInfo, token: SessionToken) -> RequestResult:
+    return RequestResult(
+        result.value, result.problem, token, info.level, info.age_ms, revision, None, result.class_version
+    )

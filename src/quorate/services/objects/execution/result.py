@@ -11,7 +11,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate.objects.protocol.messages import DISK_FULL, REQUEST_REUSED, UNKNOWN_TARGET, Problem
+from quorate.objects.protocol.messages import DISK_FULL, REPLAY_NOTICE, REQUEST_REUSED, UNKNOWN_TARGET, Problem
+from quorate.objects.protocol.request_id import generation_of, request_timestamp_ms
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import ConsistencyLevel, Group, RejectReason
 from quorate.services.common.shard_map import ShardId
@@ -33,6 +34,7 @@ MAYBE_EXECUTED: Final = "MaybeExecuted"
 """The `Problem.name` of a `WRONG_SHARD` refusal if the request may have taken effect before its slot moved."""
 _RECORDED: Final = b'{"recorded":true'
 """The start of the `Problem.details` of a recorded error."""
+_REPLAYED: Final = _RECORDED + b',"replayed":true'
 
 
 class ObjectReadOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -74,6 +76,8 @@ class RequestResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The revision of the object whose fields were read. It is 0 for a missing object and for a method call."""
     key_parameter: str | None = None
     """The `find_key_parameter` of a transaction that has succeeded, if its request id names the primary slot."""
+    class_version: int = 0
+    """See `CallResult.class_version`."""
 
 
 def session_token(store: ObjectsStore, group: Group) -> SessionToken:
@@ -115,9 +119,16 @@ async def await_result(start: Callable[[Callable[[R], None]], None]) -> R:
     return await future
 
 
-def replay_cached_result(data: bytes, token: SessionToken, fingerprint: int, caller: str | None) -> RequestResult:
-    """Return the cached result for a retry, or an error if the id was used for a different request or caller."""
+def replay_cached_result(
+    data: bytes, token: SessionToken, request_id: str, fingerprint: int, caller: str | None
+) -> RequestResult | None:
+    """Return the cached result for a retry, or an error if the id was used for a different request or caller.
+
+    Return None if the request supersedes the cached failure, and therefore has to run.
+    """
     cached = msgspec.msgpack.decode(data, type=CachedResult)
+    if cached.yields_to(generation_of(request_id), fingerprint, caller):
+        return None
     if cached.caller != caller:
         return request_id_reused()
     if cached.fingerprint != fingerprint:
@@ -125,7 +136,16 @@ def replay_cached_result(data: bytes, token: SessionToken, fingerprint: int, cal
         rejection = request_id_reused()
         return rejection if cached.slot is None else RequestResult(problem=recorded(rejection.problem))
     token = token if cached.token is None else token.merge(cached.token)
-    return RequestResult(cached.value, recorded(cached.problem), token)
+    if cached.problem is None or request_timestamp_ms(request_id) is not None:
+        return RequestResult(cached.value, recorded(cached.problem), token)
+    number = b"" if cached.slot is None else b',"failure":%d' % (cached.generation + 1)
+    problem = msgspec.structs.replace(cached.problem, message=cached.problem.message + REPLAY_NOTICE)
+    return RequestResult(problem=_prefix_details(problem, _REPLAYED + number), token=token)
+
+
+def is_replayed_failure(result: RequestResult) -> bool:
+    """Return whether a result needs a read index, because a later request may have superseded it."""
+    return result.problem is not None and result.problem.details.startswith(_REPLAYED)
 
 
 def recorded(problem: Problem | None) -> Problem | None:
@@ -133,10 +153,12 @@ def recorded(problem: Problem | None) -> Problem | None:
 
     Any other error describes only the attempt that received it.
     """
-    if problem is None:
-        return None
+    return None if problem is None else _prefix_details(problem, _RECORDED)
+
+
+def _prefix_details(problem: Problem, start: bytes) -> Problem:
     rest = b"}" if problem.details == b"{}" else b"," + problem.details[1:]
-    return msgspec.structs.replace(problem, details=_RECORDED + rest)
+    return msgspec.structs.replace(problem, details=start + rest)
 
 
 def is_recorded(problem: Problem) -> bool:
@@ -155,15 +177,12 @@ def too_old(store: ObjectsStore, wall_ms: int = 0) -> RequestResult:
     `wall_ms` is this node's clock. Omit it if the store has just rejected the id, because its time is more reliable.
     """
     now_ms = store.valid_timestamp_ms(wall_ms)
-    message = (
-        "the timestamp in the request id (idempotency-key) is too far in the past or future: the current time is "
-        f"{now_ms}"
-    )
+    message = f"the timestamp in quorate-request-id is too far in the past or future: the current time is {now_ms}"
     return _error_result("too_old", "RequestTooOld", message, now_ms=now_ms)
 
 
 def request_id_reused() -> RequestResult:
-    message = "not executed: this request id (idempotency-key) was already used for a different request; use a new id"
+    message = "not executed: this idempotency key or request id was already used for a different request; use another"
     return _error_result("invalid", REQUEST_REUSED, message)
 
 

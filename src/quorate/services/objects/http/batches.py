@@ -75,8 +75,9 @@ class BatchRoute:
         self._in_flight_count += len(items)
         batch, received_s = _PendingBatch(len(items), request.set_held_bytes), perf_counter()
         for index, item in enumerate(items):
-            key = item.idempotency_key
-            headers = {**request.headers, "idempotency-key": key} if key else request.headers
+            headers = {**request.headers, "quorate-request-id": item.request_id} if item.request_id else request.headers
+            if item.idempotency_key:
+                headers = {**headers, "idempotency-key": item.idempotency_key}
             part = replace(request, method=item.method, path=item.path, headers=headers, body=item.body.encode())
             on_response = partial(self._on_response, batch, index, self._find_operation(part), received_s)
             try:
@@ -103,8 +104,9 @@ class BatchRoute:
 
 
 def _parse(request: Request) -> list[BatchedRequest]:
-    if request.query or "idempotency-key" in request.headers or is_watch(replace(request, method="GET")):
-        raise RequestError("invalid", "a batch has no query and no idempotency-key of its own, and cannot be watched")
+    has_id = "idempotency-key" in request.headers or "quorate-request-id" in request.headers
+    if request.query or has_id or is_watch(replace(request, method="GET")):
+        raise RequestError("invalid", "a batch has no query, idempotency-key or request id, and cannot be watched")
     if len(request.body) > MAX_BATCH_BYTES:
         raise RequestError("too_large", f"a batch has at most {MAX_BATCH_BYTES} bytes, not {len(request.body)}")
     try:

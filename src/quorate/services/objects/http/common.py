@@ -14,7 +14,13 @@ import msgspec
 from quorate.net.http1.messages import Request, Response
 from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, NO_CLIENT_TOKEN, ClientToken, parse_client_token
 from quorate.objects.protocol.messages import Call, Problem
-from quorate.objects.protocol.request_id import MAX_TIMEOUT_S
+from quorate.objects.protocol.request_id import (
+    MAX_GENERATION,
+    MAX_TIMEOUT_S,
+    check_key,
+    id_of_key,
+    request_timestamp_ms,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -56,7 +62,9 @@ STATUS_BY_CODE: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
 _OWN_HEADERS: Final = (
     "quorate-attempt",
     "quorate-consistency",
+    "quorate-request-id",
     "quorate-require-leader",
+    "quorate-retry-failed",
     "quorate-timeout",
     "quorate-token",
 )
@@ -84,7 +92,10 @@ class CallOptions:
         if batch is None:
             _reject_unsupported_headers(request)
         self.request_id = parse_request_id(request)
-        self.is_retry = _is_retry(request)
+        self.is_retry = self.request_id != "" and (
+            request.headers.get("quorate-attempt") != "1" or "quorate-retry-failed" in request.headers
+        )
+        """Whether the id may have been sent before, which is assumed unless the client marks its first attempt."""
         self.timeout_s: float = _parse_timeout_s(request) if batch is None else batch.timeout_s
         self.token: ClientToken = _parse_token(request) if batch is None else batch.token
         self.consistency = request.headers.get("quorate-consistency")
@@ -109,13 +120,36 @@ def _reject_unsupported_headers(request: Request) -> None:
 
 
 def parse_request_id(request: Request) -> str:
-    """Return the idempotency key, or an empty string. The IETF draft requires quotes, but few clients send them."""
-    return request.headers.get("idempotency-key", "").strip('"')
+    """Return the request id that the headers determine, or an empty string. Raises `RequestError`."""
+    headers = request.headers
+    if "idempotency-key" in headers:
+        return _parse_idempotency_key(headers)
+    if "quorate-retry-failed" in headers:
+        raise RequestError("invalid", "quorate-retry-failed: needs the idempotency-key of the request that failed")
+    request_id = headers.get("quorate-request-id")
+    if request_id is not None and request_timestamp_ms(request_id) is None:
+        raise RequestError(
+            "invalid",
+            f"quorate-request-id: {request_id[:80]}: must be Unix milliseconds, `-`, and 8 to 64 random letters or "
+            "digits; send any other key as idempotency-key",
+        )
+    return request_id or ""
 
 
-def _is_retry(request: Request) -> bool:
-    """Return whether the key may have been sent before, which is assumed unless the client marks its first attempt."""
-    return "idempotency-key" in request.headers and request.headers.get("quorate-attempt") != "1"
+def _parse_idempotency_key(headers: Mapping[str, str]) -> str:
+    if "quorate-request-id" in headers:
+        raise RequestError("invalid", "send either idempotency-key or quorate-request-id, not both")
+    key, failure = headers["idempotency-key"], headers.get("quorate-retry-failed", "0")
+    if not (failure.isascii() and failure.isdigit() and len(failure) <= len(str(MAX_GENERATION))):
+        raise RequestError(
+            "invalid", f"quorate-retry-failed: {failure[:80]}: must be the number in `failure` of the replayed error"
+        )
+    if len(key) > 1 and key[0] == key[-1] == '"':  # The IETF draft requires quotes, but few clients send them.
+        key = key[1:-1]
+    try:
+        return id_of_key(check_key(key), int(failure))
+    except ValueError as error:
+        raise RequestError("invalid", f"idempotency-key: {error}") from None
 
 
 def _parse_timeout_s(request: Request) -> float:

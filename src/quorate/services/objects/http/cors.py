@@ -15,7 +15,9 @@ from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.http.common import problem_response
 
 ALLOWED_METHODS: Final = "GET, HEAD, POST, DELETE"
-EXPOSED_HEADERS: Final = "etag, quorate-consistency, quorate-shard, quorate-token, www-authenticate"
+EXPOSED_HEADERS: Final = (
+    "etag, quorate-class-version, quorate-consistency, quorate-shard, quorate-token, www-authenticate"
+)
 _VARY: Final = ("vary", "origin")
 """Keeps a cache from giving the response for one origin, or for none, to another."""
 

@@ -7,7 +7,7 @@
                       if the token has an eventual part, and otherwise the default is `one`
     quorum, all       that many replicas respond, and the token is enforced too
 
-Replicas accept writes independently, so they cannot deduplicate retries. A write with an `idempotency-key` is therefore
+Replicas accept writes independently, so they cannot deduplicate retries. A write with a key or request id is therefore
 rejected, unless `quorate-attempt: 1` marks it as a first attempt. A client that wrongly relies on deduplication then
 gets an error instead of a second increment.
 
@@ -156,6 +156,8 @@ class EventualRoutes:
         headers: tuple[tuple[str, str], ...] = (("quorate-token", self._last_token[2]), ("quorate-consistency", level))
         if result.revision:
             headers += (("etag", f'"{result.revision}"'),)
+        if result.class_version:
+            headers += (("quorate-class-version", str(result.class_version)),)
         return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
 
     async def _list(self, query: ListQuery, level: str, guarantees: EventualOptions, options: CallOptions) -> Response:
@@ -233,8 +235,8 @@ def _enforced_contexts(level: str, token: ClientToken) -> tuple[SlotContext, ...
 def _no_deduplication(type_name: str) -> RequestError:
     return RequestError(
         "invalid",
-        f"idempotency-key: {type_name} is eventually consistent, so a retry cannot be recognized and would run twice; "
-        "omit the header, and do not resend a write whose outcome is unknown",
+        f"{type_name} is eventually consistent, so a retry cannot be recognized and would run twice; "
+        "omit idempotency-key and quorate-request-id, and do not resend a write whose outcome is unknown",
         NO_DEDUPLICATION,
     )
 

@@ -1,4 +1,8 @@
-"""Parses the conditions, order and cursor of a list request, and builds the pages of its response."""
+"""Parses the conditions, order and cursor of a list or count request, and builds the pages of its response.
+
+A cursor holds a position, the number of objects counted before it, and a checksum of both and of the query. Nodes keep
+no state for it. The checksum only detects mistakes: a forged cursor selects another position within the same query.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +10,11 @@ import json
 from base64 import b64decode, urlsafe_b64encode
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import lru_cache
+from hashlib import blake2b
 from itertools import accumulate
-from typing import Final
+from typing import Annotated, Final
 from urllib.parse import parse_qsl, quote, urlencode
 
 import msgspec
@@ -17,6 +23,8 @@ from quorate.common.serialization.layout import ROOT
 from quorate.objects.model.schema import parse_schema
 from quorate.objects.protocol.indexes import (
     AFTER_VALUES,
+    COUNT_PATH,
+    MAX_IN_VALUES,
     MAX_VALUE_BYTES,
     NOT_NULL,
     NULL,
@@ -33,6 +41,10 @@ from quorate.services.objects.execution.result import KeyPage, RequestResult
 from quorate.services.objects.http.common import LIST_READ_BATCH_SIZE, MAX_PAGE_JSON_BYTES, RequestError
 from quorate.services.objects.routing.listing import INDEX_NOT_READY, MAX_PAGE_SIZE
 
+_CHECKSUM_BYTES: Final = 8
+
+_decode_cursor: Final = msgspec.msgpack.Decoder(tuple[bytes, Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]]).decode
+_decode_values: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _parse_schema: Final = lru_cache(maxsize=4)(parse_schema)
 _decode_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -41,26 +53,34 @@ class ListQuery:
     """The selection, starting point and page size of a list request."""
 
     def __init__(
-        self, type_name: str, query_string: str, catalogue: Catalogue, has_newer_index: Callable[[str, str], bool]
+        self,
+        type_name: str,
+        query_string: str,
+        catalogue: Catalogue,
+        has_newer_index: Callable[[str, str], bool],
+        *,
+        is_count: bool = False,
     ) -> None:
         """Parse the query string. Raises `RequestError` if it is invalid."""
         self.type_name: Final = type_name
+        self.is_count: Final = is_count
         self._catalogue: Final = catalogue
         self._has_newer_index: Final = has_newer_index
         self._indexes: Final[dict[str, Index]] = {}
         """The indexes that the request uses, by field."""
         pairs = parse_qsl(query_string, keep_blank_values=True)
         self.parameters: Final = dict(pairs)
-        if type_name in catalogue.eventual and (others := self.parameters.keys() - {"after", "limit"}):
+        if type_name in catalogue.eventual and (others := self.parameters.keys() - {"after", "cursor", "limit"}):
             raise RequestError(
                 "invalid",
                 f"unknown query parameter `{min(others)[:100]}`: {type_name} is eventually consistent, so it has no "
-                "indexes and takes only the query parameters after, limit; to query it, make it a quorate.Object",
+                "indexes and takes only the query parameters after, limit, cursor; to query it, use a quorate.Object",
             )
+        if is_count and (others := self.parameters.keys() & {"after", "limit", "order_by"}):
+            raise RequestError("invalid", f"a count takes no `{min(others)}`, only conditions and `prefix`")
         conditions: dict[str, Condition] = {}
         for new in [self._parse_condition(name, text) for name, text in pairs if name not in PAGING_PARAMETERS]:
-            old = conditions.get(new.index_id, new)
-            conditions[new.index_id] = Condition(new.index_id, max(old.start, new.start), min(old.end, new.end))
+            conditions[new.index_id] = conditions.get(new.index_id, new).intersect(new)
         limit = self.parameters.get("limit", "100")
         if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE_SIZE:
             raise RequestError("invalid", f"limit={limit}: must be from 1 to {MAX_PAGE_SIZE}")
@@ -73,8 +93,10 @@ class ListQuery:
             order = conditions.setdefault(index_id, Condition(index_id))
         prefix = self.parameters.get("prefix", "").encode()
         self.selection: Final = Query(type_name, (*conditions.values(),), order, order_by.startswith("-"), prefix)
-        self.after: Final = self.parameters.get("after", "")
-        self.after_position: Final = self._parse_cursor() if self.after else b""
+        self.after_position, self._counted = self._parse_start()
+        self.after: Final = key_at(self.after_position).decode(errors="replace")
+        self.key_limit: Final = self.limit if order is None else max(self.limit, 2)
+        """The number of keys to list. An object whose sort field keeps changing could outrun pages of only one."""
 
     def _has_field(self, name: str) -> bool:
         return name in _parse_schema(self._catalogue.schema).classes[self.type_name].layout.records[ROOT].fields
@@ -100,20 +122,37 @@ class ListQuery:
         field, dot, operator = name.partition(".")
         index = self._use_index(field, "query parameter")
         try:
+            if operator == "in":
+                return Condition(index.id, values=_parse_values(index, text))
             return Condition(index.id, *_value_range(index, operator if dot else "eq", text))
         except ValueError as error:
             raise RequestError("invalid", f"{name[:100]}: {error}") from None
 
-    def _parse_cursor(self) -> bytes:
-        if self.selection.order is None:
-            return f"{self.type_name}\0{self.after}".encode()
-        try:
-            position = b64decode(self.after, b"-_", validate=True)
-        except ValueError:
-            position = b""
-        if not position.startswith((NULL, NOT_NULL)) or not key_at(position):
-            raise RequestError("invalid", "after: with an order by a field, use the `next` path of the previous page")
-        return position
+    def _parse_start(self) -> tuple[bytes, int]:
+        """Return the position after which the page starts, and the number of objects that were counted up to it."""
+        after, cursor = self.parameters.get("after"), self.parameters.get("cursor")
+        if after and (cursor or self.selection.order is not None):
+            raise RequestError(
+                "invalid", "after: with a cursor or an order by a field, use the `next` path of the previous page"
+            )
+        if not cursor:
+            return f"{self.type_name}\0{after}".encode() if after else b"", 0
+        with suppress(ValueError, msgspec.DecodeError):
+            position, counted = _decode_cursor(b64decode(cursor + "==", b"-_")[_CHECKSUM_BYTES:])
+            if cursor == self._encode_cursor(position, counted):
+                return position, counted
+        raise RequestError(
+            "invalid",
+            "the cursor is damaged or belongs to another query: pass it with the same class, conditions, prefix and "
+            "order, or start again without a cursor",
+        )
+
+    def _encode_cursor(self, position: bytes, counted: int = 0) -> str:
+        conditions = sorted(self.selection.conditions, key=lambda condition: condition.index_id)
+        query = msgspec.structs.replace(self.selection, conditions=tuple(conditions))
+        content = msgspec.msgpack.encode((position, counted))
+        checksum = blake2b(msgspec.msgpack.encode((query, self.is_count, content)), digest_size=_CHECKSUM_BYTES)
+        return urlsafe_b64encode(checksum.digest() + content).decode().rstrip("=")
 
     def next_batch(self, keys: Sequence[str], states: Sequence[RequestResult | EventualResult]) -> Sequence[str]:
         """Return the keys to read next, given the results so far. There are none once the page is complete."""
@@ -126,15 +165,30 @@ class ListQuery:
         count = min(len(states), bisect_left(sizes, MAX_PAGE_JSON_BYTES) + 1)
         # Objects may have been deleted or changed since their keys were listed.
         found = [(key, state) for key, state in zip(page.keys, states[:count], strict=False) if state.revision]
-        has_more = page.has_more or count < len(page.keys)
+        last = self._last_position(page, count) if page.has_more or count < len(page.keys) else b""
+        if self.is_count:
+            return self.encode_count(len(found), last)
         if self._indexes:
-            assert isinstance(page, KeyPage)
             matches = {position: (key, state) for key, state in found if (position := self._locate(key, state.value))}
-            last = _last_position(page, count) if has_more else b""
             positions = sorted(matches, reverse=self.selection.is_descending)
-            found = [matches[position] for position in positions if self._is_on_page(position, last)]
-        objects = [{"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)} for key, state in found]
-        return msgspec.json.encode({"objects": objects, "next": self._next_path(page, count) if has_more else None})
+            positions = [position for position in positions if self._is_on_page(position, last)]
+            found = [matches[position] for position in positions[: self.limit]]
+            if len(positions) > self.limit:
+                last = positions[self.limit - 1]
+        objects = [
+            {"key": key, "revision": state.revision, "version": state.class_version, "state": msgspec.Raw(state.value)}
+            for key, state in found
+        ]
+        if not last:
+            return msgspec.json.encode({"objects": objects, "next": None})
+        cursor = self._encode_cursor(last)
+        return msgspec.json.encode({"objects": objects, "next": self._next_path(cursor), "cursor": cursor})
+
+    def encode_count(self, count: int, last: bytes) -> bytes:
+        """Return the response body of a count. Until it is complete, the count is null, which no client can misread."""
+        count += self._counted
+        next_path = COUNT_PATH + self._next_path(self._encode_cursor(last, count)) if last else None
+        return msgspec.json.encode({"count": None if last else count, "next": next_path})
 
     def _is_on_page(self, position: bytes, last: bytes) -> bool:
         """Return whether a position follows the previous page, and does not follow `last`, if that is given."""
@@ -152,20 +206,29 @@ class ListQuery:
             raise RequestError("unavailable", message, INDEX_NOT_READY) from None
         return self.selection.position(key.encode(), entries)
 
-    def _next_path(self, page: KeyPage | EventualPage, count: int) -> str:
-        after: str | bytes
-        if isinstance(page, KeyPage):
-            position = _last_position(page, count)
-            after = key_at(position) if self.selection.order is None else urlsafe_b64encode(position)
-        else:
-            after = page.keys[count - 1]
-        parameters = {name: text for name, text in self.parameters.items() if name not in ("after", "limit")}
-        return f"/{self.type_name}?" + urlencode({**parameters, "after": after, "limit": self.limit}, quote_via=quote)
+    def _next_path(self, cursor: str) -> str:
+        parameters = {name: text for name, text in self.parameters.items() if name != "after"}
+        return f"/{self.type_name}?" + urlencode({**parameters, "cursor": cursor}, quote_via=quote)
+
+    def _last_position(self, page: KeyPage | EventualPage, count: int) -> bytes:
+        """Return the position after which the next page starts, if this one returns its first `count` keys."""
+        if isinstance(page, EventualPage):
+            return f"{self.type_name}\0{page.keys[count - 1]}".encode()
+        return page.positions[count - 1] if count < len(page.keys) else page.last_position
 
 
-def _last_position(page: KeyPage, count: int) -> bytes:
-    """Return the position after which the next page starts, if this one returns its first `count` keys."""
-    return page.positions[count - 1] if count < len(page.keys) else page.last_position
+def _parse_values(index: Index, text: str) -> tuple[bytes, ...]:
+    """Return the sorted, encoded values in the JSON array of an `in` condition. Raises `ValueError`."""
+    try:
+        items = [bytes(item) for item in _decode_values(text)]
+    except (msgspec.DecodeError, RecursionError):
+        raise ValueError(f'expected a JSON array such as ["new","paid"], not {text[:80]!r}') from None
+    if len(items) > MAX_IN_VALUES:
+        raise ValueError(f"there are {len(items)} values, but the limit is {MAX_IN_VALUES}: use several queries")
+    if any(item.startswith((b"[", b"{")) for item in items):
+        raise ValueError("expected an array of single values")
+    texts = [json.loads(item) if item.startswith((b'"', b"null")) else item.decode() for item in items]
+    return tuple(sorted({NULL if each is None else _value_range(index, "eq", each)[0] for each in texts}))
 
 
 def _value_range(index: Index, operator: str, text: str) -> tuple[bytes, bytes]:

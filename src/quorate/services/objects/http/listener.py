@@ -5,6 +5,7 @@
     GET    /stock/apples          read an object's fields, or watch them with `accept: text/event-stream`
     GET    /stock                 list the objects of a class: ?after=KEY&limit=100
     GET    /stock?items.lt=5      query by indexed fields (see `list_query`)
+    GET    /-/count/stock         count the objects that match a query
     DELETE /stock/apples          delete an object
     GET    /openapi.json          the OpenAPI description
     GET    /-/tasks               list, retry and cancel tasks (see `http.tasks`)
@@ -14,7 +15,9 @@
 
 A POST must have `content-type: application/json`. The other request headers are optional:
 
-    idempotency-key: 1766348326123-5f0c2e9ab1     the same for each retry; timestamped, or opaque such as a UUID
+    idempotency-key: refund-17                    the caller's opaque key, which is the same for each retry
+    quorate-retry-failed: 1                       supersede this recorded failure of the key, and run the call again
+    quorate-request-id: 1766348326123-5f0c2e9ab1  a generated, timestamped id, instead of a key
     quorate-consistency: bounded; max-age=0.5     for a GET: strong, bounded, session or eventual
     quorate-token: 17                             the session token from the client's last response
     quorate-timeout: 2.5                          the timeout in seconds
@@ -63,6 +66,7 @@ from quorate.net.http1.strict_input import read_query
 from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.causal_token import NO_CLIENT_TOKEN, ClientToken, format_contexts
+from quorate.objects.protocol.indexes import COUNT_PATH
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem, TraceContext
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slot_contexts import SlotContext
@@ -98,7 +102,7 @@ from quorate.services.objects.http.eventual import EventualHost, EventualRoutes,
 from quorate.services.objects.http.list_query import ListQuery
 from quorate.services.objects.http.tasks import TASKS_PATH, TaskRoutes
 from quorate.services.objects.http.watches import WatchRoutes, is_watch, outage_response
-from quorate.services.objects.routing.listing import KeyLister, weakest_consistency
+from quorate.services.objects.routing.listing import KeyLister, ScanFailed, weakest_consistency
 from quorate.services.objects.routing.watches import WatchHub
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.tasks.task_manager import TaskAccess, TaskManager
@@ -425,7 +429,7 @@ class HttpListener:
 
     def _is_eventual(self, request: Request) -> bool:
         """Return whether a request is for an eventually consistent class, which needs no leader."""
-        catalogue, parts = self._executor.catalogue, _split_path(request.path)
+        catalogue, parts = self._executor.catalogue, _split_path(request.path.removeprefix(COUNT_PATH))
         return catalogue is not None and bool(parts) and parts[0] in catalogue.eventual
 
     def _shards_of(self, request: Request) -> Iterable[ShardId]:
@@ -437,9 +441,10 @@ class HttpListener:
             if all(map(self._locator.is_leaderless, needed)):
                 return needed
             return filter(self._locator.is_cut_off_from, awaited)
-        if request.path in self._pages or request.path == "/openapi.json" or request.path.startswith("/-"):
+        path = request.path.removeprefix(COUNT_PATH)
+        if path in self._pages or path == "/openapi.json" or path.startswith("/-"):
             return ()
-        parts = _split_path(request.path)
+        parts = _split_path(path)
         if self._locator.is_all_local or (len(parts) == 1 and request.method != "POST"):
             return {slots.shard: None for slots in self._locator.map.ranges}
         slot = self._slot_of(request, parts)
@@ -493,11 +498,7 @@ class HttpListener:
     async def _await_response(
         self, pending: Awaitable[RequestResult], token: ClientToken, slot: int | None
     ) -> Response:
-        try:
-            result = await pending
-        except ValueError as error:
-            return _invalid_id_response(error)
-        return self._respond(result, token, slot)
+        return self._respond(await pending, token, slot)
 
     # --- requests ----------------------------------------------------------------------------
 
@@ -518,6 +519,8 @@ class HttpListener:
 
     def _get_objects(self, request: Request, options: CallOptions, found: Catalogue | None) -> HandlerResult:
         parts = _split_path(request.path)
+        if is_count := len(parts) == 3 and request.path.startswith(f"{COUNT_PATH}/"):
+            del parts[:2]
         if len(parts) == 2:
             target = _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts)
             self._check_allowed(catalogue, target.type_name, "read")
@@ -534,7 +537,9 @@ class HttpListener:
             self._check_allowed(catalogue, parts[0], "list")
             if is_watch(request):
                 raise RequestError("invalid", f"a list cannot be watched: watch one object, at /{parts[0]}/KEY")
-            query = ListQuery(parts[0], request.query, catalogue, self._executor.schemas.routes.has_newer_index)
+            query = ListQuery(
+                parts[0], request.query, catalogue, self._executor.schemas.routes.has_newer_index, is_count=is_count
+            )
             read_query(request, [*{"after": "", "limit": "", **query.parameters}])  # Refuses repeats and a body.
             if query.type_name in catalogue.eventual:
                 return self._eventual.list(query, options)
@@ -591,12 +596,9 @@ class HttpListener:
         on_result = partial(
             self._complete_response, pending, token, None if self._locator.is_all_local else key_slot(target.key)
         )
-        try:
-            self._executor.submit_call(
-                target, call, on_result, is_retry=is_retry, read_options=read_options, timeout_s=timeout_s
-            )
-        except ValueError as error:
-            pending.resolve(_invalid_id_response(error))
+        self._executor.submit_call(
+            target, call, on_result, is_retry=is_retry, read_options=read_options, timeout_s=timeout_s
+        )
         return pending
 
     def _delete(self, request: Request, found: Catalogue | None) -> HandlerResult:
@@ -626,17 +628,30 @@ class HttpListener:
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s
         try:
             async with asyncio.timeout_at(deadline_s), self._list_semaphores[read_options.level]:
-                return await self._build_page(query, read_options, options.token.contexts, deadline_s)
+                build = self._count if query.is_count else self._build_page
+                return await build(query, read_options, options.token.contexts, deadline_s)
         except RequestError as error:
             return problem_response(error.problem)
         except TimeoutError:
             return _to_response(unavailable("the request timed out"))
 
+    async def _count(
+        self, query: ListQuery, read_options: ObjectReadOptions, contexts: tuple[SlotContext, ...], deadline_s: float
+    ) -> Response:
+        try:
+            count, last, result = await self._executor.lister.count(
+                query.selection, query.after_position, read_options, step_timeout_s(deadline_s)
+            )
+        except ScanFailed as failure:
+            return _to_response(failure.result, contexts)
+        token = self._extend_token(read_options.token, result.token)
+        return _to_response(replace(result, value=query.encode_count(count, last), token=token), contexts)
+
     async def _build_page(
         self, query: ListQuery, read_options: ObjectReadOptions, contexts: tuple[SlotContext, ...], deadline_s: float
     ) -> Response:
         page = await self._executor.lister.list(
-            query.selection, query.after_position, query.limit, read_options, step_timeout_s(deadline_s)
+            query.selection, query.after_position, query.key_limit, read_options, step_timeout_s(deadline_s)
         )
         if page.result.problem is not None:
             return _to_response(page.result, contexts)
@@ -689,7 +704,7 @@ def _allowed_methods(catalogue: Catalogue, parts: list[str]) -> tuple[str, ...]:
     if not parts or not all(parts):
         return ()
     match parts:
-        case ["-", "tasks"]:
+        case ["-", "tasks"] | ["-", "count", _]:
             return ("GET", "HEAD")
         case ["-", "tasks", _]:
             return ("DELETE",)
@@ -776,15 +791,11 @@ def _parse_consistency(text: str) -> tuple[ConsistencyLevel, int]:
     return level, max_age_ms
 
 
-def _invalid_id_response(error: ValueError) -> Response:
-    return problem_response(Problem("invalid", "BadRequest", f"idempotency-key: {error}"))
-
-
 def _to_response(result: RequestResult, contexts: tuple[SlotContext, ...] = ()) -> Response:
     """Return the response for a result. `contexts` is the eventual part of the request's token, which is passed on."""
     if result.problem is not None:
         return problem_response(result.problem, ClientToken(result.token, () if result.token == NO_TOKEN else contexts))
-    headers = _response_headers(result.token, result.level, result.age_ms, result.revision)
+    headers = _response_headers(result.token, result.level, result.age_ms, result.revision, result.class_version)
     if contexts:
         headers = (("quorate-token", headers[0][1] + format_contexts(contexts)), *headers[1:])
     return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
@@ -792,7 +803,7 @@ def _to_response(result: RequestResult, contexts: tuple[SlotContext, ...] = ()) 
 
 @lru_cache(maxsize=64)
 def _response_headers(
-    token: SessionToken, level: ConsistencyLevel, age_ms: int | None, revision: int
+    token: SessionToken, level: ConsistencyLevel, age_ms: int | None, revision: int, class_version: int
 ) -> tuple[tuple[str, str], ...]:
     """Return the response headers. They are cached, because calls that were committed together share them."""
     age = "" if age_ms is None else f"; age={age_ms / 1000:g}"
@@ -800,4 +811,5 @@ def _response_headers(
         ("quorate-token", str(token)),
         ("quorate-consistency", f"{level.value}{age}"),
         *((("etag", f'"{revision}"'),) if revision else ()),
+        *((("quorate-class-version", str(class_version)),) if class_version else ()),
     )

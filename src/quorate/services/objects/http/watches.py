@@ -120,7 +120,7 @@ class WatchRoutes:
 
 def _encode_state(result: RequestResult) -> bytes:
     if result.problem is None:
-        return WatchEvent(STATE, result.value, result.revision).encode()
+        return WatchEvent(STATE, result.value, result.revision, result.class_version).encode()
     return WatchEvent(MISSING, problem_response(result.problem).body, 0).encode()
 
 

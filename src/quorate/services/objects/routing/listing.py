@@ -54,6 +54,8 @@ MIN_ROWS_PER_SHARD: Final = 16
 ALL_SLOTS: Final = range(SLOT_COUNT)
 SEARCH_TIME_FRACTION: Final = 0.1
 """A query with few matches ends its page after this part of its timeout, so that it makes progress in any class."""
+MAX_COUNT_SCANS: Final = 10
+"""One request for a count ends after this many scans, so that other listings get their turn."""
 INDEX_NOT_READY: Final = "IndexNotReady"
 """The `Problem.name` for a query that has to wait for a rollout or a backfill."""
 
@@ -78,9 +80,7 @@ class KeyLister:
         self, query: Query, after: bytes, limit: int, options: ObjectReadOptions, timeout_s: float
     ) -> KeyPage:
         """Return a page of the keys that follow a position, or a page without keys whose result has a problem."""
-        start, end = query.key_range() if query.order is None else (query.order.start, query.order.end)
-        if after:
-            start, end = (start, min(end, after)) if query.is_descending else (max(start, after + b"\0"), end)
+        start, end = query.range_after(after)
         selection = query if query.conditions or query.is_descending else None
         limit = min(max(limit, 1), MAX_PAGE_SIZE)
         clock_s = asyncio.get_running_loop().time
@@ -108,6 +108,25 @@ class KeyLister:
                 after = position
                 budget_bytes -= size_bytes
         return KeyPage(tuple(positions), weakest_consistency(results), has_more, tuple(positions.values()), after)
+
+    async def count(
+        self, query: Query, after: bytes, options: ObjectReadOptions, timeout_s: float
+    ) -> tuple[int, bytes, RequestResult]:
+        """Count a bounded number of the matches that follow a position, without reading states. Raises `ScanFailed`.
+
+        Return the count, the position after which to continue or empty bytes at the end, and the consistency.
+        """
+        clock_s = asyncio.get_running_loop().time
+        start_s, count, results = clock_s(), 0, []
+        for _ in range(MAX_COUNT_SCANS):
+            request = ScanKeys(*query.range_after(after), MAX_PAGE_SIZE, options, query)
+            scanned = await self.scan(request, start_s + timeout_s)
+            results.append(scanned.result)
+            count += len(scanned.sizes)
+            after = (scanned.resume_key or b"")[:-1]  # A count is never descending.
+            if not after or clock_s() > start_s + timeout_s * SEARCH_TIME_FRACTION:
+                break
+        return count, after, weakest_consistency(results)
 
     async def scan(self, request: ScanKeys, deadline_s: float, slots: range = ALL_SLOTS) -> ScannedKeys:
         """Return all keys of these slots from `request.start` up to the result's `resume_key`, in order.

@@ -10,7 +10,7 @@ from zlib import adler32, crc32
 import msgspec
 
 from quorate.objects.protocol.messages import Call, ObjectName, Problem, TaskSpec
-from quorate.objects.protocol.request_id import request_timestamp_ms
+from quorate.objects.protocol.request_id import check_key, key_of, request_timestamp_ms
 from quorate.objects.protocol.schema_parts import SchemaPart, state_part, task_parts
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import SLOT_COUNT, has_too_many_values, key_slot
@@ -56,7 +56,9 @@ def make_result_key(request_id: str) -> bytes:
         ValueError: The request id is invalid.
     """
     time_ms = request_timestamp_ms(request_id)
-    return OPAQUE_PREFIX + request_id.encode() if time_ms is None else timestamped_result_key(time_ms, request_id)
+    if time_ms is None:
+        return OPAQUE_PREFIX + check_key(key_of(request_id)).encode()
+    return timestamped_result_key(time_ms, request_id)
 
 
 def timestamped_result_key(timestamp_ms: int, request_id: str) -> bytes:
@@ -119,6 +121,16 @@ class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The session token of the participants, if the result is that of a two-phase commit."""
     caller: str | None = None
     """The `Call.caller` of the request. It is not part of the fingerprint, because a client can forge a checksum."""
+    generation: int = 0
+    """The `generation_of` the request's id."""
+
+    def yields_to(self, generation: int, fingerprint: int, caller: str | None) -> bool:
+        """Return whether this is a failure that a later generation of the same request may replace.
+
+        A merged result never yields, because other shards keep copies of it, which could come back with a slot move.
+        """
+        is_same_request = self.fingerprint == fingerprint and self.caller == caller
+        return self.problem is not None and self.slot is not None and is_same_request and self.generation < generation
 
 
 def commit_id(result_key: bytes, encoded_result: bytes) -> bytes:
@@ -186,8 +198,8 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """An objects store command that atomically applies the effects of method calls or of a transaction.
 
     The store rejects the whole commit if an object in `reads` has changed, if a request in `results` already has a
-    result or is too old, or if a task in `completed_tasks` is no longer pending. It also rejects a commit that touches
-    a slot of another shard or conflicts with a lock.
+    result that it cannot supersede or is too old, or if a task in `completed_tasks` is no longer pending. It also
+    rejects a commit that touches a slot of another shard or conflicts with a lock.
     """
 
     reads: tuple[tuple[bytes, int | bytes], ...]

@@ -7,6 +7,8 @@ restore, recovery or slot move can leave it wrongly marked as ready.
 
 from __future__ import annotations
 
+from heapq import merge
+from itertools import islice
 from typing import Final
 
 from quorate.objects.protocol.indexes import INDEXED_HEADER, Condition, Query, decode_entries, encoded_entries, key_at
@@ -77,15 +79,16 @@ class IndexTable:
             return query.position(key, decode_entries(encoded_entries(row[1])))
 
         def count(condition: Condition) -> int:
-            return self._index(query.type_name, condition.index_id).count(condition.start, condition.end)
+            entries = self._index(query.type_name, condition.index_id)
+            return sum([entries.count(low, high) for low, high in condition.ranges()])
 
         by_count = sorted(query.conditions, key=count)
         walked = query.order or next((condition for condition in by_count if condition.is_equality), None)
         # If another condition leaves few objects, sorting those is faster than searching for them in order.
         few: list[bytes] | None = None
         if by_count and by_count[0] != walked and count(by_count[0]) <= MAX_EXAMINED:
-            best = by_count[0]
-            few = self._index(query.type_name, best.index_id).take(best.start, best.end, MAX_EXAMINED)
+            index = self._index(query.type_name, by_count[0].index_id)
+            few = [entry for low, high in by_count[0].ranges() for entry in index.take(low, high, MAX_EXAMINED)]
         elif query.order is not None and query.key_prefix and objects.count(*query.key_range()) <= MAX_EXAMINED:
             few = objects.keys(*query.key_range(), MAX_EXAMINED)
         if few is not None:
@@ -95,10 +98,7 @@ class IndexTable:
         if walked is None:
             candidates = (objects.last_keys if query.is_descending else objects.keys)(start, end, MAX_EXAMINED + 1)
         else:
-            if query.order is None:
-                start, end = walked.start + b"\0" + key_at(start), walked.start + b"\0" + key_at(end)
-            index = self._index(query.type_name, walked.index_id)
-            candidates = (index.take_last if query.is_descending else index.take)(start, end, MAX_EXAMINED + 1)
+            candidates = self._walk(query, walked, start, end)
         found = []
         for examined, candidate in enumerate(candidates, 1):
             if (position := locate(candidate)) is not None:
@@ -106,6 +106,20 @@ class IndexTable:
             if (len(found) == limit or examined == MAX_EXAMINED) and examined < len(candidates):
                 return found, head + key_at(candidate) if query.order is None else candidate
         return found, None
+
+    def _walk(self, query: Query, condition: Condition, start: bytes, end: bytes) -> list[bytes]:
+        """Return the first entries that match one condition and have positions in [start, end), in query order."""
+        index = self._index(query.type_name, condition.index_id)
+        if query.order is None:
+            ranges = [(value + b"\0" + key_at(start), value + b"\0" + key_at(end)) for value, _ in condition.ranges()]
+        else:
+            ranges = [(max(low, start), min(high, end)) for low, high in condition.ranges()]
+        take = index.take_last if query.is_descending else index.take
+        runs = [take(low, high, MAX_EXAMINED + 1) for low, high in ranges]
+        if len(runs) == 1:
+            return runs[0]
+        merged = merge(*runs, key=key_at if query.order is None else None, reverse=query.is_descending)
+        return list(islice(merged, MAX_EXAMINED + 1))
 
     def _index(self, type_name: str, index_id: str) -> SortedKeys:
         return self.positions.get((type_name.encode(), index_id)) or SortedKeys()

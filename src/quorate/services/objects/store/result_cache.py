@@ -53,6 +53,15 @@ def cached_result_caller(data: bytes) -> str:
         return ""
 
 
+def supersedes(new: bytes, old: bytes) -> bool:
+    """Return whether one encoded `CachedResult` may replace another."""
+    try:
+        result = _decode_result(new)
+        return _decode_result(old).yields_to(result.generation, result.fingerprint, result.caller)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return False
+
+
 def merge_results(present: bytes, adopted: bytes) -> bytes:
     """Return the result without a slot that replaces two different results with the same request id."""
     # A result with a slot is newer than one that was already merged.
@@ -166,13 +175,25 @@ class ResultCache:
         return len(self.rows)
 
     def add(self, results: Iterable[tuple[bytes, bytes]], revision: int, time_ms: int) -> None:
-        """Store the results of a commit, given as pairs of a new key and an encoded result."""
+        """Store the results of a commit, given as pairs of a key and an encoded result."""
         for key, encoded_result in results:
-            self.rows.put(key, revision, encoded_result)
-            if key >= OPAQUE_PREFIX:
-                self.opaque_index.put(time_prefix(time_ms) + key, revision, b"")
-                self.opaque_bytes += len(encoded_result)
-                self.callers.charge(key, encoded_result)
+            if key < OPAQUE_PREFIX:
+                self.rows.put(key, revision, encoded_result)
+            else:
+                self._put_opaque_result(key, revision, encoded_result, time_prefix(time_ms))
+
+    def _put_opaque_result(self, key: bytes, revision: int, data: bytes, stored_at: bytes) -> None:
+        """Add or replace a result. A replacement is kept until the later of the two retention times has ended."""
+        old_row = self.rows.get(key)
+        self.rows.put(key, revision, data)
+        self.opaque_bytes += len(data) - (0 if old_row is None else len(old_row[1]))
+        self.callers.charge(key, data)
+        if old_row is None:
+            self.opaque_index.put(stored_at + key, revision, b"")
+            return
+        self.callers.charge(key, old_row[1], -1)
+        if self.opaque_index.get(stored_at + key) is None:
+            self.renewals.put(key, 0, max(stored_at, (self.renewals.get(key) or (0, b""))[1]))
 
     def revision_of(self, commit_id: bytes) -> int:
         """Return the revision of the commit with this id, or -1 if it was not applied or its result was evicted."""
@@ -271,17 +292,10 @@ class ResultCache:
         old_row = self.rows.get(key)
         if old_row is not None and old_row[1] != data:
             revision, data = 0, merge_results(old_row[1], data)
-        self.rows.put(key, revision, data)
         if key < OPAQUE_PREFIX:
-            return
-        self.opaque_bytes += len(data) - (0 if old_row is None else len(old_row[1]))
-        self.callers.charge(key, data)
-        if old_row is None:
-            self.opaque_index.put(stored_at + key, revision, b"")
-            return
-        self.callers.charge(key, old_row[1], -1)
-        if self.opaque_index.get(stored_at + key) is None:
-            self.renewals.put(key, 0, max(stored_at, (self.renewals.get(key) or (0, b""))[1]))
+            self.rows.put(key, revision, data)
+        else:
+            self._put_opaque_result(key, revision, data, stored_at)
 
     def purge(self, keys: Iterable[bytes], stored_ms: Mapping[bytes, int], start: int, end: int) -> None:
         """Remove the results among `keys` that belong to the released slots [start, end). See `Purge.stored_ms`."""

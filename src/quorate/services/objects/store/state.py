@@ -46,7 +46,7 @@ from quorate.services.objects.store.indexes import IndexTable
 from quorate.services.objects.store.locks import LockTable, locks_of
 from quorate.services.objects.store.ownership import Ownership, RecoveryState, SlotState, subtract_slots
 from quorate.services.objects.store.recent_writes import RecentWrites
-from quorate.services.objects.store.result_cache import ResultCache
+from quorate.services.objects.store.result_cache import ResultCache, supersedes
 from quorate.services.objects.store.task_index import (
     owner_of,
     place_tasks,
@@ -143,8 +143,8 @@ class State:
         ownership, results = self.ownership, self.results
         if not ownership.owns_all and (commit.results if commit.slot is None else not ownership.owns(commit.slot)):
             return Aborted(AbortReason.WRONG_SHARD, slot=commit.slot)
-        for key, _ in commit.results:
-            if results.rows.get(key) is not None:
+        for key, result in commit.results:
+            if (row := results.rows.get(key)) is not None and not supersedes(result, row[1]):
                 return Aborted(AbortReason.DUPLICATE, key)
             if not results.is_in_window(key) or future_limit_key <= key < OPAQUE_PREFIX:
                 return Aborted(AbortReason.TOO_OLD, key)

@@ -25,7 +25,7 @@ from quorate.common.backoff import Backoff
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import Call, ObjectName, TaskSpec, TraceContext, TransactionResult
-from quorate.objects.protocol.request_id import named_slot
+from quorate.objects.protocol.request_id import generation_of, named_slot
 from quorate.objects.protocol.slots import find_key_parameter, primary_slot
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import ShardId
@@ -36,6 +36,7 @@ from quorate.services.objects.execution.result import (
     RequestResult,
     await_result,
     conflict,
+    is_replayed_failure,
     is_retryable,
     locked_reason,
     no_quorum_reason,
@@ -330,7 +331,11 @@ class TransactionExecutor:
                 self._speculative.has_pending_write(object_key(target)) for target in txn.read_set
             ):
                 await self._speculative.next_settled()
-        if (known_result := self._known_result(txn)) is not None:
+        if (known_result := self._known_result(txn)) is not None and is_replayed_failure(known_result):
+            if not await self._replica.read_index():
+                raise AttemptFailed
+            known_result = self._known_result(txn)
+        if known_result is not None:
             return known_result
         attempt = TransactionAttempt(self._replica, self._worker, txn.coordinator, locks)
         response = await self._execute(txn, attempt, locks is not None)
@@ -399,7 +404,8 @@ class TransactionExecutor:
             return None if self._store.tasks.is_pending(txn.task_id) else RequestResult()
         cached = self._store.results.rows.get(txn.result_key)
         if cached is not None:
-            return replay_cached_result(cached[1], self._replica.session_token(), txn.fingerprint(), txn.caller)
+            token = self._replica.session_token()
+            return replay_cached_result(cached[1], token, txn.request_id, txn.fingerprint(), txn.caller)
         return None if self._store.results.is_in_window(txn.result_key) else too_old(self._store, self._group.wall_ms())
 
     async def _confirm_read_only(
@@ -436,6 +442,7 @@ class TransactionExecutor:
             self._group.random.randrange(0, 1 << 32),
             txn.slot,
             caller=txn.caller,
+            generation=generation_of(txn.request_id),
         )
         completes_task = bool(txn.task_id) and response.problem is None
         successors = self._call_queues.successors_of(txn.task_id, response.value) if completes_task else ()

@@ -116,6 +116,7 @@ function queryForm(orders, onQuery) {
     );
   const operators = Object.entries({
     eq: "=",
+    in: "in JSON array",
     gt: ">",
     gte: "≥",
     lt: "<",
@@ -232,7 +233,7 @@ function sectionOf(typeName, operation) {
 
 for (const [path, operations] of Object.entries(api.paths)) {
   const parts = path.split("/").slice(1);
-  if (parts[0] === "-") continue; // the routes for tasks
+  if (parts[0] === "-") continue; // the routes for tasks and counts
   if (operations.get && parts.length === 1) {
     loads.push(objectTable(sectionOf(parts[0], operations.get), parts[0]));
   } else if (operations.post && parts.length === 3) {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.messages import CallResult, ObjectName
 from quorate.services.objects.execution.read_only_calls import JsonCache
 
 
@@ -14,11 +14,11 @@ def test_cache_is_bounded_by_entry_count_and_size() -> None:
         return "".join(name.key for name in names if cache.get(name, 1) is not None)
 
     for name in names:
-        cache.put(name, 1, b"x" * 10)
+        cache.put(name, 1, CallResult(b"x" * 10))
     assert cached_keys() == "bcd"
-    cache.put(names[1], 1, b"x" * 85)
+    cache.put(names[1], 1, CallResult(b"x" * 85))
     assert cached_keys() == "bd"
-    cache.put(names[1], 2, b"x")
-    assert (cached_keys(), cache.get(names[1], 2)) == ("d", b"x")
-    cache.put(names[0], 1, b"x" * 101)
+    cache.put(names[1], 2, CallResult(b"x"))
+    assert (cached_keys(), cache.get(names[1], 2)) == ("d", CallResult(b"x"))
+    cache.put(names[0], 1, CallResult(b"x" * 101))
     assert cached_keys() == ""

@@ -146,7 +146,9 @@ def test_every_operation_reports_its_level(healthy: Site, level: str) -> None:
     assert {response.headers["quorate-consistency"] for response in responses} == {level.replace("eventual", "one")}
     added, read, page, deleted, missing = map(body_of, responses)
     assert (added, read, deleted) == (["tea"], {"items": ["tea"], "views": 0, "notes": {}}, True)
-    assert page["objects"] == [{"key": level, "revision": int(responses[1].headers["etag"].strip('"')), "state": read}]
+    assert page["objects"] == [
+        {"key": level, "revision": int(responses[1].headers["etag"].strip('"')), "version": 1, "state": read}
+    ]
     assert missing["items"] == [] and "etag" not in responses[4].headers
 
 

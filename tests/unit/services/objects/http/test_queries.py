@@ -40,6 +40,9 @@ class Secret(quorate.Object, indexes=["code"], allow_list=False):
 class Views(quorate.EventualObject):
     count: crdt.Counter
 
+    def add(self) -> None:
+        self.count.increment()
+
 
 @quorate.transaction
 async def fill(t: quorate.Transaction) -> None:
@@ -79,6 +82,12 @@ def url() -> Iterator[str]:
         ({"order_by": "-due"}, "543210"),
         ({"order_by": "total", "limit": 2}, "54"),
         ({"prefix": "3"}, "3"),
+        ({"where": {"customer": {"in": ["b&b +é", "ann", "ann", "", "a,b"]}}}, "0125"),
+        ({"where": {"customer": {"in": {"anna", "ann"}}}, "order_by": "-customer"}, "320"),
+        ({"where": {"status": {"in": [Status.PAID]}, "limit": {"in": [False]}}}, "01"),
+        ({"where": {"total": {"in": [12, 7.0, Decimal("-3.0")], "lt": 12}}}, "13"),
+        ({"where": {"due": {"in": [None, START + timedelta(hours=2)]}}}, "02"),
+        ({"where": {"customer": {"in": []}}}, ""),
     ],
 )
 def test_both_clients_return_the_matches_in_order(url: str, query: dict[str, Any], keys: str) -> None:
@@ -88,6 +97,46 @@ def test_both_clients_return_the_matches_in_order(url: str, query: dict[str, Any
 
     with quorate.Objects(url) as shop:
         assert [order.key for order in shop.list(Order, **query)] == asyncio.run(list_keys()) == [*keys]
+        if "limit" not in query:
+            assert shop.count(Order, where=query.get("where"), prefix=query.get("prefix", "")) == len(keys)
+            pages = [shop.page(Order, **query, limit=1)]
+            while pages[-1].cursor:
+                pages.append(shop.page(Order, **query, limit=1, cursor=pages[-1].cursor))
+            assert [[order.key for order in page] for page in pages if page] == [[key] for key in keys]
+
+
+def test_cursor_resumes_only_its_own_query_in_any_client(url: str) -> None:
+    where: dict[str, Any] = {"status": "new", "customer": {"in": ["ann", "anna", ""]}}
+    with quorate.Objects(url) as shop:
+        cursor = shop.page(Order, where=where, limit=1).cursor
+    assert cursor is not None
+    with quorate.Objects(url) as shop:
+        same = {"customer": {"in": ["", "anna", "ann"]}, "status": Status.NEW}
+        assert [order.key for order in shop.list(Order, where=same, cursor=cursor)] == ["3", "5"]
+        changes: list[dict[str, Any]] = [{"where": {"status": "new"}}, {"order_by": "-key"}, {"prefix": "3"}]
+        for change in [*changes, {"cursor": cursor[:-2]}, {"cursor": "é"}, {"cursor": "&limit=1"}]:
+            with pytest.raises(quorate.InvalidCommand, match="another query"):
+                shop.page(Order, **({"where": where, "cursor": cursor} | change))
+        with pytest.raises(quorate.InvalidCommand, match="another query"):
+            shop.page(Views, cursor=shop.page(Order, limit=1).cursor)
+        with pytest.raises(quorate.InvalidCommand, match="takes a list"):
+            shop.count(Order, where={"customer": {"in": "ann"}})
+
+
+def test_eventual_objects_have_a_count_and_a_cursor(url: str) -> None:
+    with quorate.Objects(url) as shop:
+        for key in "abc":
+            shop.call(Views.add, key)
+        assert shop.count(Views) == 3
+        assert [views.key for views in shop.page(Views, cursor=shop.page(Views, limit=2).cursor)] == ["c"]
+
+
+def test_lazy_results_have_no_truth_value(url: str) -> None:
+    with quorate.Objects(url) as shop:
+        other = quorate.AsyncObjects(url)
+        for results in shop.list(Order), shop.tasks(), other.list(Order), other.pages(Order), other.tasks():
+            with pytest.raises(TypeError, match="neither true nor false"):
+                bool(results)
 
 
 @pytest.mark.parametrize(
@@ -96,13 +145,18 @@ def test_both_clients_return_the_matches_in_order(url: str, query: dict[str, Any
         ("/order?note=x", 400, 'Object, indexes=["customer", "status", "total", "due", "limit", "note"])'),
         ("/order?order_by=-note", 400, "Order.note has no index"),
         ("/order?total=many", 400, "total: expected a number"),
-        ("/order?total.ne=1", 400, "the operators are eq, gt"),
+        ("/order?total.ne=1", 400, "the operators are eq, in, gt"),
         ("/order?total.prefix=1", 400, "only a string"),
         ("/order?status=new&status=paid", 400, "repeated"),
         ("/order?order_by=total&after=1", 400, "use the `next` path"),
         pytest.param("/order?customer=" + "x" * 1025, 400, "the limit is 1024", id="long"),
         ("/views?count=1", 400, "eventually consistent"),
         ("/secret?code=1", 403, "does not allow"),
+        ("/-/count/secret", 403, "does not allow"),
+        ("/-/count/order?limit=1", 400, "a count takes no"),
+        ("/order?status.in=new,paid", 400, "expected a JSON array"),
+        ("/order?status.in=[[]]", 400, "single values"),
+        pytest.param("/order?total.in=[" + "1," * 100 + "1]", 400, "the limit is 100", id="many"),
     ],
 )
 def test_invalid_query_is_refused(url: str, path: str, status: int, message: str) -> None:
@@ -123,4 +177,5 @@ def test_server_accepts_every_condition_in_the_openapi_document(url: str) -> Non
     assert "-due" in schemas.pop("order_by")["enum"]
     for name, schema in schemas.items():
         value = "2026-01-01T00:00:00Z" if schema["type"] == "string" else json.dumps(schema["type"] == "boolean" or 1)
+        value = {"json-array": "[null]", "quorate-cursor": ""}.get(schema.get("format"), value)
         assert http.request("GET", f"/order?{name}={value}")[0] == 200, name

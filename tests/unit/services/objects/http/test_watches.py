@@ -121,6 +121,7 @@ def test_stream_has_cors_headers_and_resumes_after_the_last_event(
     with open_stream(server, "/note/raw", str(revision + 1)) as stream:
         assert stream.headers["content-type"] == "text/event-stream"
         assert stream.headers["access-control-allow-origin"] == ORIGIN
+        assert stream.readline() == b"version: 1\n"
         assert [stream.readline() for _ in range(3)] == [b"id: %d\n" % revision, b'data: {"text":"one"}\n', b"\n"]
     with open_stream(server, "/note/raw", str(revision)) as stream:
         assert stream.readline() == b": heartbeat\n"

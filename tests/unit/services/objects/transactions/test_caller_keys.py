@@ -12,7 +12,7 @@ import quorate
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.batch import BATCH_PATH
 from quorate.net.http1.client import HttpClient
-from quorate.objects.protocol.request_id import naming_slot
+from quorate.objects.protocol.request_id import id_of_key, naming_slot
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.http.listener import HttpListener
@@ -28,7 +28,7 @@ def test_key_is_unchanged_and_has_one_primary_in_python_batches_and_http(monkeyp
         (bank.key(2, 'order "7" \\ %41~1'), to, 2),
         (bank.request_id(2), to, 2),
         (bank.key(2, "order"), tagged, 1),
-        (naming_slot(bank.request_id(2), key_slot(source)), tagged, 0),
+        (naming_slot(bank.request_id(2), key_slot(source)), tagged, 1),  # A key names no slot.
     ]
     executions: list[tuple[str, int]] = []
     batched_keys: set[str] = set()
@@ -40,7 +40,7 @@ def test_key_is_unchanged_and_has_one_primary_in_python_batches_and_http(monkeyp
 
     def record_batch(http: HttpClient, method: str, path: str, *args: Any) -> Any:
         if path == BATCH_PATH:
-            batched_keys.update(key for _, _, key, _ in json.loads(args[1]))
+            batched_keys.update(key for _, _, key, _, _ in json.loads(args[1]))
         return send(http, method, path, *args)
 
     async def scenario() -> None:
@@ -65,5 +65,5 @@ def test_key_is_unchanged_and_has_one_primary_in_python_batches_and_http(monkeyp
 
     bank.run(0, scenario())
     assert batched_keys == {key for key, _, _ in cases}
-    assert set(executions) == {(key, primary) for key, _, primary in cases}
+    assert set(executions) == {(id_of_key(key), primary) for key, _, primary in cases}
     assert bank.counts(source, to, tagged) == [-5, 3, 2]

@@ -72,7 +72,7 @@ class WorkloadClient:
 
     def activities(self) -> list[Callable[[], Awaitable[None]]]:
         """Return the activities from which the client chooses. The more frequent ones occur twice."""
-        writes = [*2 * [self.call_method], *2 * [self.run_transaction], self.delete_or_recreate]
+        writes = [*2 * [self.call_method], *2 * [self.run_transaction], self.delete_or_recreate, self.retry_failed]
         return [*writes, self.use_journals, self.use_chores, self.use_workflows, self.query_cells, self.read, self.read]
 
     async def query_cells(self) -> None:
@@ -93,10 +93,10 @@ class WorkloadClient:
 
     # --- writes --------------------------------------------------------------------------------
 
-    def _new_record(self, write_keys: Sequence[str] = ()) -> RequestRecord:
+    def _new_record(self, write_keys: Sequence[str] = (), *, has_own_key: bool = False) -> RequestRecord:
         """Record a request before it is sent. An id with `OWN_KEY_PREFIX` is also its idempotency key."""
         world = self._world
-        has_own_key = world.random.random() < self.own_key_probability
+        has_own_key |= world.random.random() < self.own_key_probability
         world.coverage["opaque ids"] += has_own_key
         request_id = f"{OWN_KEY_PREFIX if has_own_key else 'request-'}{world.random.getrandbits(64):016x}"
         record = RequestRecord(request_id, world.now_s(), write_keys=tuple(write_keys))
@@ -134,6 +134,27 @@ class WorkloadClient:
         if versions is not None:
             record.read_versions, record.written_versions = versions, {key: versions[key] + 1 for key in write_keys}
         self._record_reply(record, "transactions completed")
+
+    async def retry_failed(self) -> None:
+        """Send a request that is often refused. Change one of its cells, and send it again with `retry_failed`."""
+        random = self._world.random
+        keys = random.sample(self.cells, random.choice([1, 2]))
+        record = self._new_record(keys, has_own_key=True)
+        send: Callable[..., Awaitable[Any]] = partial(self._objects.run, touch_all, record.id, [], keys, 2)
+        if len(keys) == 1:
+            method = self._history.served_code().object_types[CELL].cls.touch_even
+            send = partial(self._objects.call, method, keys[0], record.id)
+        with contextlib.suppress(QuorateError):
+            await send(idempotency_key=record.id)
+        await self._touch_all([], keys[:1])
+        send = partial(send, retry_failed=True)
+        if random.random() < 0.3:
+            await asyncio.gather(*[send(idempotency_key=record.id) for _ in range(2)], return_exceptions=True)
+        # The result of this last request is final, whatever became of the earlier ones.
+        if (result := await self._write(record, send)) is not None:
+            record.read_versions = {keys[0]: result - 1} if len(keys) == 1 else result
+            record.written_versions = {key: version + 1 for key, version in record.read_versions.items()}
+        self._record_reply(record, "requests with retry_failed")
 
     async def delete_or_recreate(self) -> None:
         """Delete a cell, or write it, which recreates it if it was deleted."""

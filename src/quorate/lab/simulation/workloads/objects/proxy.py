@@ -3,6 +3,7 @@
 - An attempt is rejected before it reaches a node, most often when an earlier one may have been executed.
 - A response is discarded, and the client learns of it after a delay in which the slot may move.
 - A retry has the members of its JSON arguments in another order.
+- A copy of a request that supersedes a failure arrives long after the client has received its result.
 - A transaction has an id that names no primary slot, or no id at all, as if it came from another HTTP client.
 - A read of a journal has the session's oldest token, which a recovered shard must refuse.
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
 from random import Random
@@ -38,6 +40,7 @@ REJECTION_PROBABILITY: Final = 0.01
 RETRY_REJECTION_PROBABILITY: Final = 0.15
 DISCARD_PROBABILITY: Final = 0.04
 OWN_KEY_DISCARD_PROBABILITY: Final = 0.2
+LATE_COPY_PROBABILITY: Final = 0.1
 MAX_DISCARD_DELAY_S: Final = 1.5
 
 
@@ -48,15 +51,24 @@ class UnreliableProxy(Proxy):
         super().__init__(world)
         self._history: Final = history
         self._replaced_ids: Final[dict[str, str]] = {}
+        self._late_copies: Final[list[HttpRequest]] = []
         self._first_token = NO_TOKEN
         """The first index that this session saw of each shard. It becomes invalid when the shard is recovered."""
 
     async def forward(self, chosen: HttpClient, request: HttpRequest) -> ClientResponse:
-        random, request_id = self._world.random, request.headers.get("idempotency-key", "")
+        random, request_id = self._world.random, request.headers.get(_id_header(request), "")
+        if self._late_copies and random.random() < LATE_COPY_PROBABILITY:
+            self._world.coverage["late copies"] += 1
+            with suppress(OSError):
+                await super().forward(chosen, self._late_copies.pop(0))
+        if "quorate-retry-failed" in request.headers:
+            self._late_copies.append(request)
         bodies = self._history.losses.request_bodies
         if request.path == BATCH_PATH:
             parts = msgspec.json.decode(request.body, type=list[BatchedRequest])
-            bodies |= {part.idempotency_key.encode(): part.body.encode() for part in parts if part.idempotency_key}
+            bodies |= {
+                key.encode(): part.body.encode() for part in parts if (key := part.idempotency_key or part.request_id)
+            }
         elif request_id:
             bodies[request_id.partition("~")[0].encode()] = request.body
             if (disturbed := self._disturb_write(request, request_id)) is None:
@@ -78,9 +90,9 @@ class UnreliableProxy(Proxy):
         if not is_in_doubt and named_slot(request_id) is not None and (roll := random.random()) < 0.3:
             self._replaced_ids[request_id] = "" if roll < 0.1 else request_id.partition("~")[0]
             self._world.coverage["request ids replaced"] += 1
-        headers = {**request.headers, "idempotency-key": self._replaced_ids.get(request_id, request_id)}
-        if not headers["idempotency-key"]:
-            del headers["idempotency-key"]
+        headers = {**request.headers, _id_header(request): self._replaced_ids.get(request_id, request_id)}
+        if not headers[_id_header(request)]:
+            del headers[_id_header(request)]
             return None if is_in_doubt else replace(request, headers=headers)  # No node could recognize a retry.
         if random.random() < (RETRY_REJECTION_PROBABILITY if is_in_doubt else REJECTION_PROBABILITY):
             return None
@@ -107,6 +119,10 @@ class UnreliableProxy(Proxy):
         is_unknown = problem.code == "not_found" and not (is_code_lost or request.path.startswith("/-/tasks/"))
         if is_unknown or problem.code == NEWER_SCHEMA or problem.error in ("SchemaMismatchError", "ValidationError"):
             self._world.fail("rollouts", f"{request.method} {request.path} failed with a final error: {problem.detail}")
+
+
+def _id_header(request: HttpRequest) -> str:
+    return "idempotency-key" if "idempotency-key" in request.headers else "quorate-request-id"
 
 
 def _token_in(headers: Mapping[str, str]) -> SessionToken:
