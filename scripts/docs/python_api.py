@@ -31,6 +31,7 @@ from griffe import (
 REFERENCE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 API_PACKAGES: Final = (
     "quorate.client",
+    "quorate.common.retry_policy",
     "quorate.errors",
     "quorate.objects.model",
     "quorate.statemachine",

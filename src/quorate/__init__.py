@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from quorate.client.recipes.queue import PartiallyEnqueued, QueueEmpty
     from quorate.client.shared.values import Change, Entry
     from quorate.client.sync_client import Client
+    from quorate.common.retry_policy import Backoff
     from quorate.errors import (
         CallFailed,
         CannotStart,
@@ -97,6 +98,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "AsyncLock": "quorate.client.recipes.lock",
         "AsyncObjects": "quorate.client.objects.client",
         "Replicated": "quorate.statemachine.sync_replicated",
+        "Backoff": "quorate.common.retry_policy",
         "Change": "quorate.client.shared.values",
         "Client": "quorate.client.sync_client",
         "Entry": "quorate.client.shared.values",
@@ -132,6 +134,7 @@ __all__ = [
     "AsyncLock",
     "AsyncObjects",
     "AsyncReplicated",
+    "Backoff",
     "CallFailed",
     "CannotStart",
     "Change",

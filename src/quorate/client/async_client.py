@@ -13,7 +13,6 @@ from quorate.client.recipes.counter import AsyncCounter
 from quorate.client.recipes.discovery import AsyncRegistration, AsyncService
 from quorate.client.recipes.double_barrier import AsyncDoubleBarrier
 from quorate.client.recipes.election import AsyncElection
-from quorate.client.recipes.job import RetryPolicy
 from quorate.client.recipes.lock import AsyncLock
 from quorate.client.recipes.queue import AsyncQueue
 from quorate.client.recipes.rate_limiter import AsyncLimiter
@@ -22,6 +21,7 @@ from quorate.client.recipes.semaphore import AsyncSemaphore
 from quorate.client.shared.values import Value
 from quorate.common.cron import CronSchedule
 from quorate.common.duration import Duration, to_seconds
+from quorate.common.retry_policy import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF, Backoff, RetryPolicy
 
 DEFAULT_TTL_S: Final = 10.0
 
@@ -201,35 +201,25 @@ class AsyncClient(AsyncKVClient):
         name: str,
         *,
         ttl: Duration = DEFAULT_TTL_S,
-        attempts: int = 5,
-        retry_after: Duration = 0.0,
-        retry_backoff: Duration = 0.0,
-        retry_backoff_max: Duration = 600.0,
-        retry_jitter: bool = True,
+        attempts: int | None = DEFAULT_ATTEMPTS,
+        backoff: Backoff = DEFAULT_BACKOFF,
     ) -> AsyncQueue:
         """Return a distributed job queue with at-least-once delivery.
 
         The options matter only to clients that take jobs. After a crash, those of the worker that finds the job apply.
-        Each retry delay can also be a `timedelta`.
 
         Args:
             name: Identifies the queue across all clients of the cluster.
             ttl: Seconds until a job is redelivered if its worker stops responding.
-            attempts: The number of failed attempts after which a job becomes a dead letter.
-            retry_after: Seconds before a failed job is retried.
-            retry_backoff: Use exponential backoff instead of `retry_after`: the seconds before the first retry, which
-                double with each further failure.
-            retry_backoff_max: The longest backoff, in seconds.
-            retry_jitter: Shorten each backoff randomly by up to half, so that jobs that failed together spread out.
+            attempts: The number of failed attempts after which a job becomes a dead letter, 5 by default. `None`
+                retries without limit.
+            backoff: The delays between attempts. By default, they double from one second to one hour, with jitter.
 
         Raises:
-            ValueError: `attempts` is less than 1, a delay is negative, both kinds of delay are given, or
-                `retry_backoff` exceeds `retry_backoff_max`.
+            TypeError: `backoff` is not a `quorate.Backoff`.
+            ValueError: `attempts` is less than 1.
         """
-        retries = RetryPolicy(
-            attempts, to_seconds(retry_after), to_seconds(retry_backoff), to_seconds(retry_backoff_max), retry_jitter
-        )
-        return AsyncQueue(self._context, name, to_seconds(ttl), retries)
+        return AsyncQueue(self._context, name, to_seconds(ttl), RetryPolicy(attempts, backoff))
 
     def limiter(self, name: str, *, limit: int, per: Duration) -> AsyncLimiter:
         """Return a sliding-window rate limiter that is shared by all clients.

@@ -210,6 +210,7 @@ class Node:
             connected_incarnation=self._listener.incarnation_of,
             newest_membership_version=lambda: self.peer_status.newest_membership_version,
             runs_groups=self.peer_status.runs_groups,
+            poll_drain=self._service_operations.poll_drain,
             metrics=self._monitor.metrics,
         )
 

@@ -135,6 +135,10 @@ class RouterHost(Protocol):
         """Return whether this node is being removed or replaced, so that its local state may vanish at any time."""
         ...
 
+    def is_about_to_leave(self) -> bool:
+        """Return whether this node's removal waits for its running side effects, so that it must start no more."""
+        ...
+
     def exclusion_reason(self) -> str | None:
         """Return why the cluster will never accept this node's local state again, or None if it knows of no reason."""
         ...
@@ -265,7 +269,7 @@ class Router(Protocol):
         ...
 
     def stats(self) -> dict[str, int]:
-        """Return counters for status and metrics by name."""
+        """Return counters for status and metrics by name. A drain waits until `running_attempts` is 0."""
         ...
 
     def local_usage(self, shard: ShardId) -> tuple[int, int]:

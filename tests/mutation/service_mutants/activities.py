@@ -10,6 +10,8 @@ from tests.mutation.mutant import Change, Check, Mutant
 _DELIVERY: Final = "quorate.services.objects.tasks.task_delivery"
 _OUTCOMES: Final = "quorate.services.objects.execution.task_outcomes"
 _RUNNER: Final = "quorate.services.objects.tasks.activity_runner"
+_INDEX: Final = "quorate.services.objects.store.task_index"
+_TABLE: Final = "quorate.services.objects.store.task_table"
 _STATE: Final = "quorate.services.objects.store.state"
 
 
@@ -52,6 +54,18 @@ MUTANTS: Final = (
         "cron_run_repeats_its_time",
         "A cron task runs once for each time: the next run may have the time of the one that has just ended",
         Change(_OUTCOMES, "next_after_ms(max(now_ms, spec.due_ms))", "next_after_ms(spec.due_ms - 1)"),
+        check="cron tasks",
+    ),
+    _mutant(
+        "scheduled_calls_start_independently",
+        "Calls to one object start in order: each is delivered and postponed on its own",
+        Change(_INDEX, 'url.count("/") != 3', "True"),
+        check="call order",
+    ),
+    _mutant(
+        "unchanged_schedule_is_replaced",
+        "Declaring an unchanged schedule does nothing: it drops the current run",
+        Change(_TABLE, "task.spec.cron and self._keep_schedule(replaced, task.spec, revision)", "False"),
         check="cron tasks",
     ),
     _mutant(

@@ -96,7 +96,7 @@ async def change_members(
 ) -> tuple[Address, NodeStatus, ChangeResponse]:
     """Submit a membership change to the first node that responds.
 
-    A removal waits for the node to be drained, as long as a replica leaves it every `drain_timeout_s`.
+    A removal waits for the drain, as long as a replica leaves or an activity ends every `drain_timeout_s`.
 
     Returns:
         The node's admin address, its status before the change, and its response.
@@ -112,7 +112,7 @@ async def change_members(
         request = {**body, "dry_run": dry_run, "force": force, "expected": 0}
         submit = partial(submit_change, address, endpoints.credentials, "/members", request, status_command)
         response = await submit()
-        if response.replicas_to_drain:
+        if response.replicas_to_drain or response.attempts_to_drain:
             response = await _wait_for_drain(partial(submit, is_quiet=True), response, endpoints, drain_timeout_s)
     except asyncio.CancelledError:
         if dry_run:
@@ -128,30 +128,35 @@ async def change_members(
 async def _wait_for_drain(
     repeat: Callable[[], Awaitable[ChangeResponse]], response: ChangeResponse, endpoints: Endpoints, timeout_s: float
 ) -> ChangeResponse:
-    """Repeat a removal until the node holds no more replicas, and show the progress. Return the last response."""
+    """Repeat a removal until the node is drained, and show the progress. Return the last response."""
     loop, total = asyncio.get_running_loop(), response.replicas_to_drain
     hint = (
         f"The node is still a member, and its drain continues: follow it with "
         f"`{format_command('shard list', endpoints)}`, and run this command again to remove the node."
     )
-    click.echo(f"draining the node: {total} replicas must move")
+    click.echo(
+        f"draining the node: {total} replicas must move" if total else "waiting for the node's running activities"
+    )
     deadline_s = loop.time() + timeout_s
     with ProgressDisplay(sys.stderr) as progress:
-        while remaining := response.replicas_to_drain:
+        while any(remaining := (response.replicas_to_drain, response.attempts_to_drain)):
+            replicas, attempts = remaining
+            left = f"{replicas} replicas" if replicas else f"{attempts} activities"
             if loop.time() >= deadline_s:
-                raise CliError(f"{remaining} replicas have not moved yet. {hint}")
-            progress.update(lambda: "moving replicas to other nodes", max(total - remaining, 0), total)
+                raise CliError(f"{left} have not {'moved' if replicas else 'finished'} yet. {hint}")
+            text = "moving replicas to other nodes" if replicas else f"waiting for {left}"
+            progress.update(text.__str__, max(total - replicas, 0), total)
             try:
                 await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
             except asyncio.CancelledError:
-                raise CommandInterruptedError(f"interrupted with {remaining} replicas left. {hint}") from None
+                raise CommandInterruptedError(f"interrupted with {left} left. {hint}") from None
             try:
                 response = await repeat()
             except OutcomeUnknownError:
                 raise
             except CliError as error:  # Its message says that nothing was changed, but the drain has begun.
                 raise CliError(f"the node did not accept the next request: {error.__cause__}. {hint}") from error
-            if response.replicas_to_drain < remaining:
+            if (response.replicas_to_drain, response.attempts_to_drain) < remaining:
                 deadline_s = loop.time() + timeout_s
     if not response.done and (reason := response.problem or response.danger) is not None:
         raise CliError(f"{_as_sentence(reason)} {hint}")

@@ -458,6 +458,8 @@ def drain(node: int, cancel: bool, no_wait: bool, timeout_s: float, endpoints: E
             return None
         if member.replica_count:
             return Remaining(f"node {node} still holds {_count(member.replica_count, 'replica')}")
+        if member.running_attempts:
+            return Remaining(f"node {node} is still running {_count(member.running_attempts, 'activity attempt')}")
         return Remaining(f"node {node} is handing off eventually consistent objects") if member.is_handing_off else None
 
     def describe(listing: ShardList) -> str:

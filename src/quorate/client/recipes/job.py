@@ -23,7 +23,6 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from math import inf
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
@@ -36,6 +35,7 @@ from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_pre
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key, from_json_value, to_json_value
 from quorate.common.duration import Duration, to_seconds
+from quorate.common.retry_policy import RetryPolicy
 from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import ClientClosed, LockLost, QuorateError
 from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
@@ -119,40 +119,6 @@ def delete_job_op(job: KeyValue) -> RequestOp:
     return RequestOp(request_delete_range=DeleteRangeRequest(key=job.key))
 
 
-@dataclass(frozen=True, slots=True)
-class RetryPolicy:
-    """How often and when a failed job is retried. The fields are the arguments of `AsyncClient.queue`."""
-
-    attempts: int
-    retry_after: float
-    retry_backoff: float
-    retry_backoff_max: float
-    retry_jitter: bool
-
-    def __post_init__(self) -> None:
-        if self.attempts < 1:
-            raise ValueError(f"attempts={self.attempts!r}: expected at least 1 attempt")
-        for name in "retry_after", "retry_backoff", "retry_backoff_max":
-            if not isinstance(seconds := getattr(self, name), int | float) or not 0 <= seconds < inf:
-                raise ValueError(f"{name}={seconds!r}: expected seconds or a timedelta, at least 0")
-        if self.retry_after and self.retry_backoff:
-            raise ValueError("pass either retry_after for a fixed delay, or retry_backoff for a growing one")
-        if self.retry_backoff > self.retry_backoff_max:
-            raise ValueError(
-                f"retry_backoff={self.retry_backoff!r} is above retry_backoff_max={self.retry_backoff_max!r}: "
-                "pass a higher retry_backoff_max"
-            )
-
-    def delay_s(self, failures: int, random: RandomSource) -> float:
-        """Return the delay after a job's latest failure. The job stores the count, so a crash does not reset it."""
-        if not self.retry_backoff:
-            return self.retry_after
-        doublings = min(max(failures - 1, 0), 1000)  # a higher power would overflow
-        delay_s = min(self.retry_backoff * 2.0**doublings, self.retry_backoff_max)
-        # The jitter leaves half of the delay, so that a job cannot use up its attempts early by chance.
-        return delay_s * random.randrange(500, 1001) / 1000 if self.retry_jitter else delay_s
-
-
 class QueuePolicy:
     """The key layout and retry policy of one job queue."""
 
@@ -179,9 +145,8 @@ class QueuePolicy:
     def fail_job_op(self, job: KeyValue, error: str) -> RequestOp:
         """Return an operation that requeues a failed job, or makes it a dead letter if it has no attempts left."""
         record = replace(JobRecord.decode(job.value), error=error[:MAX_ERROR_LENGTH])
-        if record.attempts >= self._retries.attempts:
+        if (delay_s := self._retries.delay_s(record.attempts, self._random)) is None:
             return move_job_op(job, self.dead_key(job_id_of(job)), record)
-        delay_s = self._retries.delay_s(record.attempts, self._random)
         return move_job_op(job, self.waiting_key(job_id_of(job), delay_s), record)
 
 

@@ -46,7 +46,6 @@ from quorate.client.recipes.job import (
     Job,
     JobRecord,
     QueuePolicy,
-    RetryPolicy,
     compare_unchanged,
     delete_job_op,
     job_id_of,
@@ -65,6 +64,7 @@ from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import decode_key, encode_key, prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
 from quorate.common.duration import Duration, to_seconds
+from quorate.common.retry_policy import RetryPolicy
 from quorate.errors import Conflict, OutcomeUnknown, QuorateError, Refused
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RequestOp, TxnRequest
 

@@ -186,6 +186,8 @@ class ShardNodeStatus(msgspec.Struct, frozen=True):
     """Why the node cannot take a new replica, such as "is not a voter yet"."""
     is_handing_off: bool = False
     """Whether the node still holds eventually consistent objects for slots that it no longer replicates."""
+    running_attempts: int = 0
+    """The number of activities and outbound HTTP requests that the node is running."""
 
 
 class ReshardStatus(msgspec.Struct, frozen=True):
@@ -575,6 +577,8 @@ class ChangeResponse(msgspec.Struct, frozen=True):
     """For `/members` and `/transfer`, the quorum without and with the change."""
     replicas_to_drain: int = 0
     """If positive, the removal must be repeated once this many replicas have moved off the node."""
+    attempts_to_drain: int = 0
+    """If positive, the removal must be repeated every few seconds until the node's running activities have ended."""
     leader: int | None = None
     """The group's leader, if the request must be sent there instead."""
     leader_admin: str | None = None

@@ -157,6 +157,11 @@ class ClusterApi:
         result = await self._request_change(change)
         while result.replicas_to_drain and await self._wait_for_drain(change.node):
             result = await self._request_change(change)
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + DRAIN_TIMEOUT_S
+        while result.attempts_to_drain and loop.time() < deadline_s:
+            await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
+            result = await self._request_change(change)
         if result.rejection is not None:
             is_dangerous = result.rejection == result.verdict.danger
             code = (

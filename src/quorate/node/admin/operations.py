@@ -16,6 +16,7 @@ reconfigure afterwards, and `GET /members` shows their progress.
 
 A request to remove a node that holds replicas of shards only starts to drain it, and the response counts them in
 `replicas_to_drain`. The caller repeats the request until the node is removed, so the safety check is always current.
+The removal then waits in the same way for the activities that the node is running (`attempts_to_drain`).
 """
 
 from __future__ import annotations
@@ -116,6 +117,8 @@ class MembershipChangeResult(NamedTuple):
     """If positive, the removal must be repeated once this many replicas have moved off the node."""
     may_lose_writes: bool = False
     """Whether the verdict's danger includes the loss of writes to eventually consistent objects."""
+    attempts_to_drain: int = 0
+    """If positive, the removal must be repeated every few seconds until the node's running activities have ended."""
 
 
 class AdminOperations:
@@ -192,7 +195,14 @@ class AdminOperations:
         status = HTTPStatus.SERVICE_UNAVAILABLE if result.is_outcome_unknown else HTTPStatus.OK
         done = result.rejection is None and not request.dry_run
         return _change_response(
-            result.verdict, done, result.version, result.lines, result.rejection, status, result.replicas_to_drain
+            result.verdict,
+            done,
+            result.version,
+            result.lines,
+            result.rejection,
+            status,
+            result.replicas_to_drain,
+            result.attempts_to_drain,
         )
 
     async def change_membership(
@@ -246,6 +256,10 @@ class AdminOperations:
         if rejection is None and isinstance(change, Remove) and self._members.shards_to_drain(change.node):
             return await self._drain_before_removal(change.node, verdict, dry_run)
         version, is_outcome_unknown = self._members.version, False
+        is_removal = rejection is None and isinstance(change, Remove) and not dry_run
+        if is_removal and (count := await self._service_operations.drain_attempts(change.node)):
+            rejection = f"node {change.node} is still running {count} activities: repeat the request to remove it"
+            return MembershipChangeResult(verdict, version, lines, rejection, False, attempts_to_drain=count)
         if rejection is None and not dry_run:
             try:
                 outcome = await frontend.submit(change)
@@ -646,6 +660,7 @@ def _change_response(
     problem: str | None,
     status: HTTPStatus,
     replicas_to_drain: int = 0,
+    attempts_to_drain: int = 0,
 ) -> Response:
     response = ChangeResponse(
         done=done,
@@ -657,6 +672,7 @@ def _change_response(
         before=verdict.before,
         after=verdict.after,
         replicas_to_drain=replicas_to_drain,
+        attempts_to_drain=attempts_to_drain,
     )
     return json_response(response, status)
 

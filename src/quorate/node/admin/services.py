@@ -43,6 +43,7 @@ from quorate.node.replication.messages import LedShard, ServiceQuery, ServiceRep
 from quorate.node.runtime import NodeRuntime
 from quorate.node.security.cluster_listeners import ClusterListeners
 from quorate.node.sharding.hosted_router import HostedRouter
+from quorate.node.sharding.operations import SHARDED_SERVICE
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import CreateGroup, DropGroup
 from quorate.services.membership.directory import GroupRecord
@@ -50,6 +51,8 @@ from quorate.services.membership.frontend import ChangeRejectedError, ClusterFro
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
 
+DRAIN_POLL_INTERVAL_S: Final = 0.5
+DRAIN_REPORT_TIMEOUT_S: Final = 3.0
 REPORT_TIMEOUT_S: Final = 1.0
 """How long a listing waits for the members. A check before enabling waits longer, because it imports the service."""
 SUCCESSOR_SEARCH_INTERVAL_MS: Final = 2_000
@@ -108,6 +111,7 @@ class ServiceOperations:
         self._group_manager = group_manager
         self._routers = routers
         self._catalog = catalog
+        self._is_drained: dict[NodeId, bool] = {}
         self._leader_placement = leader_placement
         self._leader_transfer = leader_transfer
         self._cluster_listeners = cluster_listeners
@@ -307,18 +311,48 @@ class ServiceOperations:
     ) -> dict[NodeId, ServiceReport | None]:
         """Return the report of each member, or None for a member that cannot be asked or does not respond in time."""
         query = ServiceQuery(self.queries.next_id(), check, directory_version)
-
-        async def ask(member: NodeId) -> ServiceReport | None:
-            if member == self._config.node:
-                return await self._build_report(query)
-            return await self.queries.exchange(member, query.query_id, partial(self._send, member, query), timeout_s)
-
         store = self._members
         # A service that is being enabled starts on the core nodes.
         members = sorted(
             store.core_members if check else {*store.members, *(store.leaving if directory_version else ())}
         )
-        return dict(zip(members, await asyncio.gather(*map(ask, members)), strict=True))
+        return dict(
+            zip(
+                members, await asyncio.gather(*[self._ask(member, query, timeout_s) for member in members]), strict=True
+            )
+        )
+
+    async def _ask(self, member: NodeId, query: ServiceQuery, timeout_s: float) -> ServiceReport | None:
+        if member == self._config.node:
+            return await self._build_report(query)
+        return await self.queries.exchange(member, query.query_id, partial(self._send, member, query), timeout_s)
+
+    async def drain_attempts(self, member: NodeId) -> int:
+        """Pause the activities of a member that is about to leave, and return the number that are still running.
+
+        Repeat the call until it returns 0, which it also does if the member does not respond.
+        """
+        if not self._members.directory.groups_of(SHARDED_SERVICE):
+            return 0
+        query = ServiceQuery(self.queries.next_id(), "", pause_side_effects=True)
+        report = await self._ask(member, query, DRAIN_REPORT_TIMEOUT_S)
+        return 0 if report is None else report.running_attempts
+
+    def poll_drain(self, member: NodeId) -> bool:
+        """Repeat `drain_attempts` in the background, and return whether it has just found no running attempt."""
+        if not self._members.directory.groups_of(SHARDED_SERVICE):
+            return True
+
+        async def poll() -> None:
+            if not await self.drain_attempts(member):
+                self._is_drained[member] = True
+            await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
+            del self._is_drained[member]
+
+        if member not in self._is_drained:
+            self._is_drained[member] = False
+            self._runtime.spawn(poll(), "drain")
+        return self._is_drained[member]
 
     async def on_message(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:
         """Respond to a member's query, or deliver a member's report to the request that waits for it."""
@@ -329,6 +363,9 @@ class ServiceOperations:
 
     async def _build_report(self, query: ServiceQuery) -> ServiceReport:
         problem = await self._catalog.hosting_problem(query.check) if query.check else None
+        if query.pause_side_effects:
+            for hosted in self._routers.values():
+                hosted.pause_side_effects()
         groups = self._group_manager.sorted_groups()
         routers = [router for router in self._routers.values() if router.shard_map().version]
         serving = [g.group_id for g in groups if g.opened.is_set() and g.leadership.leader is not None]
@@ -347,6 +384,7 @@ class ServiceOperations:
             next(filter(None, (router.eventual_report() for router in self._routers.values())), None),
             bool(self._routers),
             replicas=self._group_manager.describe_replicas(query.directory_version),
+            running_attempts=sum(hosted.router.stats().get("running_attempts", 0) for hosted in self._routers.values()),
         )
 
     def _shard_stats(self, group: ReplicatedGroup, shard: ShardId) -> dict[str, int]:

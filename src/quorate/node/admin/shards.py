@@ -156,6 +156,8 @@ class ShardRoutes:
             if report is not None and (eventual := report.eventual) is not None:
                 is_about_to_start = eventual.shard_count > 0 and not member.replica_count
                 member = replace(member, is_handing_off=eventual.handoff_slots > 0 or is_about_to_start)
+            if report is not None:
+                member = replace(member, running_attempts=report.running_attempts)
             obstacle = unavailable_reason(store, health, member.node) if store.shard_map else None
             return replace(member, is_reachable=report is not None, obstacle=obstacle)
 

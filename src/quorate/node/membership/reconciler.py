@@ -80,6 +80,7 @@ class MembershipReconciler:
         connected_incarnation: Callable[[NodeId], str | None],
         newest_membership_version: Callable[[], int],
         runs_groups: Callable[[NodeId, Collection[int]], bool],
+        poll_drain: Callable[[NodeId], bool],
         metrics: NodeMetrics,
     ) -> None:
         self._driver = driver
@@ -97,6 +98,8 @@ class MembershipReconciler:
         self._newest_membership_version = newest_membership_version
         """Returns the newest membership version that any peer has reported."""
         self._runs_groups = runs_groups
+        self._poll_drain = poll_drain
+        """Pauses a member's activities, and returns whether the running ones have ended."""
         self._metrics = metrics
         self._next_step_ms = 0
         self._submitted_at_ms: dict[bytes, int] = {}
@@ -183,6 +186,8 @@ class MembershipReconciler:
                 self._submit(self._build_form_command(), now_ms)
             return
         command = self._store.next_automatic_command(self._has_all_replicas)
+        if isinstance(command, Swap) and not self._poll_drain(self._store.members[command.node].replaces):
+            return
         if command is not None:
             self._submit(command, now_ms)
 

@@ -253,6 +253,8 @@ class ServiceQuery(Message, frozen=True, array_like=True, tag="ServiceQuery", gc
     """The name of a service that the operator is about to enable, or empty."""
     directory_version: int = 0
     """If this is not 0, it asks for `ServiceReport.replicas` as of at least this version of the directory."""
+    pause_side_effects: bool = False
+    """Asks the member to start no activities for a while, because it is about to be removed."""
 
 
 class ReplicaReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -317,6 +319,8 @@ class ServiceReport(Message, frozen=True, array_like=True, tag="ServiceReport", 
     """False if the sender does not run the objects service, for example because its configuration names no code."""
     replicas: tuple[ReplicaReport, ...] | None = None
     """None unless the query asked for the replicas of shards, and the sender has followed its directory version."""
+    running_attempts: int = 0
+    """The attempts of activities and outbound requests whose outcomes the sender has not logged yet."""
 
 
 class ShardReport(Message, frozen=True, array_like=True, tag="ShardReport", gc=False):

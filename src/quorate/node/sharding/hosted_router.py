@@ -39,6 +39,7 @@ from quorate.services.sharded import ShardedService
 _log = logging.getLogger(__name__)
 
 IDLE_TICK_INTERVAL_MS: Final = 250
+SIDE_EFFECT_PAUSE_MS: Final = 10_000
 CONGESTED_BYTES: Final = 1 << 20
 SHARD_WAIT_ELECTION_TIMEOUTS: Final = 3
 """How long the listener waits for its replicas if there are several shards. It is enough for an ordinary election."""
@@ -81,6 +82,7 @@ class HostedRouter:
         self.local_log: Final = local_log
         self.is_open = False
         """Whether the listener serves clients."""
+        self._paused_until_ms: int | None = None
         self._environment = environment
         self._shard_map = ShardMap({FIRST_SHARD: group_id})
         self._replicas: dict[ShardId, tuple[NodeId, ...]] = {}
@@ -186,6 +188,10 @@ class HostedRouter:
             eventual=self.router.describe_eventual(),
         )
 
+    def pause_side_effects(self) -> None:
+        """Keep the router from starting activities. The pause expires, in case the removal is abandoned."""
+        self._paused_until_ms = self.now_ms() + SIDE_EFFECT_PAUSE_MS
+
     def eventual_report(self) -> EventualReport | None:
         """Return the state of eventual replication, or None if the router has no such classes or data."""
         if (eventual := self.router.describe_eventual()) is None:
@@ -234,6 +240,9 @@ class HostedRouter:
 
     def is_leaving(self) -> bool:
         return self._environment.admission.is_leaving()
+
+    def is_about_to_leave(self) -> bool:
+        return self._paused_until_ms is not None and (self.now_ms() < self._paused_until_ms or self.is_leaving())
 
     def exclusion_reason(self) -> str | None:
         return self._environment.admission.exclusion_reason()

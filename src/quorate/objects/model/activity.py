@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast, overload
 
 from quorate.common.duration import Duration, to_seconds
+from quorate.common.retry_policy import DEFAULT_ATTEMPTS, DEFAULT_BACKOFF, Backoff, RetryPolicy
 from quorate.objects.model.base import (
     ACTIVITY_ATTR,
     ACTIVITY_NAME_ATTR,
@@ -67,7 +68,12 @@ def activity(function: F, /) -> F: ...
 
 @overload
 def activity(
-    *, name: str | None = None, attempts: int | None = 5, timeout: Duration = 30, concurrency: int = 16
+    *,
+    name: str | None = None,
+    attempts: int | None = DEFAULT_ATTEMPTS,
+    backoff: Backoff = DEFAULT_BACKOFF,
+    timeout: Duration = 30,
+    concurrency: int = 16,
 ) -> Callable[[F], F]: ...
 
 
@@ -76,7 +82,8 @@ def activity(
     /,
     *,
     name: str | None = None,
-    attempts: int | None = 5,
+    attempts: int | None = DEFAULT_ATTEMPTS,
+    backoff: Backoff = DEFAULT_BACKOFF,
     timeout: Duration = 30,
     concurrency: int = 16,
 ) -> F | Callable[[F], F]:
@@ -86,14 +93,15 @@ def activity(
     the method's commit, in another process than the methods. It may run more than once, so make it idempotent.
 
     An `ObjectError` is a final failure, and declares that the attempt had no effect. Any other exception, a timeout or
-    a crash causes a retry, with a delay that doubles from one second to one hour.
+    a crash causes a retry.
 
     Args:
         function: A function with annotated parameters. Its arguments and its result must be encodable as JSON, and the
             result is limited to 1 MiB.
         name: The name under which tasks store the activity, such as `"billing.charge"`. It must be unique in the served
             code. The default is the function's name.
-        attempts: The maximum number of attempts, including the first. `None` retries without limit.
+        attempts: The maximum number of attempts, including the first, 5 by default. `None` retries without limit.
+        backoff: The delays between attempts. By default, they double from one second to one hour, with jitter.
         timeout: Seconds or a `timedelta` that one attempt may take, up to seven days.
         concurrency: The maximum number of attempts that run at the same time on one node, up to 256.
 
@@ -101,7 +109,7 @@ def activity(
         A function that a test or another activity can call. In a method or transaction, a call raises `TypeError`.
 
     Raises:
-        TypeError: The function is a generator, a method or a transaction.
+        TypeError: The function is a generator, a method or a transaction, or `backoff` is not a `quorate.Backoff`.
         ValueError: An option is out of range.
 
     Example:
@@ -114,8 +122,7 @@ def activity(
     timeout_s = to_seconds(timeout)
     if name is not None and not (isinstance(name, str) and re.fullmatch(r"[\w.:-]{1,200}", name)):
         raise ValueError(f"activity(name={name!r}): expected 1 to 200 letters, digits and characters of `_.:-`")
-    if attempts is not None and (type(attempts) is not int or not 1 <= attempts < 1 << 31):
-        raise ValueError(f"activity(attempts={attempts!r}): expected an integer of at least 1, or None for no limit")
+    RetryPolicy(attempts, backoff)  # validates both
     if not isinstance(timeout_s, int | float) or not 0 < timeout_s <= MAX_TIMEOUT_S:
         raise ValueError(f"activity(timeout={timeout!r}): expected more than 0 and at most {MAX_TIMEOUT_S} seconds")
     if type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY:
@@ -125,7 +132,7 @@ def activity(
         _check_function(function)
         function = _refuse_in_object_code(function)
         setattr(function, ACTIVITY_NAME_ATTR, name or function.__name__)
-        setattr(function, ACTIVITY_ATTR, ActivityOptions(attempts, float(timeout_s), concurrency))
+        setattr(function, ACTIVITY_ATTR, ActivityOptions(attempts, float(timeout_s), concurrency, backoff))
         return function
 
     return mark if function is None else mark(function)

@@ -9,8 +9,9 @@ import inspect
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import count
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -89,6 +90,8 @@ class PendingTask:
     """The method, transaction or activity to run."""
     at: datetime | None = None
     """The due time, if it was given instead of a delay."""
+    number: int = field(default_factory=count().__next__, compare=False)
+    """Orders the tasks that a transaction and its objects schedule."""
 
     def due_ms(self, now_ms: int) -> int:
         """Return the Unix time before which the task must not run."""

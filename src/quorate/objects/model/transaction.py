@@ -303,7 +303,8 @@ class Transaction:
 
     def collect_tasks(self) -> list[PendingTask]:
         """Return the tasks that the transaction and its objects scheduled. The worker calls this, not user code."""
-        return self._pending_tasks + [task for tracked in self._tracked.values() for task in tracked.take_tasks()]
+        tasks = self._pending_tasks + [task for tracked in self._tracked.values() for task in tracked.take_tasks()]
+        return sorted(tasks, key=lambda task: task.number) if tasks else tasks
 
 
 class _TrackedObject:

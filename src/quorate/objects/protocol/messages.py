@@ -27,6 +27,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from quorate.common.retry_policy import DEFAULT_BACKOFF, Backoff
 from quorate.common.security.outbound_policy import OutboundPolicy
 
 
@@ -115,6 +116,7 @@ class ActivityOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
     attempts: int | None
     timeout_s: float
     concurrency: int
+    backoff: Backoff = DEFAULT_BACKOFF
 
 
 class Callback(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -199,6 +201,10 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_orphan: bool = False
     """Whether the object that receives the callback was deleted, which makes the callback a dead letter."""
     trace: TraceContext | None = None
+    is_detached: bool = False
+    """Whether this run of a cron task has failed or was cancelled, so that it no longer continues the schedule."""
+    cron_start_ms: int = 0
+    """The delay or future time that was declared with `cron`. It only serves to recognize an unchanged declaration."""
 
     def argument_bytes(self) -> int:
         """Return the size of the user's data in this task and its callbacks."""
@@ -393,6 +399,8 @@ class RunActivity(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="R
     needs_result: bool
     """Whether a callback receives the result. Otherwise, it is discarded."""
     trace: TraceContext | None = None
+    is_isolated: bool = False
+    """Whether the attempt needs a process of its own. See `services.objects.workers.activity_pool`."""
 
 
 ActivityWork: TypeAlias = RunActivity | OutboundRequest
@@ -415,6 +423,8 @@ class ActivityResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """Whether task lists must omit the result."""
     trace: TraceContext | None = None
     """The context of the attempt's span, which becomes the parent of the callback."""
+    has_crashed: bool = False
+    """Whether the process ended during the attempt."""
 
 
 def timeout_result(work: ActivityWork, *, is_stuck: bool) -> ActivityResult:

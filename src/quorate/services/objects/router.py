@@ -542,6 +542,8 @@ class ObjectsRouter:
         return self._worker.catalogue is None or self._worker.is_failing()
 
     def can_lead(self) -> bool:
+        if self._context.host.is_about_to_leave():
+            return False
         return self.catalogue is not None and not self._worker.is_failing()
 
     def stats(self) -> dict[str, int]:
@@ -549,6 +551,7 @@ class ObjectsRouter:
         return {
             "in_flight": self._forwarder.pending_count(),
             "running_requests": self._worker.in_flight_count(),
+            "running_attempts": self._activities.running_count,
             "watches": self.watches.watcher_count,
             "code_hash": 0 if catalogue is None else int(catalogue.digest[:8], 16),
             "workers_failing": int(self._worker.is_failing()),

@@ -122,9 +122,7 @@ class ShardFrontend:
         self.has_caught_up = False
         """Whether the replica has applied everything that was committed before it started."""
         self._transfer_at_ms = 0
-        """The time at which this node transfers its leadership if calls are waiting and its code is still not
-        loaded.
-        """
+        """The time at which this node transfers its leadership if it still cannot run the waiting work."""
         self._forwarded: dict[str, QueuedCall] = {}
         """The transactions and deletions that were forwarded to this replica, by request id."""
         self._tasks: Final = BackgroundTasks()
@@ -340,13 +338,15 @@ class ShardFrontend:
         self._backfill.tick()
         has_pending_calls = self.call_queues.pending_count() or self._forwarded
         has_code = self.context.worker.catalogue is not None and not self.context.worker.is_failing()
-        if has_code or not self.call_queues.is_leader() or not has_pending_calls:
+        lacks_code = not has_code and has_pending_calls
+        holds_up_activities = self.store.tasks.index.outbound_count and self.context.host.is_about_to_leave()
+        if not (lacks_code or holds_up_activities) or not self.call_queues.is_leader():
             self._transfer_at_ms = now_ms + CODE_LOAD_GRACE_MS
         elif now_ms >= self._transfer_at_ms:
-            # This node has just started, or its code cannot be loaded. A node that is accepting calls has loaded the
-            # code.
+            # Without code, this node has just started or cannot load it. A node that is accepting calls has loaded it.
             self._transfer_at_ms = now_ms + 5 * CODE_LOAD_GRACE_MS
-            self.group.transfer_leadership("the code for its objects is not loaded")
+            reason = "the code for its objects is not loaded" if lacks_code else "it is about to be removed"
+            self.group.transfer_leadership(reason)
 
     def data_browser(self) -> None:
         """Return None, because the router's browser covers all shards."""

@@ -70,7 +70,7 @@ def test_a_waiting_worker_gets_the_next_job(client: quorate.Client, address: str
 
 
 def test_failing_job_is_retried_and_then_dead_lettered(client: quorate.Client) -> None:
-    jobs = client.queue("failing", attempts=2)
+    jobs = client.queue("failing", attempts=2, backoff=quorate.Backoff(0))
     jobs.put("broken")
     jobs.put("next")
     for attempt in 1, 2:
@@ -125,7 +125,7 @@ class Unprintable(Exception):
     ids=["exit", "cancelled", "not-utf8", "unprintable"],
 )
 def test_poison_job_becomes_a_dead_letter(client: quorate.Client, error: BaseException, text: str) -> None:
-    jobs = client.queue(f"poison {text}", attempts=2)
+    jobs = client.queue(f"poison {text}", attempts=2, backoff=quorate.Backoff(0))
     jobs.put("poison")
     for attempt in 1, 2:
         with pytest.raises(type(error)), jobs.get(timeout=TIMEOUT_S) as job:
@@ -136,7 +136,7 @@ def test_poison_job_becomes_a_dead_letter(client: quorate.Client, error: BaseExc
 
 async def time_out_a_job(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
-        jobs = client.queue("timed out", attempts=2)
+        jobs = client.queue("timed out", attempts=2, backoff=quorate.Backoff(0))
         await jobs.put("hangs")
         for attempt in 1, 2:
             job = await jobs.get(timeout=TIMEOUT_S)
@@ -169,7 +169,7 @@ def test_unusual_stored_job_does_not_block_the_queue(client: quorate.Client, sto
 def test_delays_use_wall_clock(address: str) -> None:
     now_s = 1_700_000_000.0
     with quorate.Client(address, wall_clock=lambda: now_s) as client:
-        jobs = client.queue("delayed", retry_after=60)
+        jobs = client.queue("delayed", backoff=quorate.Backoff(60, jitter=False))
         jobs.put("in an hour", delay=3600)
         jobs.put("now")
         with pytest.raises(ZeroDivisionError), jobs.get(timeout=0) as job:

@@ -13,7 +13,7 @@ import pytest
 
 import quorate
 from quorate.client.etcd.errors import NotExecuted
-from quorate.client.recipes.job import RetryPolicy
+from quorate.common.retry_policy import Backoff, RetryPolicy
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.lost_responses import drop_responses
@@ -125,13 +125,13 @@ def test_backoff_doubles_up_to_its_cap_and_continues_after_a_crash(address: str)
     with quorate.Client(address, wall_clock=wall_clock) as client:
         client.queue("backoff").put("fragile")
         for delay_s, crashes in (10, False), (20, True), (30, False):
-            jobs = client.queue("backoff", retry_backoff=10, retry_backoff_max=30, retry_jitter=False)
+            jobs = client.queue("backoff", backoff=Backoff(10, 30, jitter=False))
             job = jobs.get(timeout=TIMEOUT_S)
             if crashes:
                 asyncio.run(revoke_session(address, job._wrapped._session.lease))
                 other = quorate.Client(address, wall_clock=wall_clock)
                 with other, pytest.raises(quorate.QueueEmpty):
-                    other.queue("backoff", retry_backoff=10, retry_jitter=False).get(timeout=0)
+                    other.queue("backoff", backoff=Backoff(10, jitter=False)).get(timeout=0)
             else:
                 with pytest.raises(OSError, match="down"), job:
                     raise OSError("down")
@@ -150,8 +150,8 @@ def test_delay_can_be_a_timedelta(address: str) -> None:
 def test_retry_delays_and_dedup_window_can_be_timedeltas(address: str) -> None:
     minute = timedelta(minutes=1)
     with quorate.Client(address, wall_clock=lambda: 1_700_000_000) as client:
-        fixed = client.queue("fixed", retry_after=minute)
-        growing = client.queue("growing", retry_backoff=minute, retry_backoff_max=2 * minute, retry_jitter=False)
+        fixed = client.queue("fixed", backoff=Backoff(minute, minute, jitter=False))
+        growing = client.queue("growing", backoff=Backoff(minute, 2 * minute, jitter=False))
         for name, jobs in ("fixed", fixed), ("growing", growing):
             jobs.put("fragile", dedup_id="once", dedup_window=minute)
             with pytest.raises(OSError, match="down"), jobs.get(timeout=TIMEOUT_S):
@@ -160,14 +160,22 @@ def test_retry_delays_and_dedup_window_can_be_timedeltas(address: str) -> None:
 
 
 def test_jitter_stays_between_half_and_all_of_the_backoff() -> None:
-    policy, random = RetryPolicy(5, 0, 1, 600, True), Random(1)
-    delays = [policy.delay_s(10**6, random) for _ in range(100)]
+    policy, random = RetryPolicy(None, Backoff(1, 600)), Random(1)
+    delays = [policy.delay_s(10**6, random) or 0 for _ in range(100)]
     assert 300 <= min(delays) < 350 and 550 < max(delays) <= 600
-    with pytest.raises(ValueError, match="either retry_after"):
-        RetryPolicy(5, 1, 1, 600, True)
+
+
+def test_failed_jobs_back_off_with_jitter_by_default(address: str) -> None:
+    with quorate.Client(address, wall_clock=lambda: 1_700_000_000) as client:
+        jobs = client.queue("default")
+        for _ in jobs.put_many(range(6)):
+            with pytest.raises(OSError, match="down"), jobs.get(timeout=TIMEOUT_S):
+                raise OSError("down")
+        delays_ms = {int(job.key.split("/")[4]) % 10_000 for job in client.scan("quorate/queues/default/later/")}
+        assert 500 <= min(delays_ms) < max(delays_ms) <= 1000
 
 
 def test_backoff_above_its_cap_is_rejected() -> None:
     """Celery silently shortens such a backoff to ten minutes (hypothesis/lms#5511)."""
-    with quorate.Client() as client, pytest.raises(ValueError, match="above retry_backoff_max=600"):
-        client.queue("hourly", retry_backoff=3600)
+    with pytest.raises(ValueError, match="above maximum=3600"):
+        Backoff(timedelta(days=1))

@@ -620,14 +620,20 @@ class CallQueues:
             self._wait_for_release(batch.queue, aborted.key)
         elif aborted.reason is AbortReason.WRONG_SHARD and self._owns(batch.queue):
             # The object is still here, but a task that the batch completes may have moved away.
-            tasks = [queued for queued in batch.calls if queued.task_id]
-            batch.calls = [queued for queued in batch.calls if not queued.task_id]
             self.retry_batch(batch, immediately=False)
-            for queued in tasks:
-                self._respond(queued, wrong_shard(False))
+            self._refuse_waiting_tasks(batch.queue, wrong_shard(False))
             return
         # A fence stays until the worker has learned of the retirement, or the attempt is cancelled.
         self.retry_batch(batch, immediately=aborted.reason is not AbortReason.RETIRED_SCHEMA)
+
+    def _refuse_waiting_tasks(self, queue: _ObjectQueue, refusal: RequestResult) -> None:
+        """Return all of a queue's tasks to the scheduler, so that none overtakes an earlier one that was refused."""
+        entries, queue.waiting = queue.waiting, deque()
+        for entry in entries:
+            if isinstance(entry, QueuedCall) and entry.task_id:
+                self._respond(entry, refusal)
+            else:
+                queue.waiting.append(entry)
 
     def _reject_if_too_old(self, queued: QueuedCall, key: bytes) -> bool:
         if queued.result_key != key:
@@ -643,6 +649,7 @@ class CallQueues:
         else:
             for queued in batch.calls:
                 self._respond(queued, not_logged(reason, queued.is_retry))
+            self._refuse_waiting_tasks(batch.queue, not_logged(reason, False))
             self._finish_batch(batch)
 
     def _reject_batch(self, batch: _Batch, rejection: RequestResult) -> None:

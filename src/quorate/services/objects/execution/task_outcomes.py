@@ -14,14 +14,15 @@ import msgspec
 from msgspec.structs import replace
 
 from quorate.common.cron import CronSchedule
+from quorate.common.retry_policy import Backoff, RetryPolicy
+from quorate.common.runtime.random_source import RandomSource
 from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, Callback, Problem, TaskSpec
 from quorate.objects.protocol.task_info import TaskFailure, redact_url
 from quorate.services.objects.store.commands import AttemptFailure, Postpone, StoredTask, Task
 
 _log = logging.getLogger(__name__)
 
-INITIAL_BACKOFF_MS: Final = 1_000
-MAX_BACKOFF_MS: Final = 3_600_000
+TASK_BACKOFF: Final = Backoff(jitter=False)
 MAX_ATTEMPTS: Final = 37
 """The limit for calls, transactions and HTTP requests. With the backoff above, they are retried for about a day."""
 MAX_ERROR_CHARS: Final = 500
@@ -50,7 +51,8 @@ def record_failure(
     task: StoredTask,
     problem: Problem,
     now_ms: int,
-    max_attempts: int | None,
+    retries: RetryPolicy,
+    random: RandomSource,
     *,
     outcome_unknown: bool = False,
     is_secret: bool = False,
@@ -58,14 +60,13 @@ def record_failure(
     """Log a failed attempt, and return the command that retries or ends its task. Clients can read the problem."""
     spec, attempts, is_unknown = task.spec, task.attempts + 1, task.outcome_unknown or outcome_unknown
     error, target = f"{problem.name}: {problem.message}"[:MAX_ERROR_CHARS], redact_url(spec.url)
-    delay_ms = min(INITIAL_BACKOFF_MS << min(task.attempts, 32), MAX_BACKOFF_MS)
+    delay_s = retries.delay_s(attempts, random)
+    delay_ms = int(1000 * (delay_s or 0))
     retry = Postpone(key.decode(), now_ms + delay_ms, True, AttemptFailure(error, now_ms), task.attempt_id, is_unknown)
-    if (max_attempts is None or attempts < max_attempts) and retry.due_ms < _next_run_ms(spec, now_ms):
+    if delay_s is not None and retry.due_ms < _next_run_ms(spec, now_ms):
         _log.info("task %s will be retried in %d s: %s", target, delay_ms // 1000, error)
         return retry
-    if spec.on_error is None and spec.cron:
-        _log.error("giving up on this run of the cron task %s: %s", target, error)
-    elif spec.on_error is None:
+    if spec.on_error is None:
         _log.error("giving up on task %s, which becomes dead letter %s: %s", target, key.decode(), error)
     elif is_unknown:
         _log.warning("task %s has failed with an unknown outcome, which its callback is told: %s", target, error)
@@ -93,7 +94,7 @@ def _successors(
             min(spec.due_ms, now_ms), callback.path, body, headers, schema=callback.schema, trace=spec.trace
         )
         successors.append(Task(replace(call, callback_of=redact_url(spec.url)), task.origin, predecessor=key))
-    if spec.cron:
+    if spec.cron and not spec.is_detached:
         next_run = replace(spec, due_ms=_next_run_ms(spec, now_ms), trace=spec.trace and spec.trace.as_link())
         successors.append(Task(next_run, task.origin, 0, task.slot, task.role, predecessor=key))
     return tuple(successors)
@@ -101,7 +102,7 @@ def _successors(
 
 def _next_run_ms(spec: TaskSpec, now_ms: int) -> int:
     """Return the next time of a cron task. Skipping the times before `now_ms` coalesces the runs that were missed."""
-    if not spec.cron:
+    if not spec.cron or spec.is_detached:
         return _NEVER_MS
     try:
         return CronSchedule(spec.cron, spec.timezone).next_after_ms(max(now_ms, spec.due_ms))

@@ -287,6 +287,7 @@ class TaskStatus(enum.IntEnum):
     FAILED = 2
     """The call failed in a way that leaves the task pending, or the task that was looked for is a dead letter."""
     RETRY = 3
+    """The call must be sent again, or the task that was looked for will not run at its marker's position."""
     WRONG_SHARD = 4
 
 

@@ -182,6 +182,12 @@ class StoredTask(Task, frozen=True, array_like=True, gc=False):
     """Identifies the attempt with side effects that has started and not ended, or is 0. See `tasks.activity_runner`."""
     outcome_unknown: bool = False
     """Whether an earlier attempt may have taken effect."""
+    needs_isolation: bool = False
+    """Whether an attempt was in a process that crashed or got stuck. The task may be the cause or a victim."""
+    kept_position_ms: int | None = None
+    """The `position_ms` of a task that was postponed without an error."""
+    is_cancelled: bool = False
+    """Whether the row remains only until its running attempt ends (see `task_table`)."""
 
 
 class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -287,6 +293,7 @@ class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     """If there are any, they replace the task, which has failed permanently."""
     slot: Slot | None = None
     """The task's slot, if the sender must be able to tell a task that has moved from one that is gone."""
+    needs_isolation: bool = False
 
 
 class StartAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):

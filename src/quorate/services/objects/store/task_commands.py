@@ -16,13 +16,14 @@ from quorate.services.objects.store.commands import (
 from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult, State, with_placed_tasks
 from quorate.services.objects.store.task_index import (
     is_dead_letter,
+    position_ms,
     task_slot,
 )
 
 
 def _find_owned_task(store: State, command: Postpone | StartAttempt) -> StoredTask | Aborted:
     key, ownership = command.task_id.encode(), store.ownership
-    task = store.tasks.get_pending(key)
+    task = store.tasks.get_unfinished(key)
     slot = command.slot if task is None else task_slot(task)
     if slot is not None and not ownership.owns(slot):
         return Aborted(AbortReason.WRONG_SHARD, key, slot)
@@ -36,7 +37,8 @@ def start_attempt(store: State, command: StartAttempt) -> ApplyResult:
         return task
     if task.attempt_id != command.attempt_id:
         is_unchanged = not task.attempt_id and store.tasks.revision_of(key) == command.revision
-        if not is_unchanged or store.outbound_paused or store.locks.is_task_locked(task):
+        must_wait = store.locks.is_task_locked(task) or store.tasks.is_other_run_active(key, task)
+        if not is_unchanged or store.outbound_paused or must_wait:
             return Aborted(AbortReason.TASK_NOT_PENDING, key)
     return _update_task(store, key, msgspec.structs.replace(task, attempt_id=command.attempt_id))
 
@@ -47,8 +49,10 @@ def postpone(store: State, command: Postpone) -> ApplyResult:
         return task
     if task.attempt_id != command.attempt_id:
         return Aborted(AbortReason.TASK_NOT_PENDING, key)
-    if command.successors:
-        return _replace_failed_task(store, task, command)
+    if not store.tasks.is_pending(key):  # The attempt of a cancelled run has ended.
+        store.revision += 1
+        store.tasks.remove(key)
+        return store.revision
     postponed = msgspec.structs.replace(
         task,
         spec=msgspec.structs.replace(task.spec, due_ms=command.due_ms),
@@ -56,8 +60,15 @@ def postpone(store: State, command: Postpone) -> ApplyResult:
         failure=command.failure or task.failure,
         attempt_id=0,
         outcome_unknown=task.outcome_unknown or command.outcome_unknown,
+        needs_isolation=task.needs_isolation or command.needs_isolation,
+        kept_position_ms=None if command.is_failure or command.failure else position_ms(task),
     )
-    return _update_task(store, key, postponed)
+    result = (
+        _replace_failed_task(store, postponed, command) if command.successors else _update_task(store, key, postponed)
+    )
+    if is_dead_letter(postponed):
+        store.tasks.trim_failed_runs(task)
+    return result
 
 
 def _replace_failed_task(store: State, task: StoredTask, command: Postpone) -> ApplyResult:
@@ -65,6 +76,8 @@ def _replace_failed_task(store: State, task: StoredTask, command: Postpone) -> A
     commit = Commit((), tasks=command.successors, completed_tasks=(command.task_id,), slot=task_slot(task))
     commit = with_placed_tasks(commit)
     result = store.check_request(commit, b"") or store.check_data(commit) or store.write(commit)
+    if isinstance(result, int) and task.spec.on_error is None:
+        store.tasks.add_failed_run(task, command.task_id.encode(), result)
     key = store.tasks.find_replaced(task) or b""
     if isinstance(result, int) and command.failure is not None and (next_run := store.tasks.find(key)) is not None:
         failure = msgspec.structs.replace(command.failure, is_permanent=False)
@@ -82,7 +95,7 @@ def change_task(store: State, command: TaskCommand) -> ApplyResult:
         return Aborted(AbortReason.WRONG_SHARD, key, slot)
     if isinstance(command, CancelTask):
         store.revision += 1
-        store.tasks.remove(key)
+        store.tasks.cancel(key)
     elif task.failure is not None and not task.attempt_id:
         spec = msgspec.structs.replace(task.spec, due_ms=min(task.spec.due_ms, store.time_ms))
         if spec.callback_of and spec.is_orphan:

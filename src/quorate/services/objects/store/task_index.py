@@ -20,6 +20,7 @@ tasks that have one, become *orphans*. An orphaned callback is a dead letter, ev
 from __future__ import annotations
 
 import re
+from bisect import insort
 from collections.abc import Iterable
 from typing import Final
 
@@ -49,6 +50,8 @@ own, so that an unresponsive server delays only the tasks that need it.
 _AUTHORITY: Final = re.compile(r"https?://(?:[^/?#]*@)?([^/?#]*)")
 MARKER_DELAY_MS: Final = 5_000
 """A marker is due this long after its task, which has normally removed it by then."""
+_ORDER_BYTES: Final = TIMESTAMP_BYTES + 12
+"""The length of the prefix that `_ordered_key` adds."""
 
 
 class TaskIndex:
@@ -58,6 +61,8 @@ class TaskIndex:
         "_by_due_time",
         "_by_name",
         "_by_owner",
+        "_by_sequence",
+        "_detached",
         "_outbound_queues",
         "dead_letters",
         "dormant_marker_count",
@@ -67,7 +72,11 @@ class TaskIndex:
 
     def __init__(self) -> None:
         self._by_due_time: dict[str, SortedKeys] = {}
-        """For each queue that is not empty, the due time of each task followed by its id."""
+        """For each queue that is not empty, the `due_key` of each task."""
+        self._by_sequence = SortedKeys()
+        """The pending calls, by `sequence_of` and then in the order in which they must start."""
+        self._detached: dict[bytes, list[bytes]] = {}
+        """Maps a `name_key` to the ids of the detached runs of that cron task, oldest first."""
         self._outbound_queues = SortedKeys()
         """For each outbound queue, its earliest due time followed by its name."""
         self.outbound_count = 0
@@ -93,7 +102,9 @@ class TaskIndex:
             self.dormant_marker_count += _has_failed_permanently(task)
         if owner := owner_of(task):
             self._by_owner.add(_owned_key(owner, creation_revision(key)) + key)
-        if task.spec.name:
+        if task.spec.is_detached:
+            insort(self._detached.setdefault(name_key(task), []), key, key=creation_revision)
+        elif task.spec.name:
             self._by_name[name_key(task)] = key
 
     def remove(self, task: Task, key: bytes) -> None:
@@ -107,7 +118,11 @@ class TaskIndex:
             self.dormant_marker_count -= _has_failed_permanently(task)
         if owner := owner_of(task):
             self._by_owner.remove(_owned_key(owner, creation_revision(key)) + key)
-        if task.spec.name:
+        if task.spec.is_detached:
+            self._detached[name := name_key(task)].remove(key)
+            if not self._detached[name]:
+                del self._detached[name]
+        elif task.spec.name:
             del self._by_name[name_key(task)]
 
     def _update_queue(self, task: Task, key: bytes, *, is_added: bool) -> None:
@@ -123,6 +138,9 @@ class TaskIndex:
             self._outbound_queues.add(_queue_key(name, queue))
         if name:
             self.outbound_count += 1 if is_added else -1
+        elif sequence := sequence_of(task):
+            entry = sequence + _ordered_key(position_ms(task), key)
+            (self._by_sequence.add if is_added else self._by_sequence.remove)(entry)
 
     def load(self, rows: Rows) -> None:
         """Add one chunk of rows from a snapshot.
@@ -134,6 +152,15 @@ class TaskIndex:
 
     def find_by_name(self, task: Task) -> bytes | None:
         return self._by_name.get(name_key(task))
+
+    def detached_runs(self, task: Task) -> list[bytes]:
+        """Return the ids of the detached runs that have the origin and the name of `task`, oldest first."""
+        return [*self._detached.get(name_key(task), ())] if self._detached and task.spec.name else []
+
+    def in_sequence(self, sequence: bytes, until_ms: int, limit: int) -> list[bytes]:
+        """Return the ids of the first `limit` calls of a sequence whose positions are at most `until_ms`."""
+        entries = self._by_sequence.take(sequence, sequence + time_prefix(until_ms + 1), limit)
+        return [entry[len(sequence) + _ORDER_BYTES :] for entry in entries]
 
     def owned_by(self, owner: bytes, revision: int, limit: int) -> list[bytes]:
         """Return the keys of up to `limit` tasks that belong to an object and were created before `revision`."""
@@ -150,7 +177,7 @@ class TaskIndex:
         """Return the keys of up to `limit` due tasks in a queue, oldest first."""
         if (keys := self._by_due_time.get(queue)) is None:
             return []
-        return [key[TIMESTAMP_BYTES:] for key in keys.take(after + b"\0", time_prefix(now_ms + 1), limit)]
+        return [key[_ORDER_BYTES:] for key in keys.take(after + b"\0", time_prefix(now_ms + 1), limit)]
 
 
 def _queue_key(name: str, queue: SortedKeys) -> bytes:
@@ -165,6 +192,23 @@ def queue_of(spec: TaskSpec) -> str:
     return CALL_QUEUE if match is None else f"//{match[1].lower()}"
 
 
+def sequence_of(task: Task) -> bytes:
+    """Return the key that the calls to one object share, or an empty key for other tasks. See `tasks.call_order`."""
+    url = task.spec.url
+    if not url.startswith("/") or url.count("/") != 3:
+        return b""
+    if task.role is TaskRole.MARKER and isinstance(task, StoredTask) and task.failure is not None:
+        return b""
+    return url.rpartition("/")[0].encode() + (b"\xfe" if task.role is TaskRole.MARKED else b"\xff")
+
+
+def position_ms(task: Task) -> int:
+    """Return the time by which a call, or the marker that represents it, is sorted in its sequence."""
+    if isinstance(task, StoredTask) and task.kept_position_ms is not None:
+        return task.kept_position_ms
+    return task.spec.due_ms - (MARKER_DELAY_MS if task.role >= TaskRole.MARKER else 0)
+
+
 def is_dead_letter(task: Task) -> bool:
     return task.role is not TaskRole.MARKER and _has_failed_permanently(task)
 
@@ -175,7 +219,7 @@ def _has_failed_permanently(task: Task) -> bool:
 
 def owner_of(task: Task) -> bytes:
     """Return the key of the object whose deletion cancels or orphans the task, or an empty key."""
-    if task.spec.is_orphan:
+    if task.spec.is_orphan or (isinstance(task, StoredTask) and task.is_cancelled):
         return b""
     if task.spec.has_callbacks():
         return task.origin
@@ -247,8 +291,8 @@ def marker_of(task: Task, role: TaskRole = TaskRole.MARKER) -> Task:
 
 
 def marked_task_of(marker: Task) -> Task:
-    """Return a task with the name, the target and the slot of the one that a marker belongs to."""
-    return Task(marker.spec, role=TaskRole.MARKED)
+    """Return a task with the name, the target, the position and the slot of the one that a marker belongs to."""
+    return Task(msgspec.structs.replace(marker.spec, due_ms=position_ms(marker)), role=TaskRole.MARKED)
 
 
 def slots_of(commit: Commit) -> list[tuple[int, bytes]]:
@@ -276,4 +320,10 @@ def _owned_key(owner: bytes, revision: int) -> bytes:
 
 
 def due_key(task: Task, key: bytes) -> bytes:
-    return time_prefix(task.spec.due_ms) + key
+    return _ordered_key(task.spec.due_ms, key)
+
+
+def _ordered_key(time_ms: int, key: bytes) -> bytes:
+    """Prefix a `task_key`, whose own order depends on clocks, to sort it by a time and then by its creation."""
+    index = int(key[key.rindex(b".") + 1 :])
+    return time_prefix(time_ms) + creation_revision(key).to_bytes(8, "big") + index.to_bytes(4, "big") + key

@@ -25,6 +25,7 @@ import msgspec
 from msgspec.structs import replace
 
 from quorate.common.backoff import Backoff
+from quorate.common.retry_policy import RetryPolicy
 from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.objects.protocol.messages import (
     NEWER_SCHEMA,
@@ -44,6 +45,7 @@ from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.result import await_result
 from quorate.services.objects.execution.task_outcomes import (
     MAX_ATTEMPTS,
+    TASK_BACKOFF,
     is_unhandled_failure,
     record_failure,
     successors_of,
@@ -67,7 +69,9 @@ MAX_POSTS: Final = 256
 """The maximum number of a node's requests in flight, to one host and in total. Each needs two threads and sockets."""
 RESERVED_POSTS: Final = 64
 """The part of `MAX_POSTS` that only a host's first request may use, so that hosts with backlogs starve no other."""
-POST_OPTIONS: Final = ActivityOptions(MAX_ATTEMPTS, POST_TIMEOUT_S, MAX_POSTS_PER_HOST)
+POST_OPTIONS: Final = ActivityOptions(MAX_ATTEMPTS, POST_TIMEOUT_S, MAX_POSTS_PER_HOST, TASK_BACKOFF)
+MAX_ISOLATED: Final = 4
+"""The number of attempts that a node runs at a time in processes of their own (see `workers.activity_pool`)."""
 MAX_OFFERS: Final = 16
 """The number of tasks of an unknown activity that a shard offers to other nodes at a time."""
 _INTERRUPTED: Final = ActivityResult(
@@ -102,6 +106,7 @@ class ActivityRunner:
         """The ids of the tasks whose attempt is running, or whose outcome is not logged yet."""
         self._running_counts: Final[Counter[str]] = Counter()
         self._post_count = 0
+        self._isolated_count = 0
         self._waiters: Final[dict[str, dict[Callable[[str], None], None]]] = {}
         """For each full queue, the schedulers that wait for it in FIFO order, so that no shard starves another."""
         self._is_stopped = False
@@ -112,6 +117,11 @@ class ActivityRunner:
         while self._unfinished and self._host.now_ms() < deadline_ms:  # noqa: ASYNC110
             await asyncio.sleep(RETRY_DELAY_S)
 
+    @property
+    def running_count(self) -> int:
+        """The number of attempts whose outcomes are not logged yet."""
+        return len(self._unfinished)
+
     def stop(self) -> None:
         self._is_stopped = True
         self._tasks.cancel()
@@ -119,8 +129,10 @@ class ActivityRunner:
     # --- for the schedulers ----------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
-        """Return whether the node knows yet which tasks it can run."""
-        return not self._is_stopped and (self._worker.catalogue is not None or self._worker.is_failing())
+        """Return whether the node may start attempts, and knows yet which tasks it can run."""
+        if self._is_stopped or self._host.is_about_to_leave():
+            return False
+        return self._worker.catalogue is not None or self._worker.is_failing()
 
     def is_running(self, key: bytes) -> bool:
         return key in self._unfinished
@@ -135,6 +147,10 @@ class ActivityRunner:
             return capacity
         may_use_reserve = queue not in self._running_counts and self._post_count < MAX_POSTS
         return min(capacity, max(MAX_POSTS - RESERVED_POSTS - self._post_count, int(may_use_reserve)))
+
+    def has_process_for(self, task: StoredTask) -> bool:
+        """Return False if the task's next attempt must wait until an isolated one has ended."""
+        return not _needs_own_process(task) or self._isolated_count < MAX_ISOLATED
 
     def wait_for_capacity(self, queue: str, callback: Callable[[str], None]) -> None:
         """Call `callback` with the queue once, when an attempt of it has ended and earlier waiters had their turn."""
@@ -151,6 +167,7 @@ class ActivityRunner:
         assert options is not None
         self._unfinished.add(due.key)
         self._count(queue, 1)
+        self._isolated_count += _needs_own_process(due.task)
         self._tasks.spawn(self._run(due, queue, options, on_done))
 
     def offer(self, due: DueActivity) -> bool:
@@ -162,7 +179,7 @@ class ActivityRunner:
     def on_offer(self, due: DueActivity) -> None:
         """Accept another node's offer if there is capacity. The store refuses to start a stale or duplicate one."""
         has_capacity = self.is_ready() and self.capacity(queue_of(due.task.spec)) > 0
-        if has_capacity and self.can_run(due.task) and not self.is_running(due.key):
+        if has_capacity and self.has_process_for(due.task) and self.can_run(due.task) and not self.is_running(due.key):
             self.start(due)
 
     def _options(self, queue: str) -> ActivityOptions | None:
@@ -201,11 +218,15 @@ class ActivityRunner:
             result = await self._run_under_lease(replace(due, task=task), options)
         # The outcome may have to wait for a shard without a quorum, which must not hold up the other shards.
         self._count(queue, -1)
+        self._isolated_count -= _needs_own_process(due.task)
         self._wake_waiters(queue)
         has_failed = False
         if result is not None:
             command = self._outcome_command(key, task, result, options, start_ms)
             was_applied = await self._replicate(task, command)
+            if not was_applied and isinstance(command, Commit) and task.spec.cron:
+                # The run was cancelled, and its replacement waits until the attempt has ended.
+                await self._replicate(task, Postpone(key.decode(), start_ms, False, None, task.attempt_id))
             has_failed = was_applied and isinstance(command, Postpone) and is_unhandled_failure(task, command)
         self._unfinished.remove(key)
         on_done(has_failed)
@@ -244,7 +265,16 @@ class ActivityRunner:
         if name := activity_name(spec.url):
             attempt = due.task.attempts + 1
             return RunActivity(
-                work_id, name, spec.body, spec.schema, task_id, attempt, options.timeout_s, needs_result, spec.trace
+                work_id,
+                name,
+                spec.body,
+                spec.schema,
+                task_id,
+                attempt,
+                options.timeout_s,
+                needs_result,
+                spec.trace,
+                due.task.needs_isolation,
             )
         has_key = any(name.lower() == "idempotency-key" for name, _ in spec.headers)
         headers = spec.headers if has_key else (*spec.headers, ("Idempotency-Key", task_id))
@@ -271,10 +301,20 @@ class ActivityRunner:
         if problem.code in (NOT_STARTED, NEWER_SCHEMA):
             failure = AttemptFailure(problem.message, now_ms)
             return Postpone(key.decode(), now_ms + RENEWAL_INTERVAL_MS, False, failure, task.attempt_id)
-        max_attempts = 1 if result.is_final else options.attempts
-        return record_failure(
-            key, task, problem, now_ms, max_attempts, outcome_unknown=result.outcome_unknown, is_secret=result.is_secret
+        retries = RetryPolicy(1 if result.is_final else options.attempts, options.backoff)
+        command = record_failure(
+            key,
+            task,
+            problem,
+            now_ms,
+            retries,
+            self._host.random,
+            outcome_unknown=result.outcome_unknown,
+            is_secret=result.is_secret,
         )
+        # An HTTP request runs no user code, and the shared process is safe for it once the activities have left.
+        is_suspect = bool(activity_name(task.spec.url)) and (result.has_crashed or result.is_stuck)
+        return replace(command, needs_isolation=is_suspect)
 
     async def _replicate(self, task: StoredTask, command: StartAttempt | Commit | Postpone) -> bool:
         """Send an idempotent command to the task's shard until it is applied. Return False if it no longer applies."""
@@ -295,3 +335,8 @@ class ActivityRunner:
             if reason is AbortReason.WRONG_SHARD:
                 await self._client.on_wrong_shard(slot, shard)
             await backoff.sleep()
+
+
+def _needs_own_process(task: StoredTask) -> bool:
+    """Return whether starting the task takes an isolated process. Ending an expired lease does not."""
+    return task.needs_isolation and not task.attempt_id

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.backoff import Backoff
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardId
@@ -35,7 +36,15 @@ from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import FindTask, RequestBody, RunTask, TaskOutcome, TaskStatus
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
 from quorate.services.objects.store.commands import Attempt, Commit, Prepare, Task, TaskRole, object_key
-from quorate.services.objects.store.task_index import is_dead_letter, marked_task_of, marker_of, task_slot
+from quorate.services.objects.store.task_index import (
+    is_dead_letter,
+    marked_task_of,
+    marker_of,
+    position_ms,
+    sequence_of,
+    task_slot,
+)
+from quorate.services.objects.tasks.call_order import is_next
 from quorate.services.objects.transactions.replica import Replica
 from quorate.services.objects.transactions.resolution import Resolver
 from quorate.services.objects.workers.client import WorkerClient
@@ -47,6 +56,10 @@ LEADER_CHECK_INTERVAL_S: Final = 1.0
 MIN_DEFERRAL_MS: Final = 1_000
 MAX_DEFERRAL_MS: Final = 30_000
 """A task for an unreachable shard waits for half as long as the outage has lasted, within these limits."""
+TURN_TIMEOUT_MS: Final = 1_000
+"""How long a marked task waits for the calls before it, and its marker for the task, until they are postponed."""
+MIN_POLL_INTERVAL_S: Final = 0.002
+MAX_POLL_INTERVAL_S: Final = 0.1
 
 _encode: Final = msgspec.msgpack.encode
 
@@ -73,6 +86,8 @@ class TaskDelivery:
         self._locator: Final = locator
         self._resolver: Final = resolver
         self._unreachable_since_ms: Final[dict[ShardId, int]] = {}
+        self.on_blocked: Callable[[bytes], object] = lambda sequence: None
+        """Asks the scheduler to advance a sequence in which a marked task waits for its turn."""
 
     # --- on the task's shard ---------------------------------------------------------------------------
 
@@ -89,6 +104,8 @@ class TaskDelivery:
         if task.role is TaskRole.MARKED:
             # A transaction's task has no callback, but the next run of a cron task needs a new marker.
             claim = (marker_of(task, TaskRole.CLAIM), *map(marker_of, successors(b"")))
+            if task.spec.is_detached:
+                claim += (marker_of(task),)  # The runs of a schedule share one marker.
 
         def complete(effects: Commit, value: bytes) -> Commit:
             tasks = successors(value) + effects.tasks
@@ -188,12 +205,37 @@ class TaskDelivery:
             return None
         if not self._store.ownership.owns(task_slot(request.task)):
             return TaskOutcome(TaskStatus.WRONG_SHARD)
-        found = self._find(request.task)
         if self._store.locks.is_task_locked(request.task):
             return TaskOutcome(TaskStatus.DONE)  # The lock may belong to the transaction that created the marker.
-        if found is None or found.spec.owner(None) != request.task.spec.owner(None):
-            return TaskOutcome(TaskStatus.ABSENT)
-        return TaskOutcome(TaskStatus.FAILED if is_dead_letter(found) else TaskStatus.DONE)
+        tasks, status = self._store.tasks, TaskStatus.ABSENT
+        for key in tasks.runs_of(request.task):
+            if (found := tasks.find(key)) is None or found.spec.owner(None) != request.task.spec.owner(None):
+                continue
+            if not is_dead_letter(found):
+                is_in_turn = position_ms(found) <= position_ms(request.task) and is_next(self._store, key, found)
+                return TaskOutcome(TaskStatus.DONE if is_in_turn else TaskStatus.RETRY)
+            status = TaskStatus.FAILED
+        return TaskOutcome(status)
+
+    async def _wait_for_turn(self, claim: Task) -> bool:
+        backoff = Backoff(MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S, random=None)
+        deadline_ms = self._group.now_ms() + TURN_TIMEOUT_MS
+        while not self._request_turn(claim):
+            if self._group.now_ms() >= deadline_ms:
+                return False
+            await backoff.sleep()
+        return True
+
+    def _request_turn(self, claim: Task) -> bool:
+        """Return whether no call precedes a marked task on this shard. Otherwise, have those calls started."""
+        key = self._store.tasks.find_replaced(claim) or b""
+        marker = self._store.tasks.find(key)
+        if marker is None or position_ms(marker) > position_ms(claim):
+            return True  # A later marker represents another run of the same cron task.
+        if not (sequence := sequence_of(marker)) or is_next(self._store, key, marker):
+            return True
+        self.on_blocked(sequence)
+        return False
 
     def _find(self, task: Task) -> Task | None:
         """Return the task, dead letter or marker that has the same name as `task`."""
@@ -204,6 +246,8 @@ class TaskDelivery:
     ) -> TaskOutcome:
         """Run a call on an object of this shard, and log the command that `wrap` makes of its effects and result."""
         store, key, slot = self._store, object_key(target), key_slot(target.key)
+        if claim and not await self._wait_for_turn(claim[0]):
+            return TaskOutcome(TaskStatus.RETRY)
         term, lock = self._group.leadership.term, self._replica.call_queues.lock_objects([target])
         try:
             await lock.ready
@@ -212,6 +256,8 @@ class TaskDelivery:
                 return TaskOutcome(TaskStatus.WRONG_SHARD)
             if claim and self._find(claim[0]) is None:
                 return await self._confirm_absent(claim[0])
+            if claim and not self._request_turn(claim[0]):
+                return TaskOutcome(TaskStatus.RETRY)  # The marker has only just arrived.
             row = store.objects.get(key)
             if (response := await self._call(target, row, call)) is None:
                 return TaskOutcome(TaskStatus.RETRY)

@@ -4,8 +4,8 @@ A scheduled call or transaction takes effect once, because the commit that conta
 Activities and outbound HTTP requests have effects outside the store, so `activity_runner` runs them.
 
 Each shard runs the tasks of the slots that it owns. `task_delivery` handles calls to other shards. A task that needs an
-unreachable shard is postponed without counting the attempt, so it is never abandoned and does not hold up the others.
-So is a task that needs newer code while no node that has it is reachable.
+unreachable shard is postponed without counting the attempt, so it is never abandoned and holds up only the later
+calls to the same object (`call_order`). So is a task that needs newer code that no reachable node has.
 
 A failed attempt has no effects and leaves the task pending. A separate `Postpone` then records the error, and ends the
 task if the failure is permanent (`task_outcomes`). If the leader changes in between, the task only runs again. A
@@ -24,6 +24,8 @@ from urllib.parse import unquote
 
 import msgspec
 
+from quorate.common.backoff import Backoff
+from quorate.common.retry_policy import RetryPolicy
 from quorate.objects.protocol.messages import (
     UNKNOWN_TARGET,
     Call,
@@ -48,6 +50,7 @@ from quorate.services.objects.execution.result import (
 from quorate.services.objects.execution.task_outcomes import (
     MAX_ATTEMPTS,
     MAX_ERROR_CHARS,
+    TASK_BACKOFF,
     is_unhandled_failure,
     record_failure,
 )
@@ -64,12 +67,23 @@ from quorate.services.objects.store.commands import (
 )
 from quorate.services.objects.store.state import ApplyResult
 from quorate.services.objects.store.store import ObjectsStore
-from quorate.services.objects.store.task_index import CALL_QUEUE, queue_of, task_slot
+from quorate.services.objects.store.task_index import (
+    CALL_QUEUE,
+    marked_task_of,
+    position_ms,
+    queue_of,
+    sequence_of,
+    task_slot,
+)
 from quorate.services.objects.tasks.activity_runner import LEASE_MS, ActivityRunner
+from quorate.services.objects.tasks.call_order import first_calls
 from quorate.services.objects.tasks.task_delivery import (
     MAX_DEFERRAL_MS,
+    MAX_POLL_INTERVAL_S,
     MIN_DEFERRAL_MS,
+    MIN_POLL_INTERVAL_S,
     TASK_TIMEOUT_MS,
+    TURN_TIMEOUT_MS,
     Deferred,
     TaskDelivery,
 )
@@ -151,6 +165,9 @@ class TaskScheduler:
         """For each queue, the position up to which the due tasks could not run."""
         self._running: dict[bytes, str] = {}
         """Maps the id of each running task to its queue."""
+        self._sequences: dict[bytes, bytes] = {}
+        """Maps the id of each running call to its sequence."""
+        delivery.on_blocked = partial(self._advance, capacity=1)
         self._reset_count = 0
         """Identifies the leadership under which an attempt was started."""
         self._has_backlog = False
@@ -161,6 +178,7 @@ class TaskScheduler:
     def reset(self) -> None:
         """Stop tracking the running tasks after a leadership change. The leader starts those that are still pending."""
         self._running, self._transaction_start_ms, self._cursors = {}, {}, {}
+        self._sequences = {}
         self._reset_count += 1
         self._lease_ends_ms = {}  # No lease can be renewed without a leader.
         self._deliveries.cancel()
@@ -199,13 +217,16 @@ class TaskScheduler:
         tasks, now_ms, previous = self._store.tasks, self._group.now_ms(), self._lease_ends_ms
         self._lease_ends_ms, self._next_lease_check_ms = {}, now_ms + LEASE_CHECK_INTERVAL_MS
         for key in tasks.index.leased.take(b"", None, MAX_CHECKED_LEASES):
-            if key in self._running or (task := tasks.get_pending(key)) is None or not self._may_run(key, task):
+            if key in self._running or (task := tasks.get_unfinished(key)) is None or not self._may_run(key, task):
                 continue
             lease = key, tasks.revision_of(key)
             end_ms = self._lease_ends_ms[lease] = previous.get(lease, now_ms + LEASE_MS)
             if now_ms >= end_ms and self._activities.is_ready() and not self._store.outbound_paused:
                 self._running[key] = queue_of(task.spec)
-                self._start_task(key, task)
+                if tasks.is_pending(key):
+                    self._start_task(key, task)
+                else:
+                    self._submit(key, Postpone(key.decode(), task.spec.due_ms, False, None, task.attempt_id))
 
     def _start_outbound(self, queue: str) -> None:
         runner = self._activities
@@ -249,12 +270,17 @@ class TaskScheduler:
             end = store.tasks.due_position(due[-1]) if is_full else b""
             if not queue:
                 self._has_backlog = is_full
-            for key in [key for key in due if key not in self._running]:
+            for key in due:
+                if key in self._running:
+                    continue
                 if not capacity:
                     return
                 task = store.tasks.get_pending(key)
                 if task is None or not self._may_run(key, task):
                     has_skipped = True
+                elif sequence := sequence_of(task):
+                    capacity -= self._advance(sequence, capacity) or self._postpone_behind_first(key, sequence)
+                    has_skipped = has_skipped or key not in self._running
                 else:
                     capacity -= 1
                     self._running[key] = queue
@@ -266,9 +292,49 @@ class TaskScheduler:
                 return
             self._cursors[queue] = end
 
+    def _advance(self, sequence: bytes, capacity: int) -> int:
+        """Start up to `capacity` calls at the front of an idle sequence, and return their number.
+
+        Calls start together only if they go directly to the object's queue, which keeps their order.
+        """
+        if self._is_stopped or not self._call_queues.is_leader() or sequence in self._sequences.values():
+            return 0
+        count, now_ms = 0, self._group.wall_ms()
+        for key, task in first_calls(self._store, sequence, now_ms):
+            is_direct = self._is_direct(task)
+            if key in self._running or _is_postponed(task, now_ms) or not self._may_run(key, task):
+                break
+            if count >= capacity or (count and not is_direct):
+                break
+            count += 1
+            self._running[key], self._sequences[key] = CALL_QUEUE, sequence
+            self._start_task(key, task)
+            if not is_direct:
+                break
+        return count
+
+    def _postpone_behind_first(self, key: bytes, sequence: bytes) -> bool:
+        """Postpone a due call if the first of its sequence is postponed, so that it does not clog the queue."""
+        if sequence in self._sequences.values():
+            return False
+        now_ms = self._group.wall_ms()
+        first = next(first_calls(self._store, sequence, now_ms), None)
+        if first is None or not _is_postponed(first[1], now_ms):
+            return False
+        self._running[key] = CALL_QUEUE
+        self._submit(key, Postpone(key.decode(), min(first[1].spec.due_ms, now_ms + MAX_DEFERRAL_MS), False))
+        return True
+
+    def _is_direct(self, call: Task) -> bool:
+        """Return whether a call needs no `TaskDelivery`."""
+        ownership = self._store.ownership
+        return call.role is TaskRole.PLAIN and (
+            ownership.owns_all or ownership.owns(key_slot(unquote(call.spec.url.split("/")[2])))
+        )
+
     def _may_run(self, key: bytes, task: StoredTask) -> bool:
         """Return whether the task's slot is owned, and no prepared transaction may have replaced or cancelled it."""
-        if self._activities.is_running(key):
+        if self._activities.is_running(key) or not self._activities.has_process_for(task):
             return False
         ownership = self._store.ownership
         return (ownership.owns_all or ownership.owns(task_slot(task))) and not self._store.locks.is_task_locked(task)
@@ -278,10 +344,13 @@ class TaskScheduler:
         if task.role is TaskRole.MARKER:
             self._spawn(key, partial(self._check_marker, key, task))
             return
+        if not task.attempt_id and self._store.tasks.is_other_run_active(key, task):
+            self._wait_with_reason(key, "another run with the same name has not ended yet")
+            return
         if spec.has_callbacks() and not task.attempt_id and self._quota.is_far_exceeded():
             problem = over_quota().problem
             assert problem is not None
-            self._wait_for_operator(key, problem.message)
+            self._wait_with_reason(key, problem.message)
             return
         if queue_of(spec) != CALL_QUEUE:
             due = DueActivity(key, self._store.tasks.revision_of(key), task)
@@ -302,8 +371,7 @@ class TaskScheduler:
                     schema=spec.schema,
                     trace=spec.trace,
                 )
-                ownership = self._store.ownership
-                if task.role is TaskRole.PLAIN and (ownership.owns_all or ownership.owns(key_slot(target_key))):
+                if self._is_direct(task):
                     deadline_ms = self._group.now_ms() + TASK_TIMEOUT_MS
                     self._call_queues.submit(QueuedCall(target, call, b"", deadline_ms, key, on_result, key))
                 else:
@@ -329,21 +397,40 @@ class TaskScheduler:
         self._on_call_result(self._reset_count, key, task, await self._delivery.deliver(key, task, target, call))
 
     async def _check_marker(self, key: bytes, marker: Task) -> None:
-        """Remove a marker whose task was replaced or cancelled, and make that of a dead letter dormant."""
-        status, now_ms = await self._delivery.find_marked_task(marker), self._group.wall_ms()
-        if status is TaskStatus.ABSENT:
+        """Wait for a marker's task. Remove the marker if it has none, and make that of a dead letter dormant."""
+        status, now_ms = await self._wait_for_marked_task(key, marker), self._group.wall_ms()
+        if not self._store.tasks.is_pending(key):
+            self._release(key, True)
+        elif status is TaskStatus.RETRY:
+            # A marker with a failure is in no sequence.
+            self._submit(key, Postpone(key.decode(), now_ms + MAX_DEFERRAL_MS, False, AttemptFailure("", now_ms)))
+        elif status is TaskStatus.ABSENT:
             self._submit(key, Commit((), completed_tasks=(key.decode(),)))
         elif status is TaskStatus.FAILED:
             dormant = AttemptFailure("", now_ms, is_permanent=True)
             self._submit(key, Postpone(key.decode(), now_ms + DORMANT_MARKER_DELAY_MS, False, dormant))
         else:
-            self._defer(key, MAX_DEFERRAL_MS)
+            self._defer(
+                key,
+                min((now_ms - position_ms(marker)) // 2, MAX_DEFERRAL_MS) if sequence_of(marker) else MAX_DEFERRAL_MS,
+            )
+
+    async def _wait_for_marked_task(self, key: bytes, marker: Task) -> TaskStatus:
+        """Return the status of a marker's task, after giving it some time to take its turn. Raises `Deferred`."""
+        tasks, backoff = self._store.tasks, Backoff(MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S, random=None)
+        deadline_ms = self._group.now_ms() + TURN_TIMEOUT_MS
+        while (status := await self._delivery.find_marked_task(marker)) is TaskStatus.DONE and sequence_of(marker):
+            await backoff.sleep()
+            is_running_here = tasks.find_replaced(marked_task_of(marker)) in self._running
+            if not tasks.is_pending(key) or (self._group.now_ms() >= deadline_ms and not is_running_here):
+                break
+        return status
 
     def _defer(self, key: bytes, delay_ms: int) -> None:
         """Move a task to the end of its queue, without counting the attempt."""
         self._submit(key, Postpone(key.decode(), self._group.wall_ms() + max(delay_ms, RETRY_DELAY_MS), False))
 
-    def _wait_for_operator(self, key: bytes, reason: str) -> None:
+    def _wait_with_reason(self, key: bytes, reason: str) -> None:
         """Postpone a task for half as long as it has waited so far, without counting the attempt."""
         now_ms, task = self._group.wall_ms(), self._store.tasks.get_pending(key)
         failure = AttemptFailure(reason[:MAX_ERROR_CHARS], now_ms)
@@ -364,7 +451,7 @@ class TaskScheduler:
                 self._fail(key, task, problem, None)
                 return
             if problem.code == "unavailable" and problem.name == NEEDS_NEWER_CODE:
-                self._wait_for_operator(key, problem.message)
+                self._wait_with_reason(key, problem.message)
                 return
             if is_retryable(problem):
                 is_mismatch = problem.code == "invalid" or problem.name == UNKNOWN_TARGET
@@ -380,8 +467,11 @@ class TaskScheduler:
                 return
         elif problem is not None:
             _log.warning("task %s was rejected: %s: %s", redact_url(task.spec.url), problem.name, problem.message)
-        self._running.pop(key, None)
-        if problem is None:
+        self._release(key, problem is None)
+
+    def _continue_sequence(self, sequence: bytes) -> None:
+        """Start a sequence's next calls at once, unless capacity is scarce and must go to the oldest tasks."""
+        if not self._advance(sequence, MAX_CONCURRENT_CALLS // 2 - len(self._sequences)):
             self._continue_backlog()
 
     def _continue_backlog(self) -> None:
@@ -405,10 +495,11 @@ class TaskScheduler:
         elif is_offered:
             raise Deferred  # The node has no capacity.
         else:
-            self._wait_for_operator(key, needs_newer_code("the leader's code cannot run the task").message)
+            self._wait_with_reason(key, needs_newer_code("the leader's code cannot run the task").message)
 
     def _fail(self, key: bytes, task: StoredTask, problem: Problem, max_attempts: int | None) -> None:
-        command = record_failure(key, task, problem, self._group.wall_ms(), max_attempts)
+        retries = RetryPolicy(max_attempts, TASK_BACKOFF)
+        command = record_failure(key, task, problem, self._group.wall_ms(), retries, self._group.random)
         self.failed_count += is_unhandled_failure(task, command)
         self._submit(key, command)
 
@@ -418,5 +509,13 @@ class TaskScheduler:
 
     def _release(self, key: bytes, has_progressed: bool) -> None:
         self._running.pop(key, None)
-        if has_progressed:
+        sequence = self._sequences.pop(key, None)
+        if has_progressed and sequence is not None and sequence not in self._sequences.values():
+            asyncio.get_running_loop().call_soon(self._continue_sequence, sequence)
+        elif has_progressed:
             self._continue_backlog()
+
+
+def _is_postponed(task: StoredTask, now_ms: int) -> bool:
+    """Return whether a call keeps its position in its sequence, but must not be tried again yet."""
+    return task.kept_position_ms is not None and task.spec.due_ms > now_ms

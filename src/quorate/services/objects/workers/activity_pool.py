@@ -4,6 +4,9 @@ Python cannot stop a thread. When a blocking activity outlives its timeout, its 
 attempts go to a new process, and the old one is killed as soon as its other attempts have finished.
 
 Unlike a method call, an attempt is never sent twice. If its process ends, it fails with an unknown outcome.
+
+A crash does not reveal which attempt caused it. The later attempts of all affected tasks are therefore *isolated*: each
+gets a new process, which ends with it. The `ActivityRunner` bounds their number.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from quorate.objects.protocol.messages import (
     Catalogue,
     FromWorker,
     Problem,
+    RunActivity,
     SetSchemas,
     timeout_result,
 )
@@ -49,7 +53,7 @@ class _ActivityProcess:
 
 
 class ActivityPool:
-    """The current activity process of a node, and the retired ones. Every attempt gets exactly one result."""
+    """The current activity process of a node, and the retired and isolated ones. Every attempt gets one result."""
 
     def __init__(self, options: WorkerOptions, spawn: Spawn, on_result: Callable[[ActivityResult], None]) -> None:
         self._options: Final = replace(options, time_limit_s=_NO_TIME_LIMIT_S)
@@ -57,6 +61,7 @@ class ActivityPool:
         self._on_result: Final = on_result
         self._current: _ActivityProcess | None = None
         self._retired: list[_ActivityProcess] = []
+        self._isolated: list[_ActivityProcess] = []
         self._schemas: SetSchemas | None = None
 
     @property
@@ -66,13 +71,17 @@ class ActivityPool:
     def start(self) -> _ActivityProcess:
         """Return the current process, and start it if there is none."""
         if self._current is None:
-            process = self._current = _ActivityProcess(self._options, self._spawn)
-            process.supervisor.on_exit = partial(self._on_exit, process)
-            process.supervisor.start_nowait(partial(self._on_message, process))
+            self._current = self._start_process()
         return self._current
 
+    def _start_process(self) -> _ActivityProcess:
+        process = _ActivityProcess(self._options, self._spawn)
+        process.supervisor.on_exit = partial(self._on_exit, process)
+        process.supervisor.start_nowait(partial(self._on_message, process))
+        return process
+
     async def stop(self) -> None:
-        processes = [*self._retired, *filter(None, [self._current])]
+        processes = [*self._retired, *self._isolated, *filter(None, [self._current])]
         for process in processes:
             while process.assigned:
                 process.assigned.popitem()[1][1].cancel()
@@ -86,7 +95,13 @@ class ActivityPool:
 
     def submit(self, work: ActivityWork) -> None:
         """Run an attempt. Its timeout starts when the process has loaded the code."""
-        process = self.start()
+        if isinstance(work, RunActivity) and work.is_isolated:
+            self._isolated.append(process := self._start_process())
+        else:
+            process = self.start()
+        self._assign(process, work)
+
+    def _assign(self, process: _ActivityProcess, work: ActivityWork) -> None:
         if process.has_loaded:
             process.supervisor.send(work)
             timeout_s, result = work.timeout_s + RESPONSE_MARGIN_S, timeout_result(work, is_stuck=True)
@@ -98,19 +113,19 @@ class ActivityPool:
     def _on_message(self, process: _ActivityProcess, message: FromWorker) -> None:
         if isinstance(message, ActivityResult):
             self._finish(process, message)
-        elif isinstance(message, Catalogue) and process is self._current:
+        elif isinstance(message, Catalogue) and (process is self._current or process in self._isolated):
             process.has_loaded = True
             if self._schemas is not None:
                 process.supervisor.send(self._schemas)
             for work, timer in [*process.assigned.values()]:
                 timer.cancel()
-                self.submit(work)
+                self._assign(process, work)
 
     def _on_exit(self, process: _ActivityProcess, reason: str) -> None:
         had_loaded, process.has_loaded = process.has_loaded, False
         problem = Problem("failed", "ProcessEnded", reason)
         for work_id in [*process.assigned]:
-            lost = ActivityResult(work_id, problem=problem, outcome_unknown=True)
+            lost = ActivityResult(work_id, problem=problem, outcome_unknown=True, has_crashed=True)
             self._finish(process, lost if had_loaded else _not_started(work_id))
 
     def _finish(self, process: _ActivityProcess, result: ActivityResult) -> None:
@@ -127,9 +142,10 @@ class ActivityPool:
             self.start()
             if len(self._retired) > MAX_RETIRED:
                 self._on_exit(process, "the activity process was killed, because another activity was stuck in it")
-        if not process.assigned and process in self._retired:
-            self._retired.remove(process)
-            process.supervisor.stop_nowait()
+        for processes in self._retired, self._isolated:
+            if not process.assigned and process in processes:
+                processes.remove(process)
+                process.supervisor.stop_nowait()
         self._on_result(result)
 
 

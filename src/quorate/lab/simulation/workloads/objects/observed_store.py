@@ -78,13 +78,42 @@ class ObservedStore(ObjectsStore):
             if previous is not None and previous.failure is None and task.spec.due_ms <= previous.spec.due_ms:
                 text = f"node {self._node}: the run after task {task.predecessor.decode()} is not due later than it"
                 self._checker.report_violation("cron tasks", text)
+        self._check_call_order(commit)
+        surviving_runs = self._runs_that_must_survive(commit)
         revision = super().write(commit)
+        for key in surviving_runs:
+            if self.tasks.rows.get(key) is None:
+                text = f"node {self._node}: revision {revision} dropped the unchanged or running task {key.decode()}"
+                self._checker.report_violation("cron tasks", text)
         # Waiting for the final checks is not enough: a task that repeats forever exhausts the memory first.
         for task_id in commit.completed_tasks:
             if self.tasks.is_pending(task_id.encode()):
                 text = f"node {self._node}: task {task_id} is still pending after revision {revision} completed it"
                 self._checker.report_violation("exactly once", text)
         return revision
+
+    def _check_call_order(self, commit: Commit) -> None:
+        """Check that the calls of one `Workflow.send_in_order` complete in order, unless they have failed."""
+        for count, task_id in enumerate(commit.completed_tasks):
+            task = self.tasks.find(task_id.encode())
+            if task is None or not task.spec.url.endswith("/_take_turn") or task.spec.body == b'{"number":0}':
+                continue
+            prefix, _, index = task_id.rpartition(".")
+            earlier = self.tasks.find((earlier_id := f"{prefix}.{int(index) - 1}").encode())
+            if earlier is not None and earlier.failure is None and earlier_id not in commit.completed_tasks[:count]:
+                self._checker.report_violation("call order", f"node {self._node}: task {task_id} overtook {earlier_id}")
+
+    def _runs_that_must_survive(self, commit: Commit) -> list[bytes]:
+        """Return the cron runs that a commit declares again unchanged, or replaces during an attempt."""
+        keys = []
+        for task in commit.tasks:
+            key = self.tasks.find_replaced(task) or b""
+            run = self.tasks.find(key)
+            if run is not None and run.spec.cron and key.decode() not in commit.completed_tasks:
+                is_same = (run.spec.url, run.spec.cron) == (task.spec.url, task.spec.cron)
+                if run.attempt_id or (is_same and len(commit.tasks) == 1 and not commit.deleted):
+                    keys.append(key)
+        return keys
 
     def checksum(self, part: bytes) -> int:
         checksum = super().checksum(part)

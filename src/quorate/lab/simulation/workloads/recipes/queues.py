@@ -10,6 +10,7 @@ from typing import Final
 
 from quorate.client.async_client import AsyncClient
 from quorate.client.recipes.queue import QueueEmpty
+from quorate.common.retry_policy import Backoff
 from quorate.lab.simulation.harness.workload import ClientWorld
 from quorate.lab.simulation.workloads.recipes.client import TTL_CHOICES_S, RecipeActor
 
@@ -102,13 +103,12 @@ async def process_job(actor: RecipeActor) -> None:
     """Take one job, and finish it, fail it, or let a time limit cancel it."""
     jobs, random, world = actor.shared.history(JobObservations), actor.random, actor.world
     delay_s = random.random()
-    retry_after, retry_backoff = random.choice(((delay_s, 0.0), (0.0, delay_s)))
+    backoff = random.choice((Backoff(delay_s, delay_s, jitter=False), Backoff(delay_s)))
     queue = actor.client.queue(
         QUEUE_NAME,
         ttl=random.choice(TTL_CHOICES_S),
         attempts=MAX_ATTEMPTS,
-        retry_after=retry_after,
-        retry_backoff=retry_backoff,
+        backoff=backoff,
     )
     try:
         async with asyncio.timeout(None) as time_limit, queue.get(timeout=random.choice(TIMEOUT_CHOICES_S)) as job:

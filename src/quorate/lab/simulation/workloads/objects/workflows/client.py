@@ -31,6 +31,7 @@ POLL_INTERVAL_S: Final = 0.25
 TIMEOUT_S: Final = 35.0
 """The time within which all workflows must finish after the last fault."""
 _KEY_PREFIX: Final = "flow"
+_AUXILIARY_TARGETS: Final = ("/stop_workflow", "/_take_turn")
 
 
 class WorkflowClient:
@@ -55,6 +56,8 @@ class WorkflowClient:
         key, self._undisturbed = self._undisturbed, None
         if key is not None and self._random.random() < 0.5:
             await self._disturb(key)
+        elif key is not None:
+            await self._add_tasks(key)
 
     async def _start(self, code: UserCode) -> None:
         random, key = self._random, f"{_KEY_PREFIX}{len(self._history.records)}"
@@ -71,6 +74,13 @@ class WorkflowClient:
         if has_started and not is_deleted:
             self._undisturbed = key
 
+    async def _add_tasks(self, key: str) -> None:
+        plan = self._history.records[key].plan
+        if plan.is_cron and plan.kind != "marked tick":
+            await self._write(self._objects.call, Workflow.declare_again, key, plan, self._random.random() < 0.5)
+        elif self._random.random() < 0.5:
+            await self._write(self._objects.call, Workflow.send_in_order, key)
+
     async def _disturb(self, key: str) -> None:
         random, objects = self._random, self._objects
         if random.random() < 0.6:
@@ -84,7 +94,7 @@ class WorkflowClient:
 
     async def change_task(self, tasks: Sequence[TaskInfo]) -> None:
         """Sometimes retry or cancel one of these tasks, as an operator."""
-        candidates = [task for task in tasks if workflow_of(task) and task.target != "/stop_workflow"]
+        candidates = [task for task in tasks if workflow_of(task) and not task.target.endswith(_AUXILIARY_TARGETS)]
         if not candidates or self._random.random() < 0.85:
             return
         task = self._random.choice(candidates)

@@ -79,7 +79,22 @@ class Workflow(Object):
 
     def start(self, plan: WorkflowPlan) -> None:
         self.log.append(Event(START))
-        later = self.later(name="task", cron=_EVERY_SECOND if plan.is_cron else None)
+        self._declare(plan, _EVERY_SECOND if plan.is_cron else None)
+
+    def declare_again(self, plan: WorkflowPlan, is_changed: bool) -> None:
+        if Event(START) in self.log and Event(STOP) not in self.log:
+            self._declare(plan, "0-59 * * * * *" if is_changed else _EVERY_SECOND)
+
+    def send_in_order(self) -> None:
+        """Schedule calls whose order `ObservedStore` checks."""
+        for number in range(3):
+            self.later().call(Workflow._take_turn, witness_of(self.key), number)
+
+    def _take_turn(self, number: int) -> None:
+        pass
+
+    def _declare(self, plan: WorkflowPlan, cron: str | None) -> None:
+        later = self.later(name="task", cron=cron)
         if plan.kind == "own tick":
             later.call(Workflow._tick, self.key)
             return
