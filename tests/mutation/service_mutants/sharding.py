@@ -232,7 +232,11 @@ MUTANTS: Final = (
     _mutant(
         "slot_move_drops_dead_letters",
         "Dead letters are kept: a slot moves with its pending tasks only",
-        Change(_TASK_TABLE, "if (task := self.find(key)) and start", "if (task := self.get_pending(key)) and start"),
+        Change(
+            _TASK_TABLE,
+            "if (task := self.find(key)) is None and (task",
+            "if (task := self.get_pending(key)) is None and (task",
+        ),
         check=("dead letters", "callbacks"),
     ),
     _mutant(

@@ -175,7 +175,8 @@ def test_failed_runs_are_bounded_and_a_retry_leaves_the_schedule_alone() -> None
     cluster.sleep(MAX_FAILED_RUNS + 4)
     cluster.call("record")
     cluster.call("repeat", "")
-    assert len(failed := list_tasks(cluster, state="failed")) == MAX_FAILED_RUNS
+    failed = list_tasks(cluster, state="failed")
+    assert len(failed) == MAX_FAILED_RUNS
     for task in failed:
         assert change(cluster, "retry", task) is None
     cluster.sleep(3)
