@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
+from random import Random
 from typing import Any, is_typeddict
 
 import pytest
@@ -53,7 +54,7 @@ def test_clients_accept_timedeltas() -> None:
     long, short = timedelta(minutes=1), timedelta(milliseconds=1)
     settings = {"objects.idempotency_retention_s": timedelta(hours=1)}
     with quorate.Server(objects=[Stock], settings=settings) as server:
-        with quorate.Client(server.etcd, timeout=long) as client, client.lease(long):
+        with quorate.Client(server.address, timeout=long) as client, client.lease(long):
             with client.lock("a", ttl=long, timeout=long), client.semaphore("a", limit=1, ttl=long, timeout=long):
                 assert client.barrier("a").wait(long) and client.limiter("a", limit=1, per=long).hit()
             with pytest.raises(quorate.QueueEmpty, match=r"0\.001 s"):
@@ -61,4 +62,4 @@ def test_clients_accept_timedeltas() -> None:
         with quorate.Objects(server.objects, timeout=long) as objects:
             assert objects.get(Stock, "a", max_age=long).items == 0
         server.advance_time(short, timeout=long)
-    assert ZooKeeperClient(["localhost:2181"], timeout_ms=long).timeout_ms == 60_000
+    assert ZooKeeperClient(["localhost:2181"], Random(0), timeout_ms=long).timeout_ms == 60_000
