@@ -61,7 +61,7 @@ class Delivery:
     size: Size = Size.SMALL
 
 
-class Stock(quorate.Object):
+class Stock(quorate.Object, allow_delete=True):
     items: int = 0
     last: Delivery | None = None
 
@@ -108,7 +108,7 @@ class Discount(BaseModel):
     percent_by_count: dict[int, float] = {}
 
 
-class Order(quorate.Object):
+class Order(quorate.Object, allow_delete=True):
     lines: list[Line]
     payment: Card | Cash | None = None
 
@@ -125,7 +125,7 @@ async def place_order(t: quorate.Transaction, lines: Annotated[list[Line], Field
     return await t.create(Order, lines=lines)
 
 
-class Cart(quorate.EventualObject):
+class Cart(quorate.EventualObject, allow_delete=True):
     items: crdt.Set[str]
     views: crdt.Counter
 

@@ -200,7 +200,7 @@ class Box(quorate.Object):
 
 def test_callback_keeps_its_arguments_and_defaults_across_releases() -> None:
     releases = Releases(RELEASE, RELEASE.replace("USD", "JPY"))
-    for scheduler, runner, expected in (1, 2, "r1 5 USD"), (2, 1, "r1 5 JPY"):
+    for scheduler, runner, expected in (1, 2, "r1 5 USD"), (2, 2, "r1 5 JPY"), (2, 1, "newer_schema"):
         callback = releases.schedule(scheduler).on_result
         assert callback is not None
         task = TaskSpec(0, callback.path, callback.body(b"5"), schema=callback.schema)

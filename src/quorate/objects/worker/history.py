@@ -89,11 +89,7 @@ class SchemaHistory:
     def _mark_callback(self, callback: Callback | None) -> Callback | None:
         if callback is None or (name := called_function(callback.path)) not in self._own.functions:
             return callback
-        function = self._function(name)
-        number = function.number_for_any_arguments()
-        return msgspec.structs.replace(
-            callback, schema=number, arguments=function.add_defaults(number, callback.arguments)
-        )
+        return msgspec.structs.replace(callback, schema=self._function(name).number_for_any_arguments())
 
     def read_arguments(self, name: str, number: int, arguments: bytes) -> bytes:
         """Return a task's arguments, completed with the recorded defaults that differ from those in the code.
@@ -312,17 +308,6 @@ class _FunctionHistory:
             if changes.can_write and is_equal and not changes.old_members:
                 return number
         raise self._retired_error()
-
-    def add_defaults(self, number: int, arguments: bytes) -> bytes:
-        """Complete a callback's extra arguments with the defaults in the code that differ from the recorded ones."""
-        if not (fields := self._changes[number].fields):
-            return arguments
-        parsed = json.loads(arguments)
-        for name, value in self._own.walk(parsed):
-            for changed in fields.get(name, ()):
-                if changed.field.default is not None and not _has_field(value, changed):
-                    _set_field(value, changed.field.key, changed.field.default)
-        return msgspec.json.encode(parsed)
 
     def _retired_error(self) -> NewerSchema:
         return NewerSchema(f"tasks that call {self._own.name} with this node's parameters can no longer be scheduled")
