@@ -52,7 +52,7 @@ if TYPE_CHECKING:
         VersionMismatch,
     )
     from quorate.objects.model.activity import activity, current_activity
-    from quorate.objects.model.clock import now
+    from quorate.objects.model.base import now
     from quorate.objects.model.eventual_object import EventualObject
     from quorate.objects.model.object import Object, meta
     from quorate.objects.model.outbound import Secret
@@ -121,7 +121,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "current_activity": "quorate.objects.model.activity",
         "embedded_cluster": "quorate.statemachine.embedded",
         "meta": "quorate.objects.model.object",
-        "now": "quorate.objects.model.clock",
+        "now": "quorate.objects.model.base",
         "transaction": "quorate.objects.model.transaction",
     }
 )

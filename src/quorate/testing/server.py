@@ -30,7 +30,7 @@ from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.authorizer import Authorizer
 from quorate.objects.debugging import DEBUGGER_CLOCK, PausableLoop
-from quorate.objects.model.clock import to_datetime
+from quorate.objects.model.base import to_datetime
 from quorate.objects.model.loader import UserCode
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker

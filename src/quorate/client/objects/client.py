@@ -390,7 +390,7 @@ class AsyncObjects:
         limit: int | None,
         cursor: str | None,
         consistency: Consistency | None,
-        max_age: float | None,
+        max_age: Duration | None,
     ) -> AsyncIterator[Page[O]]:
         """Yield the pages of the HTTP API, which may be short or empty, until they have had `limit` objects."""
         if limit is not None and limit < 0:
@@ -415,7 +415,7 @@ class AsyncObjects:
         limit: int = PAGE_SIZE,
         cursor: str | None = None,
         consistency: Consistency | None = None,
-        max_age: float | None = None,
+        max_age: Duration | None = None,
     ) -> Page[O]:
         """Return one page of a query's objects, with a cursor from which any process can continue.
 
@@ -450,7 +450,7 @@ class AsyncObjects:
         where: Mapping[str, Any] | None = None,
         prefix: str = "",
         consistency: Consistency | None = None,
-        max_age: float | None = None,
+        max_age: Duration | None = None,
     ) -> int:
         """Count the objects that `list` would return, without fetching them. A count is not a snapshot.
 

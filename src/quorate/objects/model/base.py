@@ -1,4 +1,4 @@
-"""The bookkeeping base class of `Object`, and the placeholders for uncommitted revisions and tasks.
+"""The base class of `Object`, and the context of a running call: its caller, clock, pending revision and tasks.
 
 `Object` imports `reflection` and `deferred_calls`, so those modules refer to its base class to avoid an import cycle.
 """
@@ -10,12 +10,12 @@ import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from quorate.objects.model.clock import to_unix_ms
+from quorate.common.duration import to_milliseconds
 from quorate.objects.protocol.messages import TaskSpec
 
 TRANSACTION_ATTR: Final = "_quorate_transaction"
@@ -41,6 +41,35 @@ CALLER: Final[ContextVar[str | None]] = ContextVar("caller", default=None)
 
 It belongs to the call and not to an instance, because instances are cached and serve the calls of many clients.
 """
+
+WORKER_CLOCK: Final[ContextVar[Callable[[], int] | None]] = ContextVar("quorate_worker_clock", default=None)
+"""Returns the Unix time in milliseconds. It is set while a worker runs user code."""
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def now() -> datetime:
+    """Return the cluster's current time in UTC, for use in a method or transaction.
+
+    This is the clock of the node that runs the code, which also measures the delays of `later`. Unlike `datetime.now`,
+    it follows `Server.advance_time`. It can step back after a leader change if the nodes' clocks differ. Outside a
+    server, for example in a unit test, it is the system clock.
+
+    Example:
+        ```python
+        self.expires_at = quorate.now() + timedelta(minutes=15)
+        ```
+    """
+    clock = WORKER_CLOCK.get()
+    return datetime.now(UTC) if clock is None else to_datetime(clock())
+
+
+def to_datetime(unix_ms: int) -> datetime:
+    return _EPOCH + timedelta(milliseconds=unix_ms)
+
+
+def to_unix_ms(time: datetime) -> int:
+    """Convert an aware time. It is rounded up, so that a task never runs early."""
+    return to_milliseconds(time - _EPOCH)
 
 
 def to_url_name(name: str) -> str:

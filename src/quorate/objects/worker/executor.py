@@ -39,13 +39,13 @@ from quorate.objects.model.activity import IS_METHOD_WORKER
 from quorate.objects.model.base import (
     CALLER,
     IN_OBJECT_CODE,
+    WORKER_CLOCK,
     PendingRevision,
     PendingTask,
     RevisionNotAssigned,
     UnsupportedOperation,
     take_pending_tasks,
 )
-from quorate.objects.model.clock import WORKER_CLOCK
 from quorate.objects.model.errors import (
     SEE_LOG,
     invalid_arguments,
