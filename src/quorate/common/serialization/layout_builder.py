@@ -107,11 +107,11 @@ def declared_field(name: str, hint: Any, default: Any) -> DeclaredField:
     return DeclaredField(name, hint, name, Presence.CONSTANT_DEFAULT, lambda: default)
 
 
-def mark_computed_defaults(cls: type, fields: list[DeclaredField]) -> list[DeclaredField]:
-    """Mark defaults such as `created: datetime = datetime.now()` as varying, if the source of the class is known."""
+def mark_computed_defaults(owner: Callable[..., Any], fields: list[DeclaredField]) -> list[DeclaredField]:
+    """Mark defaults such as `created: datetime = datetime.now()` as varying, if their owner's source is known."""
     if all(field.make_default is None for field in fields):
         return fields
-    varying = _find_computed_defaults(cls)
+    varying = _find_computed_defaults(owner)
     return [
         dataclasses.replace(field, presence=Presence.VARYING_DEFAULT)
         if field.name in varying and field.make_default
@@ -121,20 +121,27 @@ def mark_computed_defaults(cls: type, fields: list[DeclaredField]) -> list[Decla
 
 
 @lru_cache(maxsize=1024)
-def _find_computed_defaults(cls: type) -> frozenset[str]:
-    """Return the fields whose default in the source of a class calls one of `_VARYING_CALLS`.
+def _find_computed_defaults(owner: Callable[..., Any]) -> frozenset[str]:
+    """Return the fields of a class, or the parameters of a function, whose default calls one of `_VARYING_CALLS`.
 
     The result is cached, because `inspect.getsource` parses the whole file, and every method describes its classes.
     """
     try:
-        [definition] = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
+        [definition] = ast.parse(textwrap.dedent(inspect.getsource(owner))).body
     except (OSError, TypeError, SyntaxError, ValueError):
         return frozenset()
+    defaults: dict[str, ast.expr | None] = {}
+    if isinstance(definition, ast.ClassDef):
+        defaults = {ast.unparse(each.target): each.value for each in definition.body if isinstance(each, ast.AnnAssign)}
+    elif isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef):
+        spec = definition.args
+        names = [each.arg for each in (*spec.posonlyargs, *spec.args, *spec.kwonlyargs)]
+        defaults = dict(zip(reversed(names), reversed([*spec.defaults, *spec.kw_defaults]), strict=False))
     return frozenset(
-        ast.unparse(statement.target)
-        for statement in getattr(definition, "body", ())
-        if isinstance(statement, ast.AnnAssign) and statement.value is not None
-        for call in ast.walk(statement.value)
+        name
+        for name, default in defaults.items()
+        if default is not None
+        for call in ast.walk(default)
         if isinstance(call, ast.Call) and not (ast.unparse(call.func).endswith("time") and call.args)  # `time(9, 30)`
         if ast.unparse(call.func).rpartition(".")[2] in _VARYING_CALLS
     )

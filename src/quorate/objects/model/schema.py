@@ -42,6 +42,7 @@ from quorate.objects.protocol.indexes import Index
 from quorate.objects.protocol.messages import ACTIVITY_SCHEME
 from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name, result_part_name
 
+_HASH_CHARS: Final = 32
 _SAMPLE_VALUES: Final[Mapping[Any, Any]] = MappingProxyType({int: 1, float: 1.5, str: "text", bool: True})
 
 
@@ -69,7 +70,7 @@ class Schema(msgspec.Struct, frozen=True):
 
     digest: str
     """A hash of the structure. It ignores the bodies of functions, and the defaults of stored fields, which are
-    recorded when the schema is first registered.
+    recorded when the schema is first registered. Its second half also ignores the defaults of parameters.
     """
     classes: dict[str, StateSchema]
     functions: dict[str, Layout]
@@ -82,6 +83,18 @@ class Schema(msgspec.Struct, frozen=True):
     """The path and JSON body of a valid sample call, if one can be generated."""
     disabled: tuple[tuple[str, str], ...] = ()
     """The access rules. See `Catalogue.disabled`."""
+
+    def number_in(self, registered: Sequence[Schema]) -> int:
+        """Return the last number of this schema, or else of one that differs only in defaults of parameters, or 0.
+
+        A default that is computed at import differs between the worker processes of a node, which registers only one.
+        """
+        matches = [
+            (each.digest == self.digest, number)
+            for number, each in enumerate(registered, 1)
+            if each.digest[_HASH_CHARS:] == self.digest[_HASH_CHARS:]
+        ]
+        return max(matches)[1] if matches else 0
 
     def to_json(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -135,7 +148,7 @@ def describe_code(
             declared_field(name, hints[name], dataclasses.MISSING if item.default is item.empty else item.default)
             for name, item in [*inspect.signature(function.run).parameters.items()][receiver_count(function.run) :]
         ]
-        functions[part] = _describe_json(label, parameters)
+        functions[part] = _describe_json(label, mark_computed_defaults(function.run, parameters))
         results[part] = _describe_json(label, [DeclaredField("result", hints.get("return", Any), "result")])
     disabled = tuple(sorted((name, rule) for name, each in object_types.items() for rule in each.disabled))
     structure = (
@@ -146,12 +159,17 @@ def describe_code(
             else msgspec.structs.replace(state, layout=state.layout.without_default_values())
             for name, state in classes.items()
         },
-        {part: (signature_of(functions[part]), results[part].without_default_values()) for part in labeled},
+        {part: (functions[part].without_default_values(), results[part].without_default_values()) for part in labeled},
         disabled,
     )
-    digest = hashlib.sha256(msgspec.json.encode(structure, order="sorted")).hexdigest()
+    signatures = {part: signature_of(layout) for part, layout in functions.items()}
+    digest = _hash((structure, signatures)) + _hash(structure)
     public = tuple(name for name in transactions if not name.startswith("_"))
     return Schema(digest, classes, functions, results, public, next(_example_calls(object_types), None), disabled)
+
+
+def _hash(value: object) -> str:
+    return hashlib.sha256(msgspec.json.encode(value, order="sorted")).hexdigest()[:_HASH_CHARS]
 
 
 def signature_of(parameters: Layout) -> bytes:

@@ -51,7 +51,7 @@ class SchemaHistory:
         """Without registered schemas, the worker writes every field, and tries to read whatever it is given."""
         self._own = own
         self._is_enabled = bool(registered)
-        self.number: Final = max((n for n, item in enumerate(registered, 1) if item.digest == own.digest), default=0)
+        self.number: Final = own.number_in(registered)
         self._schemas = dict(enumerate(registered[: self.number], 1))
         self._later = registered[self.number :]
         self._retired = frozenset(retired)

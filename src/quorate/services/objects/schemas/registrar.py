@@ -81,7 +81,8 @@ class SchemaRegistrar:
         """The retirement that the running task has proposed, and the version that the registry would then have."""
         self._tasks: Final = BackgroundTasks()
         self._is_standing_by = False
-        """Whether the code is superseded, but could read all data when this node checked it."""
+        """Whether the code is superseded, but would take over in a rollback."""
+        self._has_checked_start = False
         self._announced = ChangedFunctions(0, ())
         self._is_stopped = False
         worker.on_loaded = self._on_loaded
@@ -239,7 +240,7 @@ class SchemaRegistrar:
         is_recorded = registry.members.get(node) == schema.digest
         # A stale registry is safe here, because the shards reject every part that was retired since.
         was_accepted = self.number > 0
-        self.number = own_number if is_recorded or self._is_usable(schema) else 0
+        self.number = own_number if (is_recorded and not self._is_standing_by) or self._is_usable(schema) else 0
         self._update_routes()
         if self.number:
             self._refusal, self._is_refusal_final, self._is_standing_by = None, False, False
@@ -250,6 +251,9 @@ class SchemaRegistrar:
             self._worker.resume(catalogue)
         if registry.retirement is not None or registry is not self._host.schema_registry():
             return
+        if is_recorded and not self._has_checked_start:
+            self._tasks.spawn(self._check_for_missed_rollout())
+        self._has_checked_start |= not is_recorded
         if not (is_recorded or (self._is_standing_by and self._is_superseded(schema))) or self._is_rollback_due(schema):
             self._tasks.spawn(self._register(schema))
         elif registry.stranded and self._is_last(schema):
@@ -419,6 +423,18 @@ class SchemaRegistrar:
             self._attempt = None
             if self._registry.retirement is not None:
                 self._restart()
+
+    async def _check_for_missed_rollout(self) -> None:
+        """Stand by if this member has started with its recorded schema, but all others have moved on to later ones.
+
+        The code runs until a quorum can tell. The member stays recorded, so its access rules still apply.
+        """
+        while not await self.refresh():  # noqa: ASYNC110
+            await asyncio.sleep(MAX_RETRY_DELAY_S)
+        self._has_checked_start = True
+        if 0 < len(self.routes.newer_members(())) == len(self._registry.members) - 1:
+            self._is_standing_by = True
+            self._restart()
 
     async def _recheck_stranded(self, schema: Schema) -> None:
         """Retire the stranded parts once their data has been deleted. One node does this for the whole cluster."""

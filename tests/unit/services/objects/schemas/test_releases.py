@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import pytest
 
+import quorate
 from quorate.node.admin.health import readyz
+from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.membership.commands import Remove
 from tests.support.objects.deployment import Deployment, load
@@ -133,6 +136,18 @@ def test_order_of_a_set_in_a_default_does_not_change_the_schema() -> None:
     assert len({load(source.replace("SIZES", sizes)).schema.digest for sizes in ("[0, 8]", "[8, 0]")}) == 1
 
 
+def test_default_that_is_computed_at_import_keeps_the_schema_of_a_worker() -> None:
+    def digest() -> str:
+        class Clock(quorate.Object):
+            def set(self, time_ns: int = time.time_ns(), *, zone: str) -> None: ...
+
+        return UserCode([Clock]).schema.digest
+
+    assert digest() == digest()
+    first, second, third = (load(OLD.replace("USD", name)).schema for name in "abc")
+    assert [schema.number_in([first, second]) for schema in (first, third, load(WITH_PIN).schema)] == [1, 2, 0]
+
+
 def test_return_type_is_fixed_while_a_callback_depends_on_it() -> None:
     cluster = Deployment(source=OLD)
     assert cluster.http("POST", "/stock/a/start", {"delay": 2})[0] == 200
@@ -225,6 +240,17 @@ def test_superseded_node_stands_by_until_the_operator_rolls_back() -> None:
     assert cluster.deploy(WITH_PIN, 1) == [2], "a restart does not undo the rollback"
     assert cluster.deploy(WITH_PIN, 0) == [4], "no member is left with the code of the rollback"
     cluster.call(0, "set_pin")
+
+
+def test_member_that_has_missed_a_whole_rollout_stands_by() -> None:
+    cluster = Deployment(source=OLD)
+    cluster.nodes.kill(0)
+    cluster.deploy(WITH_PIN, 1, 2)
+    cluster.boot(0)
+    cluster.sleep(3)
+    assert conditions(cluster) == ["code_superseded"] and cluster.http("POST", "/order", {"price": {}})[1] == "new USD"
+    cluster.deploy(OLD, 1, 2)
+    assert cluster.status(0).number == 3 and not conditions(cluster)
 
 
 def test_rollback_may_be_ordered_before_any_node_has_the_code() -> None:
