@@ -93,7 +93,7 @@ class ObjectsBrowser:
         if type_name not in catalogue.type_names or type_name in catalogue.eventual:
             raise BadRequestError(f"there is no strongly consistent class {type_name[:100]}")
         try:
-            query = ListQuery(type_name, query_string, catalogue, self._frontend.schemas.has_newer_index)
+            query = ListQuery(type_name, query_string, catalogue, self._frontend.schemas.routes.has_newer_index)
         except RequestError as error:
             raise (BadRequestError if error.problem.code == "invalid" else DataUnavailable)(str(error)) from error
         after = start or query.after_position

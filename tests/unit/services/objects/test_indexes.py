@@ -49,7 +49,10 @@ class Boxes(Cluster):
             self.nodes.kill(node)
             self.boot(node)
             self.wait_until(
-                lambda: len(self.routers()) == 3 and all(each.catalogue for each in self.routers().values())
+                lambda: (
+                    len(self.routers()) == 3
+                    and all(each.catalogue or each.describe_schemas().superseded for each in self.routers().values())
+                )
             )
         self.sleep(3)
 
