@@ -5,19 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 
+from quorate.common.retry_policy import backoff_delay_s
 from quorate.common.runtime.random_source import RandomSource
-
-
-def backoff_delay_s(initial_s: float, max_s: float, failures: int, random: RandomSource | None) -> float:
-    """Return the delay after a number of consecutive failures.
-
-    The upper bound of the delay starts at `initial_s`, and doubles up to `max_s`. Each delay is a random value between
-    half of that bound and the bound, so that callers that failed together do not retry together. This is the "equal
-    jitter" of Marc Brooker, "Exponential Backoff And Jitter", 2015.
-    """
-    doublings = min(max(failures - 1, 0), 1000)  # a higher power would overflow
-    delay_s = min(initial_s * 2.0**doublings, max_s)
-    return delay_s if random is None else delay_s * random.randrange(500, 1001) / 1000
 
 
 class Backoff:

@@ -8,11 +8,22 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from quorate.common.backoff import backoff_delay_s
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.random_source import RandomSource
 
 MAX_DELAY_S: Final = 365 * 86_400
+
+
+def backoff_delay_s(initial_s: float, max_s: float, failures: int, random: RandomSource | None) -> float:
+    """Return the delay after a number of consecutive failures.
+
+    The upper bound of the delay starts at `initial_s`, and doubles up to `max_s`. Each delay is a random value between
+    half of that bound and the bound, so that callers that failed together do not retry together. This is the "equal
+    jitter" of Marc Brooker, "Exponential Backoff And Jitter", 2015.
+    """
+    doublings = min(max(failures - 1, 0), 1000)  # a higher power would overflow
+    delay_s = min(initial_s * 2.0**doublings, max_s)
+    return delay_s if random is None else delay_s * random.randrange(500, 1001) / 1000
 
 
 @dataclass(frozen=True, init=False)
