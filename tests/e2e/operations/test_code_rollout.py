@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
+from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
 from random import Random
@@ -123,10 +124,12 @@ class Clients:
         if hasattr(account, "add_twice"):
             client.call(account.add_twice, target, amount)
             self.money[target] += 2 * amount
-        assert client.get(account, target).money == self.money[target]
-        client.get(account, source, consistency="eventual")
-        if self.round_count % 5 == 0:
-            assert sum(each.money for each in client.list(account)) == self.money.total()
+        assert client.call(account.totals, target)[0] == self.money[target]
+        with suppress(quorate.VersionMismatch):  # During the migration, a node may send a state of the other version.
+            assert client.get(account, target).money == self.money[target]
+            client.get(account, source, consistency="eventual")
+            if self.round_count % 5 == 0:
+                assert sum(each.money for each in client.list(account)) == self.money.total()
 
     def wait_for_rounds(self) -> None:
         """Wait until each client has had another turn."""

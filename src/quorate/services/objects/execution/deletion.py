@@ -62,12 +62,7 @@ async def delete_object(
     Unless `local_only`, a replica that knows no leader, is stopping or has no space refuses the slot, and the caller
     forwards it.
     """
-    key, result_key, in_doubt, reason = (
-        object_key(target),
-        make_result_key(call.request_id),
-        False,
-        "",
-    )
+    key, result_key, in_doubt, reason = object_key(target), make_result_key(call.request_id), False, ""
     fingerprint = request_fingerprint(target, DELETION)
     slot = key_slot(target.key)
     # A snapshot may soon free space for a deletion. If not, the refusal must reach the caller before its timeout.
