@@ -109,6 +109,7 @@ nav:
           - guides/object-queries.md
           - guides/object-tasks.md
           - guides/object-activities.md
+          - guides/object-values.md
           - guides/pydantic.md
           - guides/object-testing.md
           - guides/object-watches.md

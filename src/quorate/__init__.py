@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from quorate.objects.model.activity import activity, current_activity
     from quorate.objects.model.base import now
     from quorate.objects.model.eventual_object import EventualObject
+    from quorate.objects.model.json_values.encoder import JsonValue
     from quorate.objects.model.object import Object, meta
     from quorate.objects.model.outbound import Secret
     from quorate.objects.model.transaction import Transaction, transaction
@@ -105,6 +106,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "EventualObject": "quorate.objects.model.eventual_object",
         "Job": "quorate.client.recipes.job",
         "Lock": "quorate.client.recipes.lock",
+        "JsonValue": "quorate.objects.model.json_values.encoder",
         "Object": "quorate.objects.model.object",
         "Objects": "quorate.client.objects.client",
         "PartiallyEnqueued": "quorate.client.recipes.queue",
@@ -148,6 +150,7 @@ __all__ = [
     "InvalidCommand",
     "InvalidState",
     "Job",
+    "JsonValue",
     "LeadershipLost",
     "Lock",
     "LockLost",

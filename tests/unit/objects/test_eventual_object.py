@@ -137,7 +137,7 @@ def test_fields_round_trip_as_plain_json() -> None:
     assert json.loads(cart_type.to_json(cart_type.from_json("ann", json.dumps(fields).encode()))) == fields
     assert cart_type.from_json("ann", b'{"views": 1, "newer": 2}').views.value == 1
     read, returned = run({}, call("add", item="tea"), call(""), call("copy")).results[1:]
-    assert read.value == returned.value
+    assert json.loads(returned.value) == {"$key": "ann", **json.loads(read.value)}
     assert json.loads(read.value) == {"items": ["tea"], "views": 0, "note": "tea", "address": [], "counts": {"tea": 1}}
 
 

@@ -350,7 +350,7 @@ def test_exclude_outside_a_model_is_refused(hint: Any) -> None:
 
 
 def test_definitions_that_would_lose_data_or_checks_are_refused() -> None:
-    for hint, message in [(Private, "private attribute"), (Open, "undeclared fields"), (Box[set[int]], "a set's")]:
+    for hint, message in [(Private, "private attribute"), (Open, "undeclared fields"), (Box[object], "not specific")]:
         with pytest.raises(TypeError, match=message):
             object_type_of(holder(hint))
     with pytest.raises(TypeError, match="make that class a BaseModel"):

@@ -57,9 +57,15 @@ from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import build_path, encode_call, encode_transaction, validate_key
 from quorate.objects.model.eventual_object import EventualObject
+from quorate.objects.model.json_values.decoder import OutputDecoder
 from quorate.objects.model.object import Object
 from quorate.objects.model.read_only import make_read_only
-from quorate.objects.model.reflection import decode_custom_type, function_type_hints, object_type_of, result_type
+from quorate.objects.model.reflection import (
+    function_type_hints,
+    object_type_of,
+    result_decoder,
+    result_type,
+)
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.indexes import COUNT_PATH
 from quorate.objects.protocol.request_id import check_key
@@ -167,7 +173,7 @@ class AsyncObjects:
             options.get("eventual_consistency", "one"),
             options.get("wall_clock", time.time),
         )
-        self._decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
+        self._decoders: dict[Any, OutputDecoder] = {}
 
     def __getstate__(self) -> _PickledClient:
         # The resolved address and TLS paths do not depend on the other process's environment or working directory.
@@ -227,8 +233,6 @@ class AsyncObjects:
         return await self._call(method, key, args, kwargs, _take_own_key(method, kwargs))
 
     async def _call(self, method: Callable[..., R], key: str, args: Any, kwargs: Any, own_key: OwnKey | None) -> R:
-        if own_key is not None:
-            args, kwargs = _with_sorted_sets((args, kwargs))
         path, body = encode_call(method, key, args, kwargs)
         response = await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body, own_key=own_key)
         return cast(R, self._decode(method, response))
@@ -297,8 +301,6 @@ class AsyncObjects:
         return await self._run(function, args, kwargs, _take_own_key(function, kwargs))
 
     async def _run(self, function: Callable[..., Awaitable[R]], args: Any, kwargs: Any, own_key: OwnKey | None) -> R:
-        if own_key is not None:
-            args, kwargs = _with_sorted_sets((args, kwargs))
         path, body = encode_transaction(function, args, kwargs)
         return cast(R, self._decode(function, await self._sender.request("POST", path, "", {}, body, own_key=own_key)))
 
@@ -701,7 +703,7 @@ class AsyncObjects:
         decoder = self._decoders.get(function)
         if decoder is None:
             return_type = result_type(function_type_hints(function, function.__qualname__))
-            decoder = self._decoders[function] = msgspec.json.Decoder(return_type, dec_hook=decode_custom_type)
+            decoder = self._decoders[function] = result_decoder(return_type)
         try:
             return decoder.decode(response.body)
         except msgspec.DecodeError as error:
@@ -982,15 +984,6 @@ def _validate_own_key(own_key: object, retry_failed: bool = False) -> OwnKey:
     if own_key != own_key.strip('" '):  # The server removes them, so two keys could become one.
         raise InvalidCommand(f"idempotency_key: {own_key!r} must not begin or end with a space or a double quote")
     return OwnKey(own_key, retry_failed)
-
-
-def _with_sorted_sets(value: Any) -> Any:
-    """Sort the sets in built-in containers, whose order differs between the processes that repeat a request."""
-    if type(value) in (set, frozenset):
-        return sorted(value, key=repr)
-    if type(value) in (list, tuple):
-        return type(value)(map(_with_sorted_sets, value))
-    return {name: _with_sorted_sets(item) for name, item in value.items()} if type(value) is dict else value
 
 
 class _PageItem(msgspec.Struct):

@@ -29,7 +29,7 @@ from quorate.errors import (
 from quorate.net.http1.client import ClientResponse
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
 from quorate.objects.debugging import find_exception
-from quorate.objects.model.reflection import decode_custom_type
+from quorate.objects.model.reflection import result_decoder
 from quorate.objects.protocol.messages import REPLAY_NOTICE
 from quorate.objects.protocol.task_info import TASK_NOT_FOUND
 
@@ -144,7 +144,7 @@ def _restore_attributes(error: ObjectError, attributes: Mapping[str, msgspec.Raw
             continue
         value = msgspec.json.decode(data)
         try:
-            value = msgspec.json.decode(data, type=hints[name], dec_hook=decode_custom_type)
+            value = result_decoder(hints[name]).decode(bytes(data))
         except (KeyError, TypeError, msgspec.DecodeError):
             with contextlib.suppress(KeyError, TypeError, ValueError):
                 if msgspec.json.encode(vars(error)[name]) == bytes(data):

@@ -73,7 +73,7 @@ def to_json_value(value: object) -> Any:
     from quorate.objects.model import pydantic_json
 
     if pydantic_json.needs_pydantic(type(value)):
-        return json.loads(bytes(pydantic_json.encode_input(value, omit_unset=False)))
+        return json.loads(bytes(pydantic_json.encode_input(value, is_argument=False)))
     raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
 
 

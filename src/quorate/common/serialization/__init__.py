@@ -6,6 +6,9 @@ Start with `codec`, which encodes the state of a class and the arguments of a ca
 - `type_codecs` has the codecs for scalars, containers and unions.
 - `struct_codecs` has the codecs for dataclasses, `msgspec.Struct` and pydantic models.
 - `models` recognizes pydantic's types.
+- `object_codecs` adds sets, JSON values and the datetimes of `zoned_times`, which only objects may store.
+- `declared_types` pairs the parts of a value with their annotations, and `constraints` checks them.
+- `json_members` and `pydantic_schemas` make msgspec and pydantic decode JSON without dropping any of it.
 - `plain_values` presents encoded state as plain values, for migrations.
 - `layout` describes encoded values as data and compares two descriptions, which `layout_builder` derives.
 

@@ -87,13 +87,20 @@ class ArgumentsCodec:
 class AttributesCodec:
     """Serializes the annotated attributes of a class, which make up its state, by name."""
 
-    def __init__(self, hints: Mapping[str, Any], error_prefix: str, additions: Additions | None = None) -> None:
+    def __init__(
+        self,
+        hints: Mapping[str, Any],
+        error_prefix: str,
+        additions: Additions | None = None,
+        *,
+        builder_class: type[CodecBuilder] = CodecBuilder,
+    ) -> None:
         """Build the codecs of the attributes. Raises `TypeError` like `build_codecs`.
 
         With `additions`, the codec reads and writes an earlier layout, and encoding can also raise `NotInLayout`.
         """
         self._additions = additions
-        builder = CodecBuilder(additions)
+        builder = builder_class(additions)
         self._codecs = build_codecs(hints, error_prefix, builder)
         fields = ", ".join(f"{name!r}: {describe_hint(hint)}" for name, hint in hints.items())
         self.schema_text = f"{{{fields}}} {builder.record_fields()}"

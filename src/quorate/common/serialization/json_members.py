@@ -1,4 +1,4 @@
-"""Finds the members of a JSON document that msgspec would drop: repeated or unknown ones, and dataclass defaults."""
+"""Handles the JSON that msgspec would drop or refuse: repeated or unknown members, zones and dataclass defaults."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
+
+from quorate.common.serialization.zoned_times import parse_zoned
 
 _SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
 _COLLECTION_TYPES: Final = (list, tuple, set, frozenset)
@@ -49,7 +51,7 @@ class MemberChecker:
 
     def check(self, data: bytes) -> None:
         """Raise `msgspec.ValidationError` for a repeated or unknown member. msgspec must have accepted `data`."""
-        if data.count(b":") > 1:
+        if data.count(b":") > 1 or (self._fields_with_records and data):
             document = reject_repeated_members(data)
             for field in self._fields_with_records:
                 _reject_unknown(document.get(field.encode_name), field.type, f"$.{field.encode_name}")
@@ -59,6 +61,50 @@ class MemberChecker:
         info = inspect.type_info(self._struct_type)
         assert isinstance(info, inspect.StructType)
         return [field for field in info.fields if _has_records(field.type)]
+
+
+def parse_extended(data: bytes, info: inspect.Type) -> Any:
+    """Parse JSON for `msgspec.convert`, and convert the times with zones and the whole floats that it would refuse."""
+    texts: dict[int, str] = {}
+
+    def parse_float(text: str) -> float:
+        number = msgspec.json.decode(text, type=float)
+        texts[id(number)] = text
+        return number
+
+    def convert(value: Any, info: inspect.Type, path: str) -> Any:
+        options = [*_options(info)]
+        if isinstance(value, dict | list):
+            container: Any = value
+            for key, child, child_info in [*_children(value, info, path)]:
+                container[key] = convert(child, child_info, _child_path(path, key))
+            for option in options:
+                if isinstance(option, inspect.DictType) and isinstance(value, dict):
+                    return {convert(key, option.key_type, path): item for key, item in value.items()}
+        kinds = {*map(type, options)}
+        if isinstance(value, float) and kinds.isdisjoint((inspect.FloatType, inspect.AnyType)):
+            text = texts[id(value)]  # the float may have lost digits
+            return text if inspect.DecimalType in kinds else int(text[:-2]) if text.endswith(".0") else value
+        try:
+            return parse_zoned(value) if inspect.DateTimeType in kinds else value
+        except ValueError as error:
+            raise msgspec.ValidationError(f"{error} - at `{path}`") from None
+
+    return convert(msgspec.json.Decoder(float_hook=parse_float).decode(data), info, "$")
+
+
+def _options(info: inspect.Type) -> Iterator[inspect.Type]:
+    if isinstance(info, inspect.Metadata):
+        yield from _options(info.type)
+    elif isinstance(info, inspect.UnionType):
+        for member in info.types:
+            yield from _options(member)
+    else:
+        yield info
+
+
+def _child_path(path: str, key: str | int) -> str:
+    return f"{path}[{key}]" if isinstance(key, int) else f"{path}.{key[:100]}"
 
 
 def _has_records(info: inspect.Type) -> bool:
@@ -80,7 +126,7 @@ def _reject_unknown(value: Any, info: inspect.Type, path: str) -> None:
     if isinstance(value, dict | list):
         for key, child, child_info in _children(value, info, path):
             if isinstance(child, dict | list):
-                _reject_unknown(child, child_info, f"{path}[{key}]" if isinstance(key, int) else f"{path}.{key[:100]}")
+                _reject_unknown(child, child_info, _child_path(path, key))
 
 
 def _children(value: Any, info: inspect.Type, path: str) -> Iterator[tuple[str | int, Any, inspect.Type]]:
@@ -99,9 +145,16 @@ def _children(value: Any, info: inspect.Type, path: str) -> Iterator[tuple[str |
             yield from zip(range(len(value)), value, types, strict=False)
         case inspect.NamedTupleType(fields=fields), list():
             yield from zip(range(len(value)), value, (field.type for field in fields), strict=False)
+        case inspect.StructType(array_like=True, fields=fields, tag=array_tag), list():
+            start = int(array_tag is not None)
+            if start and [*map(str, value[:1])] != [str(array_tag)]:
+                return
+            if len(value) > (limit := start + len(fields)):
+                raise msgspec.ValidationError(f"Expected `array` of at most length {limit} - at `{path}`")
+            yield from zip(range(start, limit), value[start:], (field.type for field in fields), strict=False)
         case _, dict() if isinstance(info, _RECORD_TYPES) and not getattr(info, "array_like", False):
             tag_field, tag = getattr(info, "tag_field", None), str(getattr(info, "tag", None))
-            if tag_field is not None and value.get(tag_field, tag) != tag:
+            if tag_field is not None and str(value.get(tag_field, tag)) != tag:
                 return
             known = {field.encode_name: field.type for field in info.fields}
             for name, child in value.items():

@@ -32,10 +32,12 @@ from quorate.common.serialization.models import (
     derives_from,
     input_path,
     is_from_pydantic,
+    is_json_alias,
     is_model,
     stored_type,
 )
-from quorate.common.serialization.schema import CONSTRAINT_NAMES, CodecBuilder, field_hints
+from quorate.common.serialization.object_codecs import ObjectCodecBuilder
+from quorate.common.serialization.schema import CONSTRAINT_NAMES, field_hints
 from quorate.common.serialization.struct_codecs import RecordCodec, fields_of
 
 _VARYING_CALLS: Final = frozenset(
@@ -153,7 +155,7 @@ class LayoutBuilder:
     def __init__(self, name: str, fields: Iterable[DeclaredField]) -> None:
         self._records: dict[str, Record] = {}
         self._record_classes: set[type] = set()
-        self._codecs = CodecBuilder()
+        self._codecs = ObjectCodecBuilder()
         self.record_names: dict[Any, str] = {}
         """Maps the annotation of each nested record to its name in the layout."""
         self.hints: dict[str, dict[str, Any]] = {}
@@ -288,6 +290,7 @@ class JsonLayoutBuilder(LayoutBuilder):
         return msgspec.to_builtins(member.value, enc_hook=lambda value: member.name)
 
     def _describe(self, hint: Any) -> Type:
+        hint = Any if is_json_alias(hint) else hint
         is_root_model = is_model(hint) and hint.__pydantic_root_model__
         if hint in self._unwrapping or not (is_root_model or type(hint).__name__ == "TypeAliasType"):
             if isinstance(hint, type) and (plain := stored_type(hint)) is not hint:  # such as `EmailStr`
@@ -333,6 +336,9 @@ def _as_input_field(cls: Any, field: DeclaredField) -> DeclaredField:
     if is_model(cls):
         key = ".".join(map(str, input_path(cls, field.name)))
         return dataclasses.replace(field, key=key, hint=cls.model_fields[field.name].rebuild_annotation())
+    alias = getattr(getattr(cls, "__pydantic_fields__", {}).get(field.name), "validation_alias", None)
+    if isinstance(alias, str):
+        field = dataclasses.replace(field, key=alias)
     default = cls.__dataclass_fields__[field.name].default if dataclasses.is_dataclass(cls) else None
     is_field_info = derives_from(type(default), "FieldInfo")
     return dataclasses.replace(field, hint=annotate(field.hint, [default])) if is_field_info else field

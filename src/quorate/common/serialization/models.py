@@ -37,6 +37,15 @@ class ModelField:
     default_factory: Any
 
 
+class Delegated(type):
+    """A class that stands for an annotation in a msgspec type, so that msgspec passes its values to a hook."""
+
+    hint: Any
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True  # msgspec checks the class of the value that a hook returns
+
+
 def is_from_pydantic(cls: Any) -> bool:
     """Return whether `cls` is a class that pydantic defines, or a subclass of one."""
     return isinstance(cls, type) and any(base.__module__.partition(".")[0] in _PACKAGES for base in cls.__mro__)
@@ -52,6 +61,11 @@ def derives_from(cls: Any, *names: str) -> bool:
 
 def is_model(cls: Any) -> bool:
     return hasattr(cls, "__pydantic_validator__") and derives_from(cls, "BaseModel")
+
+
+def is_json_alias(hint: Any) -> bool:
+    """Return whether the hint is `pydantic.JsonValue`."""
+    return getattr(hint, "__name__", "") == "JsonValue" and hint.__module__ == "pydantic.types"
 
 
 def map_arguments(hint: Any, function: Callable[[Any], Any]) -> Any:
@@ -80,6 +94,8 @@ def stored_type(hint: Any) -> Any:
         kept = [item for item in metadata if not is_from_pydantic(type(item))]
         if len(kept) < len(metadata):
             return annotate(stored_type(inner), kept)
+    elif is_json_alias(hint):
+        return Any
     elif derives_from(hint, "EmailStr"):
         return str
     elif derives_from(hint, *_STORED_AS):

@@ -33,6 +33,7 @@ from quorate.common.serialization.type_codecs import (
     decode_marker,
     find_subclass,
     object_id,
+    sorted_items,
 )
 
 _SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
@@ -67,9 +68,16 @@ def shared_positions(
         if object_id(value) in mutable_ids:
             positions[object_id(value)] = count
         count += 1
-        if not {*map(type, children)} <= _SCALAR_TYPES:
+        if isinstance(value, set | frozenset):  # its items are never shared
+            count += _count_containers(children, omitted)
+        elif not {*map(type, children)} <= _SCALAR_TYPES:
             stack += reversed(children)
     return targets
+
+
+def _count_containers(values: Sequence[Any], omitted: Mapping[Any, Collection[str]]) -> int:
+    contents = [_children(value, omitted.get(type(value), ())) for value in values]
+    return sum(1 + _count_containers(children, omitted) for children in contents if children is not None)
 
 
 def _children(value: Any, omitted: Collection[str]) -> Sequence[Any] | None:
@@ -78,6 +86,8 @@ def _children(value: Any, omitted: Collection[str]) -> Sequence[Any] | None:
         return None
     if isinstance(value, list | tuple):
         return value
+    if isinstance(value, set | frozenset):
+        return [*value]
     if isinstance(value, dict):
         return [*value, *value.values()]
     if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value) or is_model(type(value)):
@@ -268,6 +278,8 @@ def _as_plain(value: Any) -> tuple[Any, _Markers]:
         )
     if isinstance(value, list | tuple):
         return list(value), markers
+    if isinstance(value, set | frozenset):
+        return sorted_items(value, repr), markers
     if isinstance(value, msgspec.Struct):
         config = value.__struct_config__
         tag = {} if config.tag is None else {config.tag_field: config.tag}

@@ -192,7 +192,7 @@ class RecordCodec(TypeCodec):
             self._is_array_like = config.array_like
             if config.tag is not None:
                 self._tag = (config.tag_field or "", config.tag)
-            self._new_instance: Callable[[], Any] = _blank_struct(record_type).__copy__
+            self._new_instance: Callable[[], Any] = blank_struct(record_type).__copy__
             self._set_field: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
             has_value_semantics = config.frozen and config.eq
             self._to_dicts: Callable[[Iterable[Any]], Iterable[dict[str, Any]]] | None = partial(
@@ -344,7 +344,7 @@ def _copy_attributes(values: Iterable[Any]) -> Iterable[dict[str, Any]]:
     return (vars(value).copy() for value in values)
 
 
-def _blank_struct(record_type: type[msgspec.Struct]) -> Any:
+def blank_struct(record_type: type[msgspec.Struct]) -> Any:
     """Return an instance to copy from. `__post_init__` runs neither for it nor for its copies."""
     namespace = {"__post_init__": lambda self: None}
     blank_type = msgspec.defstruct("_Blank", [], bases=(record_type,), namespace=namespace)

@@ -515,6 +515,12 @@ class VariadicTupleCodec(TypeCodec):
         return tuple(self._item_codec.decode_many(plain, decoded))
 
 
+def sorted_items(items: Collection[Plain], encode: Callable[[Plain], Any]) -> list[Plain]:
+    """Return the encoded items of a set in an order that is the same in every process."""
+    types = {*map(type, items)}
+    return sorted(items) if types == {str} or types <= {int, float} else sorted(items, key=encode)
+
+
 class DictCodec(ContainerCodec):
     """Encodes a `dict`, `defaultdict`, `Counter` or `OrderedDict`, preserving the order of its items."""
 

@@ -6,9 +6,8 @@ import inspect
 import re
 import sys
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from datetime import datetime
-from functools import lru_cache, wraps
+from functools import lru_cache, partial, wraps
 from types import MappingProxyType, NoneType, UnionType
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Union, get_args, get_origin, overload
 from urllib.parse import quote
@@ -32,9 +31,7 @@ from quorate.objects.model.base import (
 )
 from quorate.objects.model.outbound import Secret, encode_headers, host_of
 from quorate.objects.model.pydantic_json import (
-    check_same_classes,
     encode_finite,
-    encode_input,
     encode_result,
     has_hidden_values,
 )
@@ -123,10 +120,7 @@ def encode_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> by
         by_name = bind_arguments(function, args, kwargs)
         if _SIMPLE_TYPES.issuperset(map(type, by_name.values())):
             return msgspec.json.encode(by_name)
-        try:
-            return encode_finite(by_name, None)
-        except TypeError:
-            return _encode_with_models(function, by_name)
+        return _cached_remote_function(function, function.__name__).encode_arguments(by_name)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidCommand(f"{function.__qualname__}: {error}") from error
 
@@ -148,23 +142,24 @@ def _positional_names(function: Callable[..., Any], count: int) -> tuple[str, ..
     return None if any(bound.values()) else tuple(bound)[skipped:]
 
 
-def _encode_with_models(function: Callable[..., Any], by_name: dict[str, Any]) -> bytes:
-    """Encode arguments that contain pydantic's types, and check that each model will arrive as its own class."""
-    encoded = encode_finite(by_name, encode_input)
-    with suppress(msgspec.DecodeError):  # The server reports invalid arguments.
-        args, kwargs = _cached_remote_function(function, function.__name__).decode_arguments(encoded)
-        check_same_classes(by_name, bind_arguments(function, args, kwargs))
-    return encoded
-
-
 _cached_remote_function = lru_cache(maxsize=1024)(RemoteFunction)
 _cached_signature = lru_cache(maxsize=1024)(inspect.signature)
 """Signatures are cached because one method may schedule a thousand calls."""
 
 
-def _call_headers(args: Any, kwargs: Any) -> tuple[tuple[str, str], ...]:
+def _call_headers(function: Callable[..., Any], args: Any, kwargs: Any) -> tuple[tuple[str, str], ...]:
     """Return the `TaskSpec.headers` of a scheduled call or transaction."""
-    return (HIDDEN_ARGUMENTS,) if "pydantic" in sys.modules and has_hidden_values((args, kwargs)) else ()
+    if "pydantic" not in sys.modules:
+        return ()
+    is_hidden = _cached_remote_function(function, function.__name__).has_hidden_parameters
+    return (HIDDEN_ARGUMENTS,) if is_hidden or has_hidden_values((args, kwargs)) else ()
+
+
+def _may_return_hidden_values(source: Any) -> bool:
+    """Return whether the result of a task may contain secrets. Activities and requests report that with each result."""
+    if source is None or source is TaskFailure or is_activity(source):
+        return False
+    return _cached_remote_function(source, source.__name__).has_hidden_result
 
 
 class TaskBuilder:
@@ -249,7 +244,7 @@ class TaskBuilder:
             raise UnsupportedOperation(
                 f"{owner.__name__} is eventually consistent, so a task cannot call it: a retry would repeat the call"
             )
-        return self._schedule(*encode_call(method, key, args, kwargs), _call_headers(args, kwargs), method)
+        return self._schedule(*encode_call(method, key, args, kwargs), _call_headers(method, args, kwargs), method)
 
     @overload
     def run(self, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> TaskHandle: ...
@@ -288,7 +283,7 @@ class TaskBuilder:
             reject_wrapped_activity(function)
             name = getattr(function, "__name__", type(function).__name__)
             raise UnsupportedOperation(f"{name} is not decorated with @quorate.transaction or @quorate.activity")
-        return self._schedule(url, body, _call_headers(args, kwargs), function)
+        return self._schedule(url, body, _call_headers(function, args, kwargs), function)
 
     def post(self, url: str, body: Any = None, headers: Mapping[str, str | Secret] | None = None) -> TaskHandle:
         """Schedule an HTTP POST request to an external server.
@@ -317,7 +312,7 @@ class TaskBuilder:
         host_of(url)  # validates the URL
         return self._schedule(
             url,
-            b"" if body is None else encode_finite(body, encode_result),
+            b"" if body is None else encode_finite(body, partial(encode_result, with_zones=False)),
             encode_headers(headers or {}),
         )
 
@@ -468,7 +463,7 @@ class TaskHandle:
             build_path(object_type_of(cls).name, key, name),
             parameter,
             arguments=_encode_extra_arguments(without_parameter(own, parameter), args, kwargs),
-            is_secret=bool(_call_headers(args, kwargs)),
+            is_secret=bool(_call_headers(own, args, kwargs)) or (bool(parameter) and _may_return_hidden_values(source)),
         )
 
 

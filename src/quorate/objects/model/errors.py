@@ -15,8 +15,15 @@ from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.debugging import KEEPS_EXCEPTIONS, keep_exception
 from quorate.objects.model.base import InvalidSchedule, UnsupportedOperation
-from quorate.objects.model.pydantic_json import encode_finite, encode_result
-from quorate.objects.model.reflection import NewerSchema, ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
+from quorate.objects.model.pydantic_json import has_hidden_values
+from quorate.objects.model.reflection import (
+    NewerSchema,
+    ObjectType,
+    RemoteFunction,
+    SchemaMismatchError,
+    TooLarge,
+    encode_output,
+)
 from quorate.objects.protocol.messages import NEWER_SCHEMA, UNKNOWN_TARGET, Problem
 
 _log = logging.getLogger(__name__)
@@ -91,8 +98,11 @@ def wrong_base_class(object_type: ObjectType[Any]) -> Problem:
 
 
 def _safe_str(value: object) -> str:
-    """Return `str(value)` as valid UTF-8, or a placeholder if `__str__` raises an exception."""
+    """Return `str(value)` as valid UTF-8 and without hidden values, or a placeholder if that raises an exception."""
     try:
+        shown = value.args if isinstance(value, ObjectError) and type(value).__str__ is ObjectError.__str__ else value
+        if has_hidden_values(shown):  # The text of a model has its excluded fields.
+            return encode_output(shown).decode()
         return str(value).encode(errors="replace").decode()
     except Exception as error:
         return f"the message is unavailable because str() raised {type(error).__name__}"
@@ -104,7 +114,7 @@ def _encode_details(error: ObjectError) -> bytes:
     title = docstring.strip().partition("\n")[0]
     details: dict[str, Any] = {"title": title} if title else {}
     try:
-        details["arguments"] = msgspec.Raw(encode_finite(error.args, encode_result))
+        details["arguments"] = msgspec.Raw(encode_output(error.args))
     except _JSON_ENCODE_ERRORS:
         details["arguments"] = [_safe_str(argument) for argument in error.args]
     if attributes := _encode_attributes(error):
@@ -120,7 +130,7 @@ def _encode_attributes(error: ObjectError) -> dict[str, msgspec.Raw]:
     for name in [*vars(error), *slots]:
         if not name.startswith("__") and hasattr(error, name):
             try:
-                attributes[_safe_str(name)] = msgspec.Raw(encode_finite(getattr(error, name), encode_result))
+                attributes[_safe_str(name)] = msgspec.Raw(encode_output(getattr(error, name)))
             except _JSON_ENCODE_ERRORS as encode_error:
                 _log.warning("%s.%s is not sent to the caller: %s", type(error).__name__, name, encode_error)
     return attributes

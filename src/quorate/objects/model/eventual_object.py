@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import msgspec
 
+from quorate.common.serialization.constraints import pydantic_constraints
 from quorate.crdt.datatypes import Declaration, is_same_view, local_store
 from quorate.crdt.entry_store import EntryStore
 from quorate.objects.model.base import CALLER, NO_DEFAULT, ObjectBase, UnsupportedOperation
@@ -35,6 +36,11 @@ class EventualType(ObjectType["EventualObject"]):
         self.declaration = f"eventual {[f'{name} {field}' for name, field in self._fields.items()]}"
         self.defaults = {}
         self.has_defaults = True
+
+    def _check_constraints_apply(self) -> None:
+        for name, declared in self.field_types.items():
+            if any(map(pydantic_constraints, declared.walk())):
+                raise TypeError(f"{self.cls.__name__}.{name}: a CRDT ignores pydantic's constraints; use msgspec.Meta")
 
     def bind(self, instance: EventualObject, key: str, store: EntryStore) -> EventualObject:
         """Make a new instance present the entries of `store`, and return it."""

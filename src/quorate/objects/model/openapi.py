@@ -19,6 +19,7 @@ from quorate.crdt.datatypes import is_crdt
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
+from quorate.objects.model.json_values.encoder import KEY_MEMBER, VERSION_MEMBER
 from quorate.objects.model.pydantic_json import json_schemas, needs_pydantic
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction, walk_types
 from quorate.objects.protocol.indexes import COUNT_PATH, OPERATORS, PAGING_PARAMETERS, Index
@@ -252,12 +253,14 @@ class _SchemaRegistry:
     def build(self, object_types: Mapping[str, ObjectType[Any]], state_structs: Mapping[str, Any]) -> None:
         """Generate the schemas of all added types. Raises `TypeError`, naming the first type that has none."""
         pydantic_schemas: dict[type, dict[str, Any]] = {}
+        nested_objects: set[str] = set()
 
         def describe_custom_type(cls: type) -> dict[str, Any]:
             if needs_pydantic(cls):
                 return pydantic_schemas.setdefault(cls, {"type": "object"})
             for name, object_type in object_types.items():
                 if object_type.cls is cls:
+                    nested_objects.add(state_structs[name].__name__)
                     return {"$ref": f"#/components/schemas/{state_structs[name].__name__}"}
             if cls in DICT_SUBCLASSES:
                 return {"type": "object"}
@@ -291,6 +294,11 @@ class _SchemaRegistry:
         for name in generate(self._argument_types)[1].keys() & self.components.keys():
             if "properties" in self.components[name]:  # `RemoteFunction` refuses unknown fields at every depth.
                 self.components[name]["additionalProperties"] = False
+        for name in nested_objects & self.components.keys():
+            self.components[name]["properties"] |= {
+                KEY_MEMBER: {"type": "string", "description": "The object's key, in an argument or a result"},
+                VERSION_MEMBER: {"type": "integer", "description": "The class version there, unless it is 1"},
+            }
         self._schemas = {id(hint): schema for hint, schema in zip(self._types, schemas, strict=True)}
 
     def get(self, hint: Any) -> dict[str, Any]:

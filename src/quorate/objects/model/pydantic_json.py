@@ -15,7 +15,9 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from collections import deque
 from collections.abc import Callable, Collection, Mapping, Set
+from contextlib import suppress
 from functools import cache, partial
 from math import isfinite
 from types import NoneType, UnionType
@@ -23,35 +25,40 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
 import msgspec
 
+from quorate.common.serialization.declared_types import SECRETS, UNDECLARED, DeclaredType
 from quorate.common.serialization.json_members import assign_defaults
 from quorate.common.serialization.models import (
+    Delegated,
     annotate,
     derives_from,
     input_path,
     is_from_pydantic,
+    is_json_alias,
     is_model,
     map_arguments,
     stored_type,
 )
-from quorate.common.serialization.struct_codecs import fields_of
+from quorate.common.serialization.pydantic_schemas import (
+    Rules,
+    adapter,
+    has_serializer,
+    serializer,
+    skipped_validators,
+    validator,
+)
+from quorate.common.serialization.type_codecs import sorted_items
+from quorate.common.serialization.zoned_times import ZONED_PATTERN, format_zoned, is_zoned, may_have_zones
+from quorate.objects.model.base import ObjectBase
 
-Mode = Literal["input", "output", "check"]
-"""How JSON is decoded. With `check`, the server only confirms that a result has the declared type."""
+Mode = Literal["input", "stored", "output", "check"]
+"""How JSON is decoded: by one of the `Rules`, or to `check` on the server that a result has the declared type."""
 
 MAX_REPORTED_ERRORS: Final = 10
 _DECIMAL_PATTERN: Final = r"^[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,9})?$"
 _SECRET_MASK: Final = "**********"
-_SECRETS: Final = ("Secret", "SecretStr", "SecretBytes")
-_SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer", "EncodedBytes", "EncodedStr", "Json")
-
-
-class Delegated(type):
-    """A class that stands for an annotation in a msgspec type, so that msgspec passes its values to `decode`."""
-
-    hint: Any
-
-    def __instancecheck__(cls, instance: object) -> bool:
-        return True  # msgspec checks the class of the value that a hook returns
+NOT_FINITE: Final = "the value contains infinity or NaN, which JSON cannot represent: use None"
+UNCHECKED: Final = object()
+"""The result of `check` for a model whose serializers decide what clients receive."""
 
 
 class InvalidFields(ValueError):
@@ -83,26 +90,18 @@ def needs_pydantic(hint: Any) -> bool:
 
 def json_type(hint: Any) -> Any:
     """Return the type that msgspec decodes for an annotation. Raises `TypeError` if pydantic does not support it."""
-    if not needs_pydantic(hint):
-        return map_arguments(hint, json_type)
-    if _has_bytes(hint):
+    if isinstance(hint, Delegated) or not needs_pydantic(hint):
+        return Any if is_json_alias(hint) else map_arguments(hint, json_type)
+    if _has_bytes(DeclaredType(hint)):
         raise TypeError(f"{hint}: pydantic and Quorate encode bytes differently, so put the bytes in a model")
     return Delegated(getattr(hint, "__name__", "Union"), (), {"hint": hint})
 
 
-def _has_bytes(hint: Any) -> bool:
-    return hint is bytes or any(map(_has_bytes, get_args(hint)))
-
-
-@cache
-def adapter(hint: Any) -> Any:
-    """Return pydantic's `TypeAdapter` for an annotation or a `Delegated` class."""
-    import pydantic
-
-    try:
-        return pydantic.TypeAdapter(hint.hint if isinstance(hint, Delegated) else hint)
-    except pydantic.PydanticUserError as error:
-        raise TypeError(error.message) from error
+def _has_bytes(declared: DeclaredType, parents: tuple[Any, ...] = ()) -> bool:
+    if needs_pydantic(declared.cls) or declared.hint in parents:
+        return False
+    parts = [*declared.args, *declared.fields.values()]
+    return declared.cls is bytes or any(_has_bytes(part, (*parents, declared.hint)) for part in parts)
 
 
 # --- decoding ---------------------------------------------------------------------------------
@@ -111,14 +110,18 @@ def adapter(hint: Any) -> Any:
 def decode(hint: Any, value: Any, mode: Mode) -> Any:
     """Convert parsed JSON to an annotation or a `Delegated` class. Raises `InvalidFields`."""
     data = json.dumps(value).encode()  # A key or a job may contain infinity, which msgspec would turn into null.
-    return _validate(hint if mode == "input" else _output_type(hint, mode), data)
+    if mode == "input" or mode == "stored":
+        return _validate(hint, data, mode)
+    return _validate(_output_type(hint, mode), data, "output")
 
 
 def decode_stored(hint: Any, value: Any) -> Any:
     """Convert the parsed JSON of a key or a job. Unlike an argument, it has every field of its model."""
     hint = hint.hint if isinstance(hint, Delegated) else hint
     return (
-        _decode_union(hint, "input", value) if get_origin(hint) in (Union, UnionType) else decode(hint, value, "input")
+        _decode_union(hint, "stored", value)
+        if get_origin(hint) in (Union, UnionType)
+        else decode(hint, value, "stored")
     )
 
 
@@ -132,14 +135,14 @@ def _decode_union(hint: Any, mode: Mode, value: Any) -> Any:
     """
     identical, same_fields = [], []
     for member in _record_members(hint) if isinstance(value, dict) else ():
-        if mode != "input" and not _can_write_keys(member, value.keys()):
+        if mode != "stored" and not _can_write_keys(member, value.keys()):
             continue  # decoding every member of a recursive union would take exponential time
         try:
-            if mode == "input":
-                encoded = bytes(encode_input(candidate := decode(member, value, mode), omit_unset=False))
+            if mode == "stored":
+                encoded = bytes(encode_input(candidate := decode(member, value, mode), is_argument=False))
             else:
                 candidate = decode(member, value, "output")
-                encoded = adapter(member).dump_json(candidate, by_alias=True, warnings=False)
+                encoded = serializer(member).to_json(candidate, by_alias=True, warnings=False)
         except AmbiguousUnion:
             raise
         except Exception:  # a serializer may raise anything for the data of another member
@@ -152,19 +155,20 @@ def _decode_union(hint: Any, mode: Mode, value: Any) -> Any:
         names = " or ".join(type(match).__name__ for match in matches)
         raise AmbiguousUnion(f"the value could be {names}: give each class a different Literal field")
     if matches:
-        return matches[0]
+        return UNCHECKED if mode == "check" and _contains_custom_output(type(matches[0])) else matches[0]
     if mode == "check":
         hint = map_arguments(stored_type(hint), partial(_output_type, mode=mode))
-    return decode(_check_aliases(hint, set()) if mode == "output" else hint, value, "input")
+    hint = _check_aliases(hint, set()) if mode == "output" else hint
+    return _validate(hint, json.dumps(value).encode(), "stored" if mode == "stored" else "output")
 
 
 def _can_write_keys(member: Any, keys: Set[str]) -> bool:
     """Return whether the output of a union's member may have exactly these keys."""
-    if not is_model(member) or _output_type(member, "check") is Any:  # only its serializers know the keys
+    if not is_model(member) or _has_custom_output(member):  # only its serializers know the keys
         return True
     fields = {info.serialization_alias or name: info for name, info in member.model_fields.items() if not info.exclude}
     computed = {info.alias or name for name, info in member.model_computed_fields.items()}
-    required = {key for key, info in fields.items() if not getattr(info, "exclude_if", None)}
+    required = {key for key, info in fields.items() if not info.exclude_if}
     return required <= keys <= fields.keys() | computed
 
 
@@ -173,11 +177,12 @@ def _record_members(union: Any) -> list[Any]:
     return [member for member in get_args(stored_type(union)) if is_model(member) or dataclasses.is_dataclass(member)]
 
 
-def _validate(hint: Any, data: bytes) -> Any:
+def _validate(hint: Any, data: bytes, rules: Rules) -> Any:
     import pydantic
 
     try:
-        return adapter(hint).validate_json(data)  # unlike `validate_python`, this lets strict models have dates
+        # Unlike `validate_python`, this lets strict models have dates.
+        return validator(hint, rules, may_have_zones(data)).validate_json(data)
     except pydantic.ValidationError as error:
         raise InvalidFields(
             [
@@ -203,15 +208,40 @@ def _output_type(hint: Any, mode: Mode) -> Any:
     if isinstance(hint, Delegated):
         return _output_type(hint.hint, mode)
     origin, type_args = get_origin(hint), get_args(hint)
+    if mode == "check" and (
+        _has_custom_output(hint) if is_model(hint) else dataclasses.is_dataclass(hint) and _contains_custom_output(hint)
+    ):
+        return annotate(Any, [pydantic.PlainValidator(lambda value: UNCHECKED)])
     if is_model(hint):
         if _has_custom_output(hint):
-            return Any if mode == "check" else _check_aliases(hint, set())
+            return annotate(Any, [pydantic.PlainValidator(partial(_decode_custom, _check_aliases(hint, set())))])
         return annotate(Any, [pydantic.PlainValidator(partial(_construct, hint, mode))])
     if origin is Annotated:
         return _output_type(type_args[0], mode)  # values are encoded by their class, so the metadata had no effect
     if origin in (Union, UnionType) and needs_pydantic(hint):
         return annotate(Any, [pydantic.PlainValidator(partial(_decode_union, hint, mode))])
     return map_arguments(stored_type(hint), partial(_output_type, mode=mode))
+
+
+def _decode_custom(model: Any, value: Any) -> Any:
+    """Decode the output of a model that has serializers. Its validators run only if they are needed to reverse them."""
+    data = json.dumps(value).encode()
+    if skipped_validators(model, "types") != skipped_validators(model, "output"):
+        with suppress(ValueError):
+            candidate = _validate(model, data, "types")
+            if _agrees(json.loads(serializer(model).to_json(candidate, by_alias=True, warnings=False)), value):
+                return candidate
+    return _validate(model, data, "output")
+
+
+def _agrees(first: Any, second: Any) -> bool:
+    """Return whether two JSON documents are equal, apart from the members that only one release has."""
+    if isinstance(first, dict) and isinstance(second, dict):
+        shared = first.keys() & second.keys()
+        return len(shared) == min(len(first), len(second)) and all(_agrees(first[key], second[key]) for key in shared)
+    if isinstance(first, list) and isinstance(second, list):
+        return len(first) == len(second) and all(map(_agrees, first, second))
+    return bool(first == second)
 
 
 def _check_aliases(hint: Any, seen: set[Any]) -> Any:
@@ -229,21 +259,42 @@ def _check_aliases(hint: Any, seen: set[Any]) -> Any:
     return hint
 
 
+@cache
+def _contains_custom_output(cls: Any) -> bool:
+    return any(
+        hasattr(part.cls, "__pydantic_decorators__") and _has_custom_output(part.cls)
+        for part in DeclaredType(cls).walk()
+    )
+
+
+@cache
 def _has_custom_output(model: Any) -> bool:
     """Return whether the model's JSON is not just its fields, so that only its validators can convert it back."""
-    decorators, config = model.__pydantic_decorators__, model.model_config
+    decorators, config = (
+        model.__pydantic_decorators__,
+        model.model_config if is_model(model) else model.__pydantic_config__,
+    )
     return bool(
-        model.__pydantic_root_model__
+        getattr(model, "__pydantic_root_model__", False)
         or decorators.field_serializers
         or decorators.model_serializers
         or config.get("extra") == "allow"
         or any(name.startswith("ser_json_") or name in ("json_encoders", "use_enum_values") for name in config)
-        or any(_has_serializer(info.rebuild_annotation()) for info in model.model_fields.values())
+        or any(has_serializer(info.rebuild_annotation()) for info in model.__pydantic_fields__.values())
+        # These classes have no configuration of their own, so the model's generator renames their fields too.
+        or (
+            config.get("alias_generator")
+            and any(part.fields and not is_model(part.cls) for part in DeclaredType(model).walk())
+        )
     )
 
 
-def _has_serializer(hint: Any) -> bool:
-    return derives_from(type(hint), *_SERIALIZERS) or any(map(_has_serializer, get_args(hint)))
+def check_not_renamed(missing: str, unknown: Collection[str]) -> None:
+    """Raise `msgspec.ValidationError` if the default of a missing field might replace a value under another name."""
+    if unknown:
+        raise msgspec.ValidationError(
+            f"the field `{missing}` is missing, and may have been renamed to `{min(unknown)}`"
+        )
 
 
 def _construct(model: Any, mode: Mode, data: Any) -> Any:
@@ -257,9 +308,15 @@ def _construct(model: Any, mode: Mode, data: Any) -> Any:
     ):
         if (key := info.serialization_alias or name) in data:
             values[name] = decode(info.annotation, data[key], mode)
-        elif info.is_required() and not info.exclude and not getattr(info, "exclude_if", None):
+        elif info.is_required() and not info.exclude and not info.exclude_if:
             raise ValueError(f"{model.__name__} is missing the field `{key}`")
-    return model.model_construct(**values)
+        elif not info.exclude and not info.exclude_if:
+            known = {field.serialization_alias or name for name, field in model.model_fields.items()}
+            known |= {field.alias or name for name, field in model.model_computed_fields.items()}
+            check_not_renamed(key, data.keys() - known)
+    instance = model.model_construct({*values}, **values)
+    vars(instance).update(values)  # `model_post_init` has run again, and one field's alias may be another's name
+    return instance
 
 
 # --- encoding ---------------------------------------------------------------------------------
@@ -283,22 +340,22 @@ def encode_finite(value: Any, enc_hook: Callable[[Any], Any] | None, may_have_da
             json.dumps(msgspec.to_builtins(value, str_keys=True, enc_hook=skip_encoded), allow_nan=False)
             msgspec.json.decode(encoded, type=msgspec.Raw)  # pydantic can write `Infinity`, which is not JSON
         except ValueError:
-            raise TypeError("the value contains infinity or NaN, which JSON cannot represent: use None") from None
+            raise TypeError(NOT_FINITE) from None
     return encoded
 
 
-def encode_output(value: Any) -> msgspec.Raw:
+def encode_output(value: Any, with_zones: bool = True) -> msgspec.Raw:
     """Encode a value as pydantic does. This is an `enc_hook` for msgspec, and raises `TypeError` for other values."""
     cls: Any = type(value)
-    if not is_from_pydantic(cls):
+    if not needs_pydantic(cls):
         raise TypeError(f"a {cls.__name__} cannot be encoded as JSON")
-    return msgspec.Raw(adapter(cls).dump_json(value, by_alias=True))
+    return msgspec.Raw((serializer(cls) if with_zones else adapter(cls).serializer).to_json(value, by_alias=True))
 
 
-def encode_result(value: Any) -> msgspec.Raw:
+def encode_result(value: Any, with_zones: bool = True) -> msgspec.Raw:
     """Encode like `encode_output`, but raise `TypeError` if infinity or NaN in a field would become null."""
     cls: Any = type(value)
-    encoded = encode_output(value)
+    encoded = encode_output(value, with_zones)
     if b"null" in (data := bytes(encoded)):
         dump = partial(adapter(cls).dump_python, value, by_alias=True, warnings=False)
         try:
@@ -321,53 +378,60 @@ def _loses_float(dumped: Any, decoded: Any) -> bool:
     return decoded is None and isinstance(dumped, float) and not isfinite(dumped)
 
 
-def encode_input(value: Any, omit_unset: bool = True) -> msgspec.Raw:
+def encode_input(value: Any, is_argument: bool = True) -> msgspec.Raw:
     """Encode an argument so that validation restores it. This is an `enc_hook` for msgspec.
 
-    With `omit_unset`, a field that was left at its default remains unset, which a partial update relies on.
+    In an argument, a field that was left at its default remains unset, which a partial update relies on. A key or a job
+    has every field, and only the offsets of its times, because any program may read it.
 
     Raises:
         TypeError: The value does not belong to pydantic.
         ValueError: The value is invalid, or validation would change it.
     """
-    if not is_from_pydantic(type(value)):
+    if not needs_pydantic(type(value)):
         return encode_output(value)
     import pydantic_core
 
     cls: Any = type(value)
-    plain = _as_input(value, omit_unset)
+    plain = _as_input(value, is_argument)
     problem = "validating it again gives a different value; its validators must accept their own results unchanged"
     # The other forms suit a model whose validators accept only what its serializers produce.
-    dump = partial(adapter(cls).dump_json, value, by_alias=True, round_trip=True)
-    for encode in (partial(pydantic_core.to_json, plain), partial(dump, exclude_unset=omit_unset), dump):
+    dump = partial(
+        (serializer(cls) if is_argument else adapter(cls).serializer).to_json, value, by_alias=True, round_trip=True
+    )
+    for encode in (partial(pydantic_core.to_json, plain), partial(dump, exclude_unset=is_argument), dump):
         try:
-            if _validate(cls, data := encode()) == value:
+            if _validate(cls, data := encode(), "input" if is_argument else "stored") == value:
                 return msgspec.Raw(data)
         except ValueError as error:
             problem = str(error) if encode.func is pydantic_core.to_json else problem
     raise ValueError(f"the {cls.__name__} cannot be sent: {problem}")
 
 
-def _as_input(value: Any, omit_unset: bool) -> Any:
+def _as_input(value: Any, is_argument: bool) -> Any:
     """Replace the models in a value with dicts of all their fields, and the secrets with their contents."""
-    convert = partial(_as_input, omit_unset=omit_unset)
+    convert = partial(_as_input, is_argument=is_argument)
     if is_model(type(value)):
-        return convert(value.root) if value.__pydantic_root_model__ else _input_fields(value, omit_unset)
-    if derives_from(type(value), *_SECRETS):
+        return convert(value.root) if value.__pydantic_root_model__ else _input_fields(value, is_argument)
+    if derives_from(type(value), *SECRETS):
         if (secret := value.get_secret_value()) in (_SECRET_MASK, _SECRET_MASK.encode()):
             raise ValueError("a secret that was read from an object is masked, and would overwrite the real one")
         return convert(secret)
     if isinstance(value, Mapping):
-        return {key: convert(item) for key, item in value.items()}
-    if isinstance(value, list | tuple | set | frozenset):
+        return {convert(key) if is_zoned(key) else key: convert(item) for key, item in value.items()}
+    if isinstance(value, set | frozenset):
+        return sorted_items([*map(convert, value)], repr)
+    if isinstance(value, list | tuple | deque):
         return [*map(convert, value)]
     if dataclasses.is_dataclass(value):
-        return {field.name: convert(getattr(value, field.name)) for field in dataclasses.fields(value)}
-    return value
+        aliases = {name: info.validation_alias for name, info in getattr(value, "__pydantic_fields__", {}).items()}
+        names = {name: alias for name, alias in aliases.items() if isinstance(alias, str)}
+        return {names.get(name, name): convert(part) for name, part, _ in UNDECLARED.parts(value)}
+    return format_zoned(value) if is_argument and is_zoned(value) else value
 
 
-def _input_fields(instance: Any, omit_unset: bool) -> dict[str, Any]:
-    fields = _as_input(instance.model_extra or {}, omit_unset)
+def _input_fields(instance: Any, is_argument: bool) -> dict[str, Any]:
+    fields = _as_input(instance.model_extra or {}, is_argument)
     for name, info in type(instance).model_fields.items():
         if name not in vars(instance):
             continue
@@ -375,49 +439,24 @@ def _input_fields(instance: Any, omit_unset: bool) -> dict[str, Any]:
         default = info.default_factory() if info.default_factory in (list, dict, set) else info.default
         # A constant is always sent, because it may be the tag that selects the member of a union.
         is_constant = get_origin(info.annotation) is Literal and len(get_args(info.annotation)) == 1
-        if omit_unset and name not in instance.model_fields_set and value == default and not is_constant:
+        if is_argument and name not in instance.model_fields_set and value == default and not is_constant:
             continue
         *parents, key = input_path(type(instance), name)
         target = fields
         for parent in parents:
             target = target.setdefault(parent, {})
-        target[key] = _as_input(value, omit_unset)
+        target[key] = _as_input(value, is_argument)
     return dict(fields)
-
-
-def check_same_classes(sent: Any, received: Any) -> None:
-    """Raise `ValueError` if decoding turned a model into another class, such as its base or a similar union member."""
-    if not is_model(type(received)):
-        received_parts = _parts(received)
-        for key, part in _parts(sent).items():
-            if key in received_parts:
-                check_same_classes(part, received_parts[key])
-    elif is_model(type(sent)) and type(sent) is not type(received) and sent != received:
-        raise ValueError(
-            f"{type(sent).__name__} would arrive as {type(received).__name__}: declare a union of the classes, "
-            "and give each a different Literal field"
-        )
 
 
 def has_hidden_values(value: Any) -> bool:
     """Return whether a value contains a secret or an excluded field, which its output would not reveal."""
-    cls: Any = type(value)
-    if is_model(cls) and any(info.exclude or getattr(info, "exclude_if", None) for info in cls.model_fields.values()):
+    if value is None or isinstance(value, str | int | float):
+        return False
+    if derives_from(type(value), *SECRETS) or (is_model(type(value)) and has_hidden_values(value.model_extra)):
         return True
-    return derives_from(cls, *_SECRETS) or any(map(has_hidden_values, _parts(value).values()))
-
-
-def _parts(value: Any) -> Mapping[Any, Any]:
-    """Return the items or fields of a value, by key, position or name."""
-    if isinstance(value, Mapping):
-        return value
-    if isinstance(value, list | tuple | set | frozenset):
-        return dict(enumerate(value))
-    if is_model(type(value)):
-        return {**vars(value), **(value.model_extra or {})}
-    if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name) for field in fields_of(type(value))}
-    return {}
+    parts = UNDECLARED.parts(vars(value) if isinstance(value, ObjectBase) else value)
+    return any(declared.is_excluded or has_hidden_values(part) for _, part, declared in parts)
 
 
 # --- schemas ----------------------------------------------------------------------------------
@@ -436,12 +475,26 @@ def json_schemas(
     import pydantic
     from pydantic.json_schema import GenerateJsonSchema
 
+    parts = [part.cls for cls in classes if cls in inputs for part in DeclaredType(cls).walk()]
+    closed_models = {cls for cls in parts if is_model(cls) and not cls.model_config.get("extra")}
+
     class Generator(GenerateJsonSchema):
         def generate_inner(self, schema: Any) -> Any:
             result = super().generate_inner(schema)
             if result.get("format") == "password":
                 result.pop("writeOnly", None)  # responses do contain a secret's field, with a masked value
             return result
+
+        def model_schema(self, schema: Any) -> Any:
+            result = super().model_schema(schema)
+            if "properties" in result and schema["cls"] in closed_models:
+                result["additionalProperties"] = False
+            return result
+
+        def datetime_schema(self, schema: Any) -> Any:
+            result = super().datetime_schema(schema)
+            zoned = {"type": "string", "pattern": ZONED_PATTERN, "description": "RFC 9557, with a time zone"}
+            return result if self.mode == "validation" else {"anyOf": [result, zoned]}
 
         def decimal_schema(self, schema: Any) -> Any:
             result = super().decimal_schema(schema)

@@ -13,11 +13,11 @@ import enum
 import inspect
 import re
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from math import inf
 from types import FunctionType, NoneType, UnionType
 from typing import Annotated, Any, ClassVar, Final, Generic, Literal, TypeVar, Union, cast, get_args, get_origin
@@ -26,12 +26,14 @@ from uuid import UUID
 import msgspec
 
 from quorate.common.serialization.codec import AttributesCodec
-from quorate.common.serialization.json_members import MemberChecker, assign_defaults
-from quorate.common.serialization.models import derives_from, is_from_pydantic, is_model, stored_type
+from quorate.common.serialization.constraints import Constraints, msgspec_constraints
+from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType
+from quorate.common.serialization.models import annotate, derives_from, is_json_alias, is_model, stored_type
+from quorate.common.serialization.object_codecs import ObjectCodecBuilder
 from quorate.common.serialization.plain_values import PlainState
 from quorate.common.serialization.schema import resolve_hints
 from quorate.common.serialization.type_codecs import NotInLayout, SerializationError, decode_marker
-from quorate.crdt.datatypes import CRDT, is_crdt
+from quorate.crdt.datatypes import is_crdt
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import (
     NO_DEFAULT,
@@ -41,6 +43,13 @@ from quorate.objects.model.base import (
     public_base,
     receiver_count,
     to_url_name,
+)
+from quorate.objects.model.json_values.decoder import InputDecoder, OutputDecoder
+from quorate.objects.model.json_values.encoder import (
+    KEY_MEMBER,
+    VERSION_MEMBER,
+    JsonEncoder,
+    check_unchanged,
 )
 from quorate.objects.model.pydantic_json import Mode, json_type, needs_pydantic
 from quorate.objects.model.read_only import make_read_only
@@ -56,10 +65,6 @@ DICT_SUBCLASSES: Final = (Counter, OrderedDict, defaultdict)
 _FLOAT_MARKER: Final = 0xCB
 """The byte that starts a 64-bit float in MessagePack."""
 _NON_FINITE_PATTERN: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-
-_WHOLE_FLOAT_PATTERN: Final = re.compile(rb"\d\.0(?![\deE])")
-_WHOLE_FLOAT_DECODER: Final = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.removesuffix(".0")))
-"""Drops the fraction of numbers such as 3.0, and keeps the exact text of all others."""
 
 _VALUE_KINDS: Final[tuple[tuple[Any, ValueKind], ...]] = (
     (str, "string"),
@@ -150,10 +155,35 @@ class RemoteFunction:
         self.arguments_struct = msgspec.defstruct(f"{name}Arguments", fields, kw_only=True, forbid_unknown_fields=True)
         """The type of the JSON object that callers send."""
         self._parameter_names = self.arguments_struct.__struct_fields__
-        self._decoder = msgspec.json.Decoder(self.arguments_struct, dec_hook=partial(decode_custom_type, mode="input"))
-        self._check_members = MemberChecker(self.arguments_struct).check
+        self._decoder = InputDecoder(self.arguments_struct, partial(decode_custom_type, mode="input"))
+        self._parameter_types = {field[0]: DeclaredType(field[1]) for field in fields}
+        # A result without a type may be anything that has a JSON form, and callers receive that form.
+        self._declared_result = UNDECLARED if self.return_type is Any else DeclaredType(self.return_type)
+        _check_not_excluded(hints.get("return"), label)
+        _check_json_form(hints.get("return"), label)
         self._trusted_return_type = self.return_type if self.return_type in (int, str, bool, type(None)) else None
-        self._may_return_dataclasses = not _is_plain(self.return_type)
+
+    @cached_property
+    def has_hidden_parameters(self) -> bool:
+        """Whether the arguments may contain a secret or an excluded field."""
+        return any(map(_may_hide_values, self._parameter_types.values()))
+
+    @cached_property
+    def has_hidden_result(self) -> bool:
+        """Whether the result may contain a secret or an excluded field."""
+        return self.return_type is Any or _may_hide_values(self._declared_result)
+
+    def encode_arguments(self, by_name: Mapping[str, Any]) -> bytes:
+        """Encode arguments as a JSON object. Raises `TypeError` or `ValueError` if one would arrive changed."""
+        types = self._parameter_types
+        encoded = msgspec.json.encode(
+            {name: msgspec.Raw(encode_input(value, types[name])) for name, value in by_name.items()}
+        )
+        with suppress(msgspec.DecodeError):  # The server reports invalid arguments.
+            for name, received in zip(self._parameter_names, self._decoder.decode(encoded), strict=True):
+                if name in by_name:
+                    check_unchanged(by_name[name], received)
+        return encoded
 
     def decode_arguments(self, arguments: bytes) -> tuple[Sequence[Any], Mapping[str, Any]]:
         """Decode a JSON object into positional and keyword arguments.
@@ -161,40 +191,36 @@ class RemoteFunction:
         Raises:
             msgspec.DecodeError: The JSON is malformed or does not match the parameters. The message gives the location.
         """
-        try:
-            values = msgspec.structs.astuple(self._decode(arguments or b"{}"))
-        except msgspec.ValidationError as error:
-            raise pydantic_json.with_full_path(error) from None
-        self._check_members(arguments)
+        values = self._decoder.decode(arguments or b"{}")
         if len(values) == self._positional_count:
             return values, {}
         return values[: self._positional_count], dict(
             zip(self._parameter_names[self._positional_count :], values[self._positional_count :], strict=True)
         )
 
-    def _decode(self, arguments: bytes) -> Any:
-        try:
-            return self._decoder.decode(arguments)
-        except msgspec.ValidationError:
-            # JSON Schema counts 3.0 as an integer, so the OpenAPI description allows it, but msgspec does not.
-            if not _WHOLE_FLOAT_PATTERN.search(arguments):
-                raise
-        return self._decoder.decode(msgspec.json.encode(_WHOLE_FLOAT_DECODER.decode(arguments)))
-
     @cached_property
-    def _result_decoder(self) -> msgspec.json.Decoder[Any]:
-        return msgspec.json.Decoder(self.return_type, dec_hook=partial(decode_custom_type, mode="check"))
+    def _result_checker(self) -> OutputDecoder:
+        return OutputDecoder(self.return_type, partial(decode_custom_type, mode="check"))
 
-    def encode_result(self, value: Any) -> bytes:
-        """Encode a return value as JSON. Raises `TypeError` if callers could not decode it as the declared type."""
+    def encode_result(self, value: Any, for_callback: bool = False) -> bytes:
+        """Encode a return value as JSON. For a callback, it is encoded as an argument, with its hidden values.
+
+        Raises:
+            TypeError: Decoding it as the declared type would fail, or give another value.
+        """
         if type(value) is self._trusted_return_type:
             return msgspec.json.encode(value)
-        encoded = pydantic_json.encode_finite(value, encode_custom_type, self._may_return_dataclasses)
-        if self.return_type is not Any:
-            try:
-                self._result_decoder.decode(encoded)
-            except msgspec.DecodeError as error:
-                raise TypeError(f"the return value does not match the declared return type: {error}") from error
+        try:
+            encoded = (encode_input if for_callback else encode_output)(value, self._declared_result)
+            if self.return_type is not Any:
+                received = (
+                    _decode_as(self.return_type, encoded, "input")
+                    if for_callback
+                    else self._result_checker.decode(encoded)
+                )
+                check_unchanged(value, received)
+        except ValueError as error:
+            raise TypeError(f"the return value does not match the declared return type: {error}") from error
         return encoded
 
     def describe_parameters(self) -> str:
@@ -226,6 +252,8 @@ class ObjectType(Generic[O]):
         self._inspect_fields()
         for name in self.hints:
             _check_not_excluded(hints[name], f"{cls.__name__}.{name}")
+        self.field_types = {name: DeclaredType(hints[name]) for name in self.hints}
+        self._check_constraints_apply()
         self.indexes = {name: self._define_index(name) for name in cls._quorate_indexes}
         self.methods = {
             name: RemoteFunction(method, f"{cls.__name__}.{name}") for name, method in _public_methods(cls).items()
@@ -242,7 +270,7 @@ class ObjectType(Generic[O]):
                     f"{cls.__name__}.{name} is a CRDT, which only a quorate.EventualObject can have: change the base "
                     "class, or use a plain type"
                 )
-        codec = AttributesCodec(self.hints, f"{cls.__name__}.")
+        codec = AttributesCodec(self.hints, f"{cls.__name__}.", builder_class=ObjectCodecBuilder)
         self.formats = StateFormats(codec)
         self.declaration = " ".join([str(self.version), codec.schema_text, *cls._quorate_indexes])
         self.has_mutable_fields = not codec.is_immutable
@@ -257,7 +285,11 @@ class ObjectType(Generic[O]):
         """Whether every field has a default. If so, an object that was never written still has a state."""
         for name, value in self.defaults.items():
             try:
-                _check_finite(AttributesCodec({name: self.hints[name]}, "").encode({name: value}))
+                _check_finite(
+                    AttributesCodec({name: self.hints[name]}, "", builder_class=ObjectCodecBuilder).encode(
+                        {name: value}
+                    )
+                )
             except SerializationError as error:
                 if type(value).__name__ in ("Field", "FieldInfo"):
                     advice = "each object gets its own copy of a default, so write `= []` or `= {}` instead of field()"
@@ -265,6 +297,15 @@ class ObjectType(Generic[O]):
                 raise TypeError(
                     f"{cls.__name__}: a default value does not match the type of its field: {error}"
                 ) from error
+
+    def _check_constraints_apply(self) -> None:
+        """Raise `TypeError` if the defaults violate a constraint. pydantic's constraints exempt their defaults."""
+        try:
+            Constraints({name: DeclaredType(self.hints[name]) for name in self.defaults}).check(self.defaults, dict)
+        except SerializationError as error:
+            raise TypeError(
+                f"{self.cls.__name__}: a default value does not match the type of its field: {error}"
+            ) from error
 
     def _define_index(self, field: str) -> Index:
         name = self.cls.__name__
@@ -374,6 +415,21 @@ class ObjectType(Generic[O]):
             _check_finite(state)
         return data
 
+    @cached_property
+    def constraints(self) -> Constraints:
+        return Constraints(self.field_types)
+
+    def check_changes(self, instance: O, previous: bytes | None, formats: StateFormats | None = None) -> None:
+        """Check the constraints on the values that an encodable instance has gained since its previous state, if any.
+
+        Raises:
+            SerializationError: A new value violates a constraint.
+        """
+        self.constraints.check(
+            vars(instance),
+            lambda: self.defaults if previous is None else vars(self.decode_state("", 0, previous, formats)),
+        )
+
     def decode_state(self, key: str, revision: int, data: bytes, formats: StateFormats | None = None) -> O:
         """Decode a stored state into an instance, and upgrade it if an older version of the class wrote it.
 
@@ -421,6 +477,8 @@ class ObjectType(Generic[O]):
     @cached_property
     def state_struct(self) -> type[msgspec.Struct]:
         """The type of the JSON object that callers see when they read the fields."""
+        for name, hint in self.hints.items():
+            _check_json_form(hint, f"{self.cls.__name__}.{name}")
         defaults = {name: _struct_default(value) for name, value in self.defaults.items()}
         fields = [
             (name, json_type(hint), *([defaults[name]] if name in defaults else []))
@@ -431,7 +489,11 @@ class ObjectType(Generic[O]):
         return struct
 
     def to_json(self, instance: O) -> bytes:
-        return msgspec.json.encode(vars(instance), enc_hook=pydantic_json.encode_output)
+        return msgspec.json.encode(vars(instance) if self._is_plain else _STATE_ENCODER.fields_to_plain(instance))
+
+    @cached_property
+    def _is_plain(self) -> bool:
+        return all(map(_is_plain, self.hints.values()))
 
     def check_version(self, version: object) -> None:
         """Raise `msgspec.ValidationError` if another version of the class has encoded a state as JSON."""
@@ -443,18 +505,18 @@ class ObjectType(Generic[O]):
 
     def from_json(self, key: str, data: bytes | msgspec.Raw, revision: int = 0) -> O:
         """Decode an instance from JSON. Raises `msgspec.DecodeError` if the JSON does not match the fields."""
-        return self._instantiate(
-            key,
-            revision,
-            msgspec.structs.asdict(msgspec.json.decode(data, type=self.state_struct, dec_hook=decode_custom_type)),
-        )
+        fields = _decode_as(self.state_struct, bytes(data), "output")
+        return self._instantiate(key, revision, msgspec.structs.asdict(fields))
 
-    def from_plain(self, key: str, value: Any, mode: Mode = "output") -> O:
-        """Build an instance from parsed JSON.
+    def from_plain(self, value: Any, mode: Mode) -> O:
+        """Build an instance from the parsed JSON of an object inside an argument or a result.
 
         Raises `msgspec.ValidationError` if the value does not match the fields.
         """
-        fields = msgspec.convert(value, self.state_struct, dec_hook=partial(decode_custom_type, mode=mode))
+        members = {**msgspec.convert(value, dict[str, Any])}
+        key = msgspec.convert(members.pop(KEY_MEMBER, ""), str)
+        self.check_version(members.pop(VERSION_MEMBER, 1))
+        fields = _decode_as(self.state_struct, msgspec.json.encode(members), mode)
         return self._instantiate(key, 0, msgspec.structs.asdict(fields))
 
 
@@ -498,10 +560,22 @@ def _parameter_type(hint: Any, parameter: inspect.Parameter, label: str) -> Any:
     if derives_from(type(parameter.default), "FieldInfo"):
         raise TypeError(f"{label}: Field() is not a default value; write `{parameter.name}: Annotated[..., Field()]`")
     decoded_type = json_type(hint)
+    _check_json_form(hint, label)
     for part in walk_types([decoded_type], into_models=False):
-        if needs_pydantic(part) and (not isinstance(part, type) or dataclasses.is_dataclass(part)):
+        defaults = [field.default for field in dataclasses.fields(part)] if dataclasses.is_dataclass(part) else []
+        has_field_info = any(derives_from(type(default), "FieldInfo") for default in defaults)
+        if has_field_info or (needs_pydantic(part) and (not isinstance(part, type) or dataclasses.is_dataclass(part))):
             raise TypeError(
                 f"{label}: pydantic cannot validate {part} inside a dataclass or Struct; make that class a BaseModel"
+            )
+    for outer in [part for part in DeclaredType(hint).walk() if needs_pydantic(annotate(part.hint, part.metadata))]:
+        if any(map(msgspec_constraints, outer.walk())):
+            raise TypeError(f"{label}: pydantic would ignore the msgspec.Meta in {outer.hint}; use pydantic's Field()")
+    for cls in [part.cls for part in DeclaredType(hint).walk() if is_model(part.cls)]:
+        if cls.__pydantic_custom_init__ and not cls.model_config.get("extra"):
+            raise TypeError(
+                f"{label}: {cls.__name__}.__init__ would ignore unknown fields; replace it with a model validator, or "
+                'set `extra="forbid"` on the model and on those that it contains'
             )
     return decoded_type
 
@@ -509,36 +583,56 @@ def _parameter_type(hint: Any, parameter: inspect.Parameter, label: str) -> Any:
 def decode_custom_type(hint: Any, value: Any, mode: Mode = "output") -> Any:
     """A msgspec `dec_hook` that decodes objects, pydantic's types and the dicts from `collections`."""
     if needs_pydantic(hint):
-        # msgspec checks the class of a model that is not `Delegated`, so a mere check must produce one too.
-        is_nested_check = mode == "check" and is_model(hint)
-        decoded = pydantic_json.decode(hint, value, mode)
-        return hint.model_construct() if is_nested_check else decoded
+        return pydantic_json.decode(hint, value, mode)
     origin, type_args = get_origin(hint) or hint, get_args(hint)
     if origin in DICT_SUBCLASSES:
         if type_args:
             key_type, value_type = type_args[0], int if origin is Counter else type_args[1]
             dict_type = dict[key_type, value_type]  # type: ignore[valid-type]
-            hook = partial(decode_custom_type, mode=mode)
-            value = msgspec.convert(value, dict_type, str_keys=True, strict=False, dec_hook=hook)
+            value = _decode_as(dict_type, msgspec.json.encode(value), mode)
         return (
-            defaultdict(get_origin(type_args[1]) or type_args[1], value)
-            if origin is defaultdict and type_args
-            else origin(value)
+            defaultdict(DeclaredType(type_args[1]).cls, value) if origin is defaultdict and type_args else origin(value)
         )
-    instance = object_type_of(origin).from_plain("", value, mode)
+    instance = object_type_of(origin).from_plain(value, mode)
     return make_read_only(instance) if mode == "output" else instance
 
 
-def encode_custom_type(value: Any) -> Any:
-    """Encode an object as a dict of its fields, and a CRDT as its content. This is an `enc_hook` for msgspec."""
-    if isinstance(value, ObjectBase):
-        assign_defaults(vars(value))
-        return vars(value)
-    if isinstance(value, CRDT):
-        return value.to_plain()
-    if is_from_pydantic(type(value)):
-        return pydantic_json.encode_result(value)
-    raise TypeError(f"the return value contains a {type(value).__name__}, which cannot be encoded as JSON")
+def _decode_as(hint: Any, data: bytes, mode: Mode) -> Any:
+    """Decode JSON as a result of `json_type`. Raises `msgspec.DecodeError`."""
+    if mode == "input":
+        return _input_decoder(hint).decode(b'{"value":%b}' % data)[0]
+    return _output_decoder(hint, mode).decode(data)
+
+
+@lru_cache(maxsize=1024)
+def _input_decoder(hint: Any) -> InputDecoder:
+    struct = msgspec.defstruct("Input", [("value", hint)], forbid_unknown_fields=True)
+    return InputDecoder(struct, partial(decode_custom_type, mode="input"))
+
+
+@lru_cache(maxsize=1024)
+def _output_decoder(hint: Any, mode: Mode) -> OutputDecoder:
+    return OutputDecoder(hint, partial(decode_custom_type, mode=mode))
+
+
+def result_decoder(hint: Any) -> OutputDecoder:
+    """Return a client's decoder for results of this type. Unlike a state, a result has no class version."""
+    return OutputDecoder(hint, decode_custom_type, detects_renames=True)
+
+
+def _field_types(cls: type[ObjectBase]) -> Mapping[str, DeclaredType]:
+    return object_type_of(cls).field_types
+
+
+encode_input: Final = JsonEncoder("input", _field_types).encode
+encode_output: Final = JsonEncoder("result", _field_types).encode
+_STATE_ENCODER: Final = JsonEncoder("state", _field_types)
+
+
+def _may_hide_values(declared: DeclaredType) -> bool:
+    classes = [part.cls for part in declared.walk() if issubclass(part.cls, ObjectBase)]
+    fields = [field for cls in classes for field in _field_types(cls).values()]
+    return any(part.has_hidden_parts for part in (declared, *fields))
 
 
 def class_attribute(cls: type, name: str) -> Any:
@@ -578,11 +672,11 @@ def _value_kinds(hint: Any) -> set[ValueKind | None]:
 
 
 def _is_plain(hint: Any) -> bool:
-    """Return whether an annotation allows only scalars and built-in containers of them."""
+    """Return whether an annotation allows only scalars and ordered built-in containers of them."""
     return (
         all(map(_is_plain, get_args(hint)))
-        if get_args(hint) and get_origin(hint) in (*PLAIN_TYPES, UnionType)
-        else hint in (int, float, str, bytes, bool, NoneType)
+        if get_args(hint) and get_origin(hint) in (list, dict, tuple, UnionType)
+        else hint in (int, float, str, bytes, bool, NoneType, Any, ...)
     )
 
 
@@ -596,7 +690,10 @@ def _has_non_json_keys(hint: Any) -> bool:
     if not isinstance(origin, type) or not issubclass(origin, Mapping):
         return False
     keys = [get_origin(key) or key for key in walk_types(type_args[:1])]
-    return any(isinstance(key, type) and (issubclass(key, bool | tuple | NoneType) or _has_fields(key)) for key in keys)
+    return any(
+        isinstance(key, type) and (issubclass(key, bool | tuple | Set | NoneType) or key is Any or _has_fields(key))
+        for key in keys
+    )
 
 
 def _check_finite(state: bytes) -> None:
@@ -641,6 +738,19 @@ def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
                 f"{label} has no type annotation, so it would not be stored: write `{name}: "
                 f"{field}`, or `{name}: ClassVar = ...` for a class constant"
             )
+
+
+def _check_json_form(hint: Any, label: str) -> None:
+    """Raise `TypeError` for a type whose values could not be read back from JSON."""
+    for part in DeclaredType(hint).walk():
+        if (
+            issubclass(part.cls, Mapping)
+            and part.key_type.is_union
+            and any(arg.cls is str for arg in part.key_type.args)
+        ):
+            raise TypeError(f"{label}: all keys of {part.hint} would become strings in JSON; give them a single type")
+    if any(map(is_json_alias, walk_types([json_type(stored_type(hint))], into_models=False))):
+        raise TypeError(f"{label}: a dataclass or Struct cannot contain pydantic.JsonValue; use quorate.JsonValue")
 
 
 def _check_not_excluded(hint: Any, label: str) -> None:

@@ -25,7 +25,6 @@ from quorate.common.serialization.layout import (
     Field,
     Layout,
     Record,
-    canonical_json,
 )
 from quorate.common.serialization.layout_builder import (
     DeclaredField,
@@ -36,8 +35,14 @@ from quorate.common.serialization.layout_builder import (
 )
 from quorate.objects.model.base import ObjectBase, receiver_count
 from quorate.objects.model.deferred_calls import build_path
-from quorate.objects.model.pydantic_json import encode_finite, encode_input, has_hidden_values
-from quorate.objects.model.reflection import ObjectType, RemoteFunction, function_type_hints, object_type_of
+from quorate.objects.model.pydantic_json import has_hidden_values
+from quorate.objects.model.reflection import (
+    ObjectType,
+    RemoteFunction,
+    encode_input,
+    function_type_hints,
+    object_type_of,
+)
 from quorate.objects.protocol.indexes import Index
 from quorate.objects.protocol.messages import ACTIVITY_SCHEME
 from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name, result_part_name
@@ -209,21 +214,7 @@ def _describe_json(label: str, fields: list[DeclaredField]) -> Layout:
 def _encode_default(value: Any) -> bytes:
     if has_hidden_values(value):
         raise ValueError("a recorded default may be copied into a task, whose listing would reveal the secret")
-    encoded = encode_finite(value, encode_input)
-    # Defaults are part of the digest, and the order of a set differs between processes.
-    return msgspec.json.encode(_sort_sets(value, json.loads(encoded)))
-
-
-def _sort_sets(value: Any, parsed: Any) -> Any:
-    """Return the parsed JSON of a value, with the arrays that stand for its sets in a fixed order."""
-    if isinstance(parsed, list) and isinstance(value, list | tuple | set | frozenset) and len(value) == len(parsed):
-        items = [*map(_sort_sets, value, parsed)]
-        return sorted(items, key=canonical_json) if isinstance(value, set | frozenset) else items
-    if isinstance(parsed, dict):
-        is_mapping = isinstance(value, Mapping) and len(value) == len(parsed)
-        values = value.values() if is_mapping else [getattr(value, key, None) for key in parsed]
-        return dict(zip(parsed, map(_sort_sets, values, parsed.values()), strict=True))
-    return parsed
+    return encode_input(value)
 
 
 def _example_calls(object_types: Mapping[str, ObjectType[Any]]) -> Iterator[tuple[str, str]]:

@@ -294,6 +294,7 @@ class Transaction:
             if data == tracked.default_state:
                 data = None
             if data != tracked.baseline_state or tracked.was_deleted:
+                tracked.check_changes()
                 writes.append(ObjectWrite(tracked.name, data, tracked.was_deleted))
         return tuple(writes)
 
@@ -340,6 +341,12 @@ class _TrackedObject:
 
     def encode(self, instance: Object, stored: bytes | None = None) -> bytes:
         return self.object_type.encode_state(instance, stored, self._formats)
+
+    def check_changes(self) -> None:
+        """Raise `SerializationError` if a new value violates a constraint."""
+        if self.instance is not None and self.object_type.constraints.fields:
+            previous = None if self.was_deleted else self.baseline_state
+            self.object_type.check_changes(self.instance, previous, self._formats)
 
     def take_tasks(self) -> list[PendingTask]:
         """Remove and return the tasks that the instance has scheduled, with this object as their origin."""

@@ -231,7 +231,7 @@ _PARSERS: Final[Mapping[ValueKind, Callable[[str], Any]]] = MappingProxyType(
         "number": Decimal,
         "boolean": lambda text: ("false", "true").index(text.lower()),
         "date": date.fromisoformat,
-        "date-time": datetime.fromisoformat,
+        "date-time": lambda text: datetime.fromisoformat(text.partition("[")[0]),
         "uuid": str,
     }
 )

@@ -247,6 +247,8 @@ class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     schema: int = 0
     """The `TaskSpec.schema` of a task, or 0 for a client's call."""
     trace: TraceContext | None = None
+    has_callback: bool = False
+    """Whether a callback receives the result, which then keeps its secrets and excluded fields."""
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="CallBatch"):
@@ -334,6 +336,8 @@ class RunTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     schema: int = 0
     """See `Call.schema`."""
     trace: TraceContext | None = None
+    has_callback: bool = False
+    """See `Call.has_callback`."""
 
 
 class ObjectWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

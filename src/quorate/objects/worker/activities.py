@@ -23,7 +23,7 @@ from quorate.errors import ObjectError
 from quorate.objects.model.activity import CURRENT_ACTIVITY, ActivityInfo
 from quorate.objects.model.errors import SEE_LOG, problem_from_exception
 from quorate.objects.model.outbound import Secret, decode_headers
-from quorate.objects.model.pydantic_json import encode_finite, encode_input, has_hidden_values
+from quorate.objects.model.pydantic_json import has_hidden_values
 from quorate.objects.model.reflection import RemoteFunction
 from quorate.objects.protocol.messages import (
     MAX_RESULT_BYTES,
@@ -132,10 +132,7 @@ class ActivityAttempt:
         if not request.needs_result:
             return ActivityResult(request.work_id)
         try:
-            # The result becomes the argument of a callback, so models are encoded as they are in a call.
-            encoded = encode_finite(value, encode_input)
-            if len(encoded) <= MAX_RESULT_BYTES:
-                self._activity.encode_result(value)  # checks the declared type
+            encoded = self._activity.encode_result(value, for_callback=True)
             is_secret = "pydantic" in sys.modules and has_hidden_values(value)
         except BaseException as error:  # encoding runs user code
             _log.error("the activity %s returned an invalid result", request.activity, exc_info=error)

@@ -39,6 +39,7 @@ from quorate.objects.model.activity import IS_METHOD_WORKER
 from quorate.objects.model.base import (
     CALLER,
     IN_OBJECT_CODE,
+    OWNER_ATTR,
     WORKER_CLOCK,
     PendingRevision,
     PendingTask,
@@ -164,6 +165,10 @@ class UserCodeExecutor:
 
     def __init__(self, code: UserCode, environment: WorkerEnvironment, send: Callable[[FromWorker], None]) -> None:
         self._code = code
+        self._served = {
+            *(each.cls for each in code.object_types.values()),
+            *(each.run for each in code.transactions.values()),
+        }
         self._history = SchemaHistory(code.schema)
         self._environment = environment
         self._send_to_node = send
@@ -373,8 +378,10 @@ class UserCodeExecutor:
         reference_count = sys.getrefcount(cached.instance) if self._can_count_references else None
         previous_caller = CALLER.set(call.caller or None)
         try:
-            value = method.encode_result(method.run(cached.instance, *args, **kwargs))
+            value = method.encode_result(method.run(cached.instance, *args, **kwargs), call.has_callback)
             state = object_type.encode_state(cached.instance, cached.state, cached.formats)
+            if object_type.constraints.fields and state != cached.state:
+                object_type.check_changes(cached.instance, cached.state, cached.formats)
             pending = take_pending_tasks(cached.instance)
             tasks = self._finish_tasks(pending) if pending else ()
             if isinstance(revision, PendingRevision) and revision.was_read:
@@ -527,8 +534,22 @@ class UserCodeExecutor:
                     raise UnsupportedOperation(
                         f"the activity {name} is not served: import it in the served file{advice}"
                     )
+            elif task.function is not None and spec.url:
+                self._check_served(getattr(task.function, OWNER_ATTR, task.function))
             specs.append(self._history.mark_task(msgspec.structs.replace(spec, due_ms=due_ms)))
         return tuple(specs)
+
+    def _check_served(self, definition: Any) -> None:
+        """Raise `UnsupportedOperation` for a class or transaction whose data no schema would describe."""
+        if definition not in self._served:
+            raise UnsupportedOperation(
+                f"{definition.__name__} is not served, so it cannot be stored or scheduled: import it by name in the "
+                "served file; a served class is not abstract, and its name does not start with `_`"
+            )
+
+    def _served_formats(self, object_type: ObjectType[Any]) -> StateFormats:
+        self._check_served(object_type.cls)
+        return self._history.formats(object_type)
 
     # --- transactions ------------------------------------------------------------------------
 
@@ -560,10 +581,10 @@ class UserCodeExecutor:
             partial(self._read_object, request.work_id, prefetched),
             partial(self._new_key, request.key_slot),
             pending_revision,
-            self._history.formats,
+            self._served_formats,
         )
         try:
-            value = function.encode_result(await function.run(transaction, *args, **kwargs))
+            value = function.encode_result(await function.run(transaction, *args, **kwargs), request.has_callback)
             result = TransactionResult(
                 request.work_id,
                 value,

@@ -22,8 +22,8 @@ import msgspec
 from quorate.common.serialization.codec import AttributesCodec
 from quorate.common.serialization.layout import ROOT, Comparison, Field, Layout, Presence, canonical_json, has_key
 from quorate.common.serialization.layout_builder import LayoutBuilder
+from quorate.common.serialization.object_codecs import ObjectCodecBuilder
 from quorate.common.serialization.plain_values import PlainState
-from quorate.common.serialization.schema import CodecBuilder
 from quorate.common.serialization.struct_codecs import AddedField, Additions
 from quorate.common.serialization.type_codecs import NotInLayout
 from quorate.objects.model.reflection import NewerSchema, ObjectType, SchemaMismatchError, StateFormats
@@ -177,7 +177,7 @@ class _StateHistory(StateFormats):
             additions = self._find_additions(number)
             codec = super().reader(number)
             if additions is not None:
-                codec = AttributesCodec(self._object_type.hints, "", additions)
+                codec = AttributesCodec(self._object_type.hints, "", additions, builder_class=ObjectCodecBuilder)
             self._readers[number] = codec
         return codec
 
@@ -229,12 +229,12 @@ class _StateHistory(StateFormats):
 
     def _added_field(self, number: int, record: str, name: str) -> AddedField:
         hint, field = self._own.hints[record][name], self._own.layout.records[record].fields[name]
-        codec = CodecBuilder().codec_for(hint)
+        codec = ObjectCodecBuilder().codec_for(hint)
         for later, state in self._states.items():
             for default in _recorded_defaults([state.layout] if later > number else [], record, name, field):
                 try:
                     # The default is itself a value that was written with that schema.
-                    reader = CodecBuilder(self._find_additions(later)).codec_for(hint)
+                    reader = ObjectCodecBuilder(self._find_additions(later)).codec_for(hint)
                     return AddedField(codec, reader.decode(msgspec.msgpack.decode(default), []))
                 except (TypeError, ValueError, LookupError):
                     continue  # it belongs to an older version of the class, whose nested classes differ

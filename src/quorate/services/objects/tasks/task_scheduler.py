@@ -370,6 +370,7 @@ class TaskScheduler:
                     task_name=spec.name if task.origin == object_key(target) else "",
                     schema=spec.schema,
                     trace=spec.trace,
+                    has_callback=spec.needs_result(),
                 )
                 if self._is_direct(task):
                     deadline_ms = self._group.now_ms() + TASK_TIMEOUT_MS

@@ -81,6 +81,7 @@ class TransactionAttempt:
         trace: TraceContext | None,
         new_key_slot: int | None,
         prefetch: Sequence[ObjectName],
+        has_callback: bool,
     ) -> TransactionResult | None:
         """Run the function, and return its result. Return None if it reads too much (`exceeds_read_limit`).
 
@@ -93,6 +94,7 @@ class TransactionAttempt:
             trace: The context of the span that caused the transaction.
             new_key_slot: The slot for the keys that it generates, or None for any slot.
             prefetch: The objects that it will probably read.
+            has_callback: See `Call.has_callback`.
 
         Raises:
             AttemptFailed: A read has become stale or was refused, or the worker was restarted.
@@ -120,6 +122,7 @@ class TransactionAttempt:
                     caller,
                     schema,
                     trace,
+                    has_callback,
                 )
             )
             while isinstance(message := await self._next_message(), ReadObject):

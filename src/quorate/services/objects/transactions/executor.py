@@ -96,6 +96,7 @@ class _TransactionRequest:
         "caller",
         "conflict_key",
         "coordinator",
+        "has_callback",
         "in_doubt",
         "key_parameter",
         "may_forward",
@@ -150,6 +151,7 @@ class _TransactionRequest:
         """Whether the request may have taken effect, or still may."""
         self.key_parameter: str | None = None
         """See `RequestResult.key_parameter`."""
+        self.has_callback = False
         self.needs_revision = False
         """The function reads `Object.revision`, so it cannot run on states whose commits are still in flight."""
 
@@ -226,6 +228,7 @@ class TransactionExecutor:
         )
         if task is not None:
             txn.schema = task.spec.schema
+            txn.has_callback = task.spec.needs_result()
         txn.trace = trace if task is None else task.spec.trace
         expires_at_s = asyncio.get_running_loop().time() + timeout_s
         try:
@@ -373,7 +376,15 @@ class TransactionExecutor:
         txn.read_set = prefetch
         try:
             response = await attempt.run(
-                txn.transaction, txn.arguments, txn.request_id, txn.caller, txn.schema, txn.trace, key_slot, prefetch
+                txn.transaction,
+                txn.arguments,
+                txn.request_id,
+                txn.caller,
+                txn.schema,
+                txn.trace,
+                key_slot,
+                prefetch,
+                txn.has_callback,
             )
         except (AttemptFailed, asyncio.CancelledError):
             txn.extend_read_set(attempt.prefetch_misses)

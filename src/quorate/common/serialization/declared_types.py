@@ -1,0 +1,182 @@
+"""Pairs the parts of a value with the annotations that declare them, for the checks that need both."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import typing
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from itertools import chain, count, repeat
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, NotRequired, Required, TypeVar, Union, get_args, get_origin
+
+import msgspec
+
+from quorate.common.serialization.models import Delegated, annotate, derives_from, is_json_alias, is_model, stored_type
+from quorate.common.serialization.schema import field_hints
+
+SECRETS: Final = ("Secret", "SecretStr", "SecretBytes")
+
+
+class DeclaredType:
+    """An annotation without its aliases and qualifiers. Its parts are resolved on first use, so it may be recursive."""
+
+    def __init__(self, hint: Any) -> None:
+        self.metadata: list[Any] = []
+        """The items of `Annotated`."""
+        while True:
+            if get_origin(hint) in (Annotated, Final, Required, NotRequired):
+                hint, *metadata = get_args(hint)
+                self.metadata += metadata
+            elif isinstance(hint, typing.NewType):
+                hint = hint.__supertype__
+            elif isinstance(hint, Delegated):
+                hint = hint.hint
+            elif hint is object or is_json_alias(hint):
+                hint = Any
+            elif type(hint).__name__ == "TypeAliasType":
+                hint = hint.__value__
+            else:
+                break
+        self.hint: Any = NoneType if hint is None else hint
+        self.is_union = get_origin(hint) in (Union, UnionType)
+        origin = get_origin(hint) or stored_type(self.hint)
+        self.cls: Any = origin if isinstance(origin, type) and not self.is_union else object
+        """The class of the values, `Any` for a JSON value, or `object` if the annotation names no single class."""
+        self.is_record = is_record(self.cls)
+        self.is_typed_dict = hasattr(self.cls, "__required_keys__")
+        self._members: dict[type, DeclaredType] = {}
+
+    @cached_property
+    def args(self) -> list[DeclaredType]:
+        """The members of a union, or the item types of a container."""
+        args = () if get_origin(self.hint) is Literal else get_args(self.hint)
+        return [DeclaredType(arg) for arg in (*args, *([int] if self.cls is Counter else [])) if arg is not ...]
+
+    @cached_property
+    def fields(self) -> Mapping[str, DeclaredType]:
+        """The fields of a record, a named tuple or a `TypedDict`."""
+        has_fields = self.is_record or self.is_typed_dict or hasattr(self.cls, "_fields")
+        return _declared_fields(self.hint) if has_fields else {}
+
+    def member_for(self, value: Any) -> DeclaredType:
+        """Return the member of this union that declares a value, or `UNDECLARED` if its class does not tell."""
+        cls = type(value)
+        if cls not in self._members:
+            candidates = [(arg, arg.resolve(value)) for arg in self.args]
+            classes = [(arg, dict if inner.is_typed_dict else inner.cls) for arg, inner in candidates]
+            matches = (
+                [arg for arg, declared in classes if declared is cls]
+                or [arg for arg, declared in classes if declared is not object and issubclass(cls, declared)][:1]
+                or [arg for arg, declared in classes if declared is Any or (declared, cls) == (float, int)]
+            )
+            self._members[cls] = matches[0] if len(matches) == 1 else UNDECLARED
+        return self._members[cls]
+
+    def resolve(self, value: Any) -> DeclaredType:
+        return self.member_for(value).resolve(value) if self.is_union else self
+
+    def item_types(self) -> Iterable[DeclaredType]:
+        """Return an endless sequence with the type of each item of a list, set or tuple."""
+        if issubclass(self.cls, tuple) and ... not in get_args(self.hint):
+            return chain(self.fields.values() or self.args, repeat(UNDECLARED))
+        return repeat(self.args[0] if self.args else UNDECLARED)
+
+    @property
+    def key_type(self) -> DeclaredType:
+        return self.args[0] if len(self.args) == 2 and not self.is_typed_dict else UNDECLARED
+
+    def value_type(self, key: Any) -> DeclaredType:
+        return self.fields.get(key, UNDECLARED) if self.fields or len(self.args) != 2 else self.args[1]
+
+    def parts(self, value: Any) -> Iterable[tuple[Any, Any, DeclaredType]]:
+        """Return the name, key or position of each part of a value, with the part and its type."""
+        cls: Any = type(value)
+        if is_record(cls):
+            fields = self.fields if cls is self.cls else _declared_fields(cls)
+            return [(name, getattr(value, name), field) for name, field in fields.items() if hasattr(value, name)]
+        if isinstance(value, Mapping):
+            return [(key, item, self.value_type(key)) for key, item in value.items()]
+        if isinstance(value, Collection) and not isinstance(value, str | bytes | bytearray | memoryview | enum.Enum):
+            return zip(count(), value, self.item_types())
+        return ()
+
+    def is_subclass_instance(self, value: Any) -> bool:
+        """Return whether a value belongs to a subclass of the declared record, which JSON would not tell."""
+        if type(value) is self.cls or not self.is_record or not isinstance(value, self.cls):
+            return False
+        return generic_origin(type(value)) is not self.cls
+
+    def walk(self, *, into_subclasses: bool = False) -> Iterator[DeclaredType]:
+        """Yield this type and all types that it contains."""
+        stack, expanded = [self], []
+        while stack:
+            yield (declared := stack.pop())
+            if declared.hint not in expanded:
+                expanded.append(declared.hint)
+                stack += [*declared.args, *declared.fields.values()]
+                if into_subclasses and declared.is_record:
+                    stack += map(DeclaredType, declared.cls.__subclasses__())
+
+    @cached_property
+    def is_excluded(self) -> bool:
+        """Whether pydantic's `Field(exclude=...)` hides the value."""
+        infos = [item for item in self.metadata if derives_from(type(item), "FieldInfo")]
+        return any(info.exclude or info.exclude_if for info in infos)
+
+    @cached_property
+    def has_hidden_parts(self) -> bool:
+        """Whether a value may contain a secret or an excluded field."""
+        return any(part.is_excluded or derives_from(part.cls, *SECRETS) for part in self.walk())
+
+    @cached_property
+    def options(self) -> list[Any]:
+        """The metadata, with each `Field()` replaced by its constraints and validators."""
+        groups = [item.metadata if derives_from(type(item), "FieldInfo") else [item] for item in self.metadata]
+        return [*chain.from_iterable(groups)]
+
+
+@lru_cache(maxsize=4096)
+def is_record(cls: Any) -> bool:
+    """Return whether a class is a dataclass, a Struct or a pydantic model."""
+    has_fields = dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct) or is_model(cls)
+    return has_fields and not issubclass(cls, enum.Enum)
+
+
+def changed_class_error(sent: type, received: type) -> ValueError:
+    return ValueError(
+        f"{sent.__name__} would arrive as {received.__name__}: declare its class, or a union of classes that each have "
+        "a different Literal field or Struct tag"
+    )
+
+
+def generic_origin(cls: Any) -> Any:
+    """Return `Box` for the model `Box[int]`, whose instances equal those of `Box`, and any other class unchanged."""
+    return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
+
+
+@lru_cache(maxsize=4096)
+def _declared_fields(hint: Any) -> Mapping[str, DeclaredType]:
+    cls: Any = get_origin(hint) or hint
+    hints: dict[str, Any] = {}
+    with suppress(TypeError):  # pydantic resolves local names, and a result without an annotation needs no types
+        hints = field_hints(hint)
+    if hasattr(cls, "__pydantic_fields__") and (is_model(cls) or "__pydantic_fields__" in vars(cls)):
+        hints = {name: annotate(info.annotation, [info]) for name, info in cls.__pydantic_fields__.items()}
+    elif is_record(cls):
+        defaults = (
+            {field.name: field.default for field in dataclasses.fields(cls)} if dataclasses.is_dataclass(cls) else {}
+        )
+        infos = {name: [default] for name, default in defaults.items() if derives_from(type(default), "FieldInfo")}
+        names = getattr(cls, "__struct_fields__", defaults)
+        hints = {name: annotate(hints.get(name, _Unknown), infos.get(name, [])) for name in names}
+    return {name: DeclaredType(field) for name, field in hints.items()}
+
+
+_Unknown = TypeVar("_Unknown")
+
+UNDECLARED: Final = DeclaredType(_Unknown)
+"""Stands for a missing annotation, which allows every value."""

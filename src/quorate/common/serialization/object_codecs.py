@@ -1,0 +1,135 @@
+"""Codecs for the types that only the state of an object may have: sets, JSON values and times with a named zone.
+
+The order of a set and the rules of a zone can differ between nodes. That rules them out for a state machine, whose code
+runs on every replica. The method of an object runs on one node, which replicates the result.
+"""
+
+from __future__ import annotations
+
+from collections import abc
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from typing import Any, Final, get_args, get_origin
+
+import msgspec
+
+from quorate.common.serialization.models import stored_type
+from quorate.common.serialization.schema import CodecBuilder
+from quorate.common.serialization.type_codecs import (
+    DecodedObjects,
+    DictCodec,
+    ListCodec,
+    Plain,
+    ScalarCodec,
+    SeenObjects,
+    SerializationError,
+    TextCodec,
+    TypeCodec,
+    UnionCodec,
+    back_reference,
+    encode_marker,
+    sorted_items,
+)
+from quorate.common.serialization.zoned_times import format_zoned, is_zoned, parse_zoned
+
+MAX_JSON_DEPTH: Final = 64
+"""Decoding and migrating need more stack frames than encoding, so a deeper value could be stored but not loaded."""
+_JSON_SCALARS: Final = (type(None), bool, int, float, str)
+
+
+class ObjectCodecBuilder(CodecBuilder):
+    """Builds the codecs for the state of an object. They check types, and leave constraints to `Constraints`."""
+
+    def codec_for(self, annotation: Any) -> TypeCodec:
+        annotation = stored_type(annotation)
+        cls, type_args = get_origin(annotation) or annotation, get_args(annotation)
+        if cls is Any:
+            return JsonValueCodec()
+        if cls is datetime:
+            return ZonedDatetimeCodec(cls, self.codec_for)
+        is_set = cls in (set, frozenset, abc.Set, abc.MutableSet)
+        if not type_args and (is_set or cls in (object, list, dict)):
+            raise TypeError(
+                "the type is not specific enough to decode: give item types, as in dict[str, int], or use "
+                "quorate.JsonValue"
+            )
+        if cls is abc.Set:
+            return self._union_codec((set[type_args[0]], frozenset[type_args[0]]))  # type: ignore[valid-type]
+        if is_set:
+            return SetCodec(frozenset if cls is frozenset else set, self.codec_for(type_args[0]), self.codec_for)
+        return super().codec_for(annotation)
+
+    def _union_codec(self, type_args: Sequence[Any]) -> TypeCodec:
+        if Any not in type_args:
+            return super()._union_codec(type_args)
+        if any(type_arg not in (Any, *_JSON_SCALARS) for type_arg in type_args):
+            raise TypeError("clients could not tell a JSON value from the other members of a union: use two fields")
+        return JsonValueCodec()
+
+    def _annotated_codec(self, annotation: Any, extras: Sequence[Any]) -> TypeCodec:
+        return self.codec_for(annotation)
+
+
+class ZonedDatetimeCodec(TextCodec):
+    """Encodes a datetime that may also have a `ZoneInfo`."""
+
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        if not is_zoned(value):
+            return super()._encode(value, seen)
+        return encode_marker("fold", format_zoned(value)) if value.fold else format_zoned(value)
+
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        return super()._decode(parse_zoned(plain), decoded)
+
+
+class SetCodec(TypeCodec):
+    """Encodes a set or frozenset as a sorted array. Its items are hashable, so they are never numbered as shared."""
+
+    def __init__(self, value_type: type, item_codec: TypeCodec, build_codec: Callable[[type], TypeCodec]) -> None:
+        super().__init__((value_type,), (list, tuple), build_codec)
+        self.is_immutable = value_type is frozenset and item_codec.is_immutable
+        self._item_codec = item_codec
+
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        reference = back_reference(value, seen) if type(value) is set else None
+        return reference or sorted_items(self._item_codec.encode_many(value, None), msgspec.msgpack.encode)
+
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        value = self.classes[0](self._item_codec.decode_many(plain, []))
+        if type(value) is set:
+            decoded.append(value)
+        return value
+
+
+def check_json_value(value: Any, depth: int = 0) -> None:
+    """Raise `SerializationError` unless a value consists of the types that parsing JSON returns, or of subclasses."""
+    if isinstance(value, list | dict):
+        if depth >= MAX_JSON_DEPTH:
+            raise SerializationError(f"a JSON value may be nested at most {MAX_JSON_DEPTH} levels deep")
+        if isinstance(value, dict) and not all(isinstance(key, str) for key in value):
+            raise SerializationError("the keys in a JSON value must be strings")
+        for item in value.values() if isinstance(value, dict) else value:
+            check_json_value(item, depth + 1)
+    elif not isinstance(value, _JSON_SCALARS):
+        raise SerializationError(f"Expected a JSON value, got `{type(value).__qualname__}`: declare its type")
+
+
+class JsonValueCodec(UnionCodec):
+    """Encodes `Any` as a JSON value. It refuses all other classes, because no annotation could name them."""
+
+    def __init__(self, *, is_outermost: bool = True) -> None:
+        def refuse(subclass: type) -> TypeCodec:
+            raise TypeError("convert it to its base class, or declare its type")
+
+        self._is_outermost = is_outermost
+        item = JsonValueCodec(is_outermost=False) if is_outermost else self
+        mapping = DictCodec(ScalarCodec((str,), refuse), item, (dict,), refuse)
+        super().__init__([ScalarCodec(_JSON_SCALARS, refuse), ListCodec(item, refuse), mapping], refuse)
+
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        if self._is_outermost:
+            check_json_value(value)
+        return super()._encode(value, seen)
+
+    def __str__(self) -> str:
+        return "JsonValue"

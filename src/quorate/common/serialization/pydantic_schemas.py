@@ -1,0 +1,175 @@
+"""Builds pydantic validators and serializers that follow Quorate's rules, without changing the user's classes.
+
+Each is compiled from an edited copy of the type's core schema, so the rules apply at every depth and in every union.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from datetime import datetime
+from functools import cache, partial
+from typing import Any, Final, Literal, cast, get_args
+
+from quorate.common.serialization.declared_types import DeclaredType
+from quorate.common.serialization.models import Delegated, annotate, derives_from
+from quorate.common.serialization.schema import CONSTRAINT_NAMES
+from quorate.common.serialization.type_codecs import sorted_items
+from quorate.common.serialization.zoned_times import format_zoned, is_zoned, parse_zoned
+
+Rules = Literal["input", "stored", "output", "types"]
+"""How JSON is validated.
+
+- `input`: Unknown fields are refused.
+- `stored`: A key or a job follows the rules of its model.
+- `output`: Constraints do not apply, and only those validators run that may reverse a serializer.
+- `types`: Neither constraints nor validators apply.
+"""
+
+_Node = dict[str, Any]
+_OPAQUE_KEYS: Final = ("metadata", "default", "config", "serialization", "expected", "members", "custom_error_context")
+_CONSTRAINT_KEYS: Final = frozenset(
+    {*CONSTRAINT_NAMES, "max_digits", "decimal_places", "now_op", "tz_constraint", "version"}
+    | {"to_lower", "to_upper", "strip_whitespace"}
+)
+
+
+@cache
+def adapter(hint: Any) -> Any:
+    """Return pydantic's `TypeAdapter` for an annotation or a `Delegated` class."""
+    import pydantic
+
+    try:
+        result = pydantic.TypeAdapter(hint.hint if isinstance(hint, Delegated) else hint)
+        result.rebuild()  # The model may have `defer_build`.
+    except (pydantic.PydanticUserError, pydantic.PydanticUndefinedAnnotation) as error:
+        raise TypeError(error.message) from error
+    return result
+
+
+@cache
+def validator(hint: Any, rules: Rules, has_zones: bool) -> Any:
+    """Return the `SchemaValidator` for the JSON of an annotation or a `Delegated` class."""
+    from pydantic_core import SchemaValidator
+
+    schema = adapter(hint).core_schema
+    if rules == "input":
+        schema = _edit(schema, _forbid_unknown_fields)
+    elif rules != "stored":
+        schema = _edit(schema, partial(_accept_output, skipped_validators(hint, rules)))
+    if has_zones:
+        schema = _edit(schema, _read_zones)
+    return SchemaValidator(schema, _use_prebuilt=False)  # The prebuilt validators are those of the unedited classes.
+
+
+@cache
+def serializer(hint: Any) -> Any:
+    """Return the `SchemaSerializer` that writes time zones and sorts sets."""
+    from pydantic_core import SchemaSerializer
+
+    config = {name: value for name, value in getattr(hint, "model_config", {}).items() if name.startswith("ser_json_")}
+    return SchemaSerializer(_edit(adapter(hint).core_schema, _write_exactly), cast(Any, config), _use_prebuilt=False)
+
+
+def _edit(schema: Any, edit_node: Callable[[_Node], _Node]) -> Any:
+    """Copy a core schema, and pass each copied node to `edit_node`, innermost first."""
+    if type(schema) in (list, tuple):
+        return type(schema)(_edit(item, edit_node) for item in schema)
+    if not isinstance(schema, dict):
+        return schema
+    if not isinstance(schema.get("type"), str):  # fields by name, or the members of a union by tag
+        return {key: _edit(item, edit_node) for key, item in schema.items()}
+    return edit_node({key: item if key in _OPAQUE_KEYS else _edit(item, edit_node) for key, item in schema.items()})
+
+
+def _forbid_unknown_fields(node: _Node) -> _Node:
+    if node["type"] in ("model", "dataclass", "typed-dict"):
+        node["config"] = {"extra_fields_behavior": "forbid", **node.get("config", {})}
+    return node
+
+
+@cache
+def skipped_validators(hint: Any, rules: Rules) -> list[Any]:
+    """Return the user's validators that do not run on the output for an annotation."""
+    functions, reversing = [], []
+    for part in DeclaredType(hint).walk():
+        functions += _annotated_validators(part)
+        if any(map(has_serializer, part.options)):
+            reversing += _annotated_validators(part)
+        if (decorators := getattr(part.cls, "__pydantic_decorators__", None)) is None:
+            continue
+        serialized = {name for item in decorators.field_serializers.values() for name in item.info.fields}
+        serialized |= {
+            name for name, field in part.fields.items() if has_serializer(annotate(field.hint, field.options))
+        }
+        if (
+            decorators.model_serializers
+            or "*" in serialized
+            or "json_encoders" in getattr(part.cls, "model_config", {})
+        ):
+            serialized = {*part.fields}
+        for name in serialized & part.fields.keys():
+            reversing += _annotated_validators(part.fields[name])
+        for item in (*decorators.field_validators.values(), *decorators.model_validators.values()):
+            functions.append(item.func)
+            names = getattr(item.info, "fields", ("*",))
+            if not serialized.isdisjoint(part.fields if "*" in names else names):
+                reversing.append(item.func)
+    return [function for function in functions if rules == "types" or function not in reversing]
+
+
+def _annotated_validators(declared: DeclaredType) -> list[Any]:
+    kinds = ("AfterValidator", "BeforeValidator", "WrapValidator")
+    return [item.func for item in declared.options if derives_from(type(item), *kinds)]
+
+
+def has_serializer(hint: Any) -> bool:
+    kinds = ("PlainSerializer", "WrapSerializer", "EncodedBytes", "EncodedStr", "Json")
+    return derives_from(type(hint), *kinds) or any(map(has_serializer, get_args(hint)))
+
+
+def _accept_output(skipped: list[Any], node: _Node) -> _Node:
+    if node["type"] in ("function-after", "function-before", "function-wrap"):
+        function = node["function"]["function"]
+        # pydantic applies a constraint with such a function if the inner schema has no key for it.
+        is_constraint = isinstance(function, partial) and not _CONSTRAINT_KEYS.isdisjoint(function.keywords)
+        if is_constraint or function in skipped:
+            node.update(type="function-after", function={"type": "no-info", "function": lambda value: value})
+    elif node["type"] == "dataclass":
+        node["post_init"] = False
+    elif node["type"] == "dataclass-args":
+        node["collect_init_only"] = False
+    elif node["type"] in ("dataclass-field", "typed-dict-field"):
+        node.pop("init", None)
+        node.pop("validation_alias", None)
+        if "serialization_alias" in node:
+            node["validation_alias"] = node["serialization_alias"]
+    if "config" in node:
+        node["config"] = {name: value for name, value in node["config"].items() if not name.startswith("str_")}
+    return {key: item for key, item in node.items() if key not in _CONSTRAINT_KEYS}
+
+
+def _read_zones(node: _Node) -> _Node:
+    from pydantic_core import core_schema
+
+    def parse(value: Any) -> Any:
+        # A strict field accepts text only directly from JSON, so all text is converted here.
+        return adapter(datetime).validate_python(parse_zoned(value)) if isinstance(value, str) else value
+
+    if node["type"] != "datetime":
+        return node
+    return {**core_schema.no_info_before_validator_function(parse, node, ref=node.pop("ref", None))}
+
+
+def _write_exactly(node: _Node) -> _Node:
+    from pydantic_core import core_schema
+
+    def write(value: Any, write_default: Callable[[Any], Any]) -> Any:
+        plain = write_default(value)
+        if isinstance(plain, list):
+            return sorted_items(plain, json.dumps)
+        return format_zoned(value) if is_zoned(value) and isinstance(plain, str) else plain
+
+    if node["type"] in ("datetime", "set", "frozenset"):
+        node.setdefault("serialization", core_schema.wrap_serializer_function_ser_schema(write, when_used="json"))
+    return node

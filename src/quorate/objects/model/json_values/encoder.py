@@ -1,0 +1,198 @@
+"""Encodes values as JSON by their declared types, and detects those that would arrive changed."""
+
+from __future__ import annotations
+
+import enum
+import json
+from collections.abc import Callable, Mapping, Set
+from datetime import datetime, time, timedelta
+from functools import lru_cache
+from math import isfinite
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+
+import msgspec
+
+from quorate.common.serialization.constraints import check_union_member
+from quorate.common.serialization.declared_types import (
+    SECRETS,
+    UNDECLARED,
+    DeclaredType,
+    changed_class_error,
+    generic_origin,
+    is_record,
+)
+from quorate.common.serialization.models import derives_from, is_model
+from quorate.common.serialization.object_codecs import check_json_value
+from quorate.common.serialization.type_codecs import sorted_items
+from quorate.common.serialization.zoned_times import format_zoned, is_zoned
+from quorate.crdt.datatypes import CRDT
+from quorate.objects.model import pydantic_json
+from quorate.objects.model.base import ObjectBase
+from quorate.objects.model.pydantic_json import needs_pydantic
+
+if TYPE_CHECKING:
+    JsonValue: TypeAlias = "dict[str, JsonValue] | list[JsonValue] | str | int | float | bool | None"
+    """Any JSON value, as the type of a field, a parameter or a result. At run time, it means the same as `Any`."""
+else:
+    JsonValue = Any
+
+CLASS_MEMBER: Final = "$class"
+"""Names the class of a stored record, if that is a subclass of the declared one."""
+KEY_MEMBER: Final = "$key"
+VERSION_MEMBER: Final = "$version"
+"""These accompany the fields of an object inside an argument or a result. Version 1 is omitted."""
+
+Form: TypeAlias = Literal["input", "result", "state"]
+"""Input has every field, and is validated by its receiver. The others go to clients, and hide secrets."""
+
+EXACT_TYPES: Final = frozenset({NoneType, bool, int, str})
+_JSON_TYPES: Final = frozenset({*EXACT_TYPES, float, list, dict})
+_ARRAY_TYPES: Final = (list, tuple, set, frozenset)
+
+
+_is_pydantic_class: Final[Callable[[Any], bool]] = lru_cache(maxsize=4096)(needs_pydantic)
+
+
+class JsonEncoder:
+    """Encodes values in one form. It raises `TypeError` or `ValueError` for a value that JSON would change."""
+
+    def __init__(self, form: Form, field_types: Callable[[Any], Mapping[str, DeclaredType]]) -> None:
+        """`field_types` returns the types of the fields of an object's class."""
+        self._form = form
+        self._field_types = field_types
+
+    def encode(self, value: Any, declared: DeclaredType = UNDECLARED) -> bytes:
+        return msgspec.json.encode(self._to_plain(value, declared))
+
+    def fields_to_plain(self, instance: ObjectBase) -> dict[str, Any]:
+        types = self._field_types(type(instance))
+        return {name: self._to_plain(value, types.get(name, UNDECLARED)) for name, value in vars(instance).items()}
+
+    def _to_plain(self, value: Any, declared: DeclaredType) -> Any:
+        cls: Any = type(value)
+        if cls in EXACT_TYPES:
+            return value
+        outer, declared = declared, declared.resolve(value)
+        if isinstance(value, CRDT):
+            return self._to_plain(value.to_plain(), UNDECLARED)
+        _check_scalar(value, declared)
+        if is_record(cls) or _is_pydantic_class(cls):
+            return self._record_to_plain(value, declared)
+        if isinstance(value, dict):
+            if self._form == "result" and outer.has_hidden_parts and not issubclass(declared.cls, Mapping):
+                raise TypeError("a dict would reveal the hidden fields of the declared model: return the model")
+            return {
+                format_zoned(key) if is_zoned(key) else key: self._to_plain(item, declared.value_type(key))
+                for key, item in value.items()
+            }
+        if isinstance(value, _ARRAY_TYPES) and not isinstance(value, enum.Enum):
+            is_exact = EXACT_TYPES.issuperset(map(type, value))
+            items = value if is_exact else [*map(self._to_plain, value, declared.item_types())]
+            return sorted_items(items, msgspec.json.encode) if isinstance(value, set | frozenset) else items
+        if isinstance(value, ObjectBase):
+            if issubclass(declared.cls, ObjectBase) and cls is not declared.cls:
+                raise TypeError(f"{cls.__name__} would arrive as {declared.cls.__name__}: declare its own class")
+            encoder = self if self._form == "input" else JsonEncoder("state", self._field_types)
+            version = {} if value._quorate_version == 1 else {VERSION_MEMBER: value._quorate_version}
+            return {KEY_MEMBER: value._quorate_key, **version, **encoder.fields_to_plain(value)}
+        if isinstance(value, float) and not isfinite(value):
+            raise TypeError(pydantic_json.NOT_FINITE)
+        return format_zoned(value) if is_zoned(value) else value
+
+    def _record_to_plain(self, value: Any, declared: DeclaredType) -> Any:
+        cls = type(value)
+        is_subclass = declared.is_subclass_instance(value)
+        if is_subclass and self._form != "state":
+            raise changed_class_error(cls, declared.cls)
+        plain: dict[str, Any] = {CLASS_MEMBER: cls.__qualname__} if is_subclass else {}
+        if _is_pydantic_class(cls):
+            encoded = self._encode_pydantic(value)
+            return plain | json.loads(bytes(encoded)) if is_subclass else encoded
+        config = getattr(cls, "__struct_config__", None)
+        if config is not None and config.tag is not None:
+            plain[config.tag_field] = config.tag
+        names = encoded_names(cls)
+        # `omit_defaults` does not apply, because the receiver's release may have other defaults.
+        for name, part, part_type in declared.parts(value):
+            if part_type.is_excluded and self._form != "input":
+                raise TypeError(f"{cls.__name__}.{name}: Field(exclude=...) hides a value only in a pydantic BaseModel")
+            if part is not msgspec.UNSET or (config is not None and config.array_like):
+                plain[names.get(name, name)] = self._to_plain(part, part_type)
+        return [*plain.values()] if config is not None and config.array_like else plain
+
+    def _encode_pydantic(self, value: Any) -> msgspec.Raw:
+        if self._form == "state":  # It was checked when it was stored.
+            return pydantic_json.encode_output(value)
+        self._check_parts(value, UNDECLARED)
+        encode = pydantic_json.encode_input if self._form == "input" else pydantic_json.encode_result
+        return msgspec.Raw(pydantic_json.encode_finite(encode(value), None, may_have_dataclasses=False))
+
+    def _check_parts(self, value: Any, declared: DeclaredType) -> None:
+        """Check the inside of a value that pydantic encodes, which would drop the fields of a subclass."""
+        for _, part, part_type in declared.parts(value):
+            if type(part) not in EXACT_TYPES and (self._form == "input" or not part_type.is_excluded):
+                resolved = part_type.resolve(part)
+                if resolved.is_subclass_instance(part):
+                    raise changed_class_error(type(part), resolved.cls)
+                _check_scalar(part, resolved)
+                if part_type.is_union and self._form == "result":
+                    check_union_member(part_type, part)
+                self._check_parts(part, resolved)
+
+
+def _check_scalar(value: Any, declared: DeclaredType) -> None:
+    if declared.cls is Any:
+        check_json_value(value)
+    elif isinstance(value, datetime | time) and value.tzinfo is not None and not is_zoned(value):
+        offset = value.utcoffset()
+        if offset is None or offset % timedelta(minutes=1):
+            raise ValueError("a time zone must be an offset in whole minutes, or the ZoneInfo of a datetime")
+
+
+@lru_cache(maxsize=4096)
+def encoded_names(cls: Any) -> Mapping[str, str]:
+    return dict(zip(getattr(cls, "__struct_fields__", ()), getattr(cls, "__struct_encode_fields__", ()), strict=True))
+
+
+def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
+    """Raise `ValueError` unless `received`, which was decoded from the JSON of `sent`, stands for the same value.
+
+    A sender may pass a value in its JSON form, such as a dict for a dataclass, or one kind of collection for another.
+    A parameter's own validator may change a value, but not that of a record, which has already run once.
+    """
+    if sent == received or received is pydantic_json.UNCHECKED:
+        return
+    cls: Any = type(sent)
+    if is_record(cls):
+        if generic_origin(type(received)) is not generic_origin(cls):
+            raise changed_class_error(cls, type(received))
+        for name, part, declared in UNDECLARED.parts(sent):
+            if not declared.is_excluded and (not is_model(cls) or name in received.model_fields_set):
+                check_unchanged(part, getattr(received, name, None), True)
+    elif isinstance(sent, dict) and isinstance(received, dict):
+        if len(received) < len(sent):
+            raise ValueError("a dict would lose some of its keys")
+        for (key, item), position in zip(sent.items(), received, strict=False):
+            if key not in received and isinstance(position, str) and not isinstance(key, str):
+                raise ValueError(f"a dict key of type {type(key).__name__} would arrive as a string")
+            check_unchanged(item, received[key if key in received else position], in_record)
+    elif isinstance(sent, _ARRAY_TYPES) and isinstance(received, _ARRAY_TYPES):
+        if in_record and len(sent) != len(received):
+            raise ValueError(_CHANGED_FIELD)
+        if isinstance(sent, Set) or isinstance(received, Set):
+            sent, received = sorted(sent, key=repr), sorted(received, key=repr)
+        for pair in zip(sent, received, strict=False):
+            check_unchanged(*pair, in_record)
+    elif isinstance(sent, ObjectBase | CRDT | msgspec.Raw) or (derives_from(cls, *SECRETS) and type(received) is cls):
+        return
+    elif type(received) is cls or sent is None:
+        if in_record and repr(sent) != repr(received):  # `Decimal("NaN")` does not equal itself.
+            raise ValueError(_CHANGED_FIELD)
+    elif cls not in _JSON_TYPES and not isinstance(sent, dict | tuple):
+        raise ValueError(f"a {cls.__name__} would arrive as a {type(received).__name__}: declare its type")
+
+
+_CHANGED_FIELD: Final = (
+    "decoding changes a field: `__post_init__` and validators must accept their own results unchanged"
+)
