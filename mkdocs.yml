@@ -117,6 +117,7 @@ nav:
           - guides/object-debugging.md
           - guides/object-export.md
           - guides/object-inheritance.md
+          - guides/object-repair.md
           - guides/object-upgrades.md
           - guides/object-rollouts.md
           - guides/object-old-clients.md

@@ -268,6 +268,14 @@ groups:
           summary: "Cluster {{ $labels.cluster }} reports {{ $labels.code }} for its object code"
           description: "A node has old code, or a rollback is unfinished. Run `quorate doctor` for the remedy."
           runbook: docs/operations/troubleshoot.md#a-release-of-the-object-code-needs-attention
+      - alert: QuorateMigrationFailed
+        expr: max by (cluster) (quorate_failed_migrations) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Objects cannot be migrated in cluster {{ $labels.cluster }}"
+          description: "Their requests fail. `quorate status` names the first ones."
+          runbook: docs/guides/object-repair.md#repair-a-failed-migration
       - alert: QuorateDeadLetters
         expr: sum by (cluster) (max by (cluster, shard) (quorate_dead_letters)) > 0
         for: 1m

@@ -834,7 +834,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         )
     ),
     routing_messages.TaskOutcome(status=routing_messages.TaskStatus.ABSENT, problem=None, attempt_id=b"b1"),
-    routing_messages.SubmitCommand(command=b"b1", rows=2),
+    routing_messages.SubmitCommand(command=b"b1", rows=2, obeys_quota=True),
     routing_messages.CommandOutcome(result=1, rejection=RejectReason.DISK_FULL, index=2, version=3),
     routing_messages.ShardRequest(call_id=1, shard=2, body=routing_messages.SubmitCommand(b"b3")),
     routing_messages.ShardResponse(call_id=1, body=None, was_refused=True),

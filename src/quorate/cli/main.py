@@ -31,10 +31,11 @@ SECTIONS = MappingProxyType(
             "service",
             "shard",
             "schema",
+            "object",
             "task",
             "certs",
         ),
-        "Back up and recover": ("snapshot", "export", "recover", "wal"),
+        "Back up and recover": ("snapshot", "export", "import", "recover", "wal"),
         "Simulate and analyze": ("lab", "demo", "exercise", "simulate", "check", "compare", "availability"),
     }
 )
@@ -50,7 +51,7 @@ _SUBPACKAGES = MappingProxyType(
         **dict.fromkeys(SECTIONS["Simulate and analyze"], "lab"),
         **dict.fromkeys(("up", "serve", "node", "agent", "schema"), "run"),
         "doctor": "doctor",
-        "export": "ops.migration",
+        **dict.fromkeys(("object", "export", "import"), "objects"),
     }
 )
 """Maps each command to the subpackage of `quorate.cli` that contains its module."""
@@ -65,9 +66,10 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        module = importlib.import_module(f"quorate.cli.{_SUBPACKAGES[cmd_name]}.{cmd_name}")
-        # The function is called `compile_` to avoid shadowing the builtin.
-        command = getattr(module, f"{cmd_name}_" if cmd_name == "compile" else cmd_name)
+        # A name ends with an underscore if it would be a keyword, or shadow a builtin.
+        name = f"{cmd_name}_" if cmd_name in ("import", "object") else cmd_name
+        module = importlib.import_module(f"quorate.cli.{_SUBPACKAGES[cmd_name]}.{name}")
+        command = getattr(module, "compile_" if name == "compile" else name)
         assert isinstance(command, click.Command)
         return command
 

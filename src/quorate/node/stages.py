@@ -27,6 +27,7 @@ from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.admin.console import Console
+from quorate.node.admin.objects import object_routes
 from quorate.node.admin.operations import AdminOperations
 from quorate.node.admin.schemas import check_schema, confirm_access, roll_back_schema
 from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse, Handler, Route, read_only_routes
@@ -585,6 +586,7 @@ class AdminStage:
             **self.operations.routes(),
             **self.service_operations.routes(),
             **self.shard_routes.routes(),
+            **object_routes(replication.router_set.routers),
             **TaskRoutes(replication.router_set.routers).routes(),
             ("POST", "/schemas/check"): partial(check_schema, replication.router_set.routers),
             ("POST", "/schemas/rollback"): partial(roll_back_schema, replication.router_set.routers),

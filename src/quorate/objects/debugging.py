@@ -1,8 +1,9 @@
 """Lets a test debug the user code that a `quorate.Server` runs in the test's own process.
 
-The server and its clients share two things through this module, and neither exists in a production node:
+The server and its clients share three things through this module, none of which exists in a production node:
 
 - `DEBUGGER_CLOCK` stands still while a debugger has stopped user code. Timeouts that use it do not expire then.
+- `SERVER_CLOCKS` tells a client the date. A request id from the future would make its first call run twice.
 - The original exceptions of failed calls. A response carries only a random id, so that a client in another process
   learns nothing from it.
 """
@@ -17,7 +18,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from types import FrameType
@@ -26,7 +27,10 @@ from typing import Final
 POLL_INTERVAL_S: Final = 0.05
 KEEPS_EXCEPTIONS: Final = ContextVar("quorate_keeps_exceptions", default=False)
 """Set while a test server runs a method or a transaction."""
+SERVER_CLOCKS: Final[dict[str, Callable[[], int]]] = {}
+"""The Unix time in milliseconds of each running server that has a start time, by the URL of its objects."""
 _EXCEPTIONS: Final[deque[tuple[str, BaseException]]] = deque(maxlen=256)
+"""This and `SERVER_CLOCKS` are process-wide, because a client knows only the URL of its server."""
 
 
 def keep_exception(error: BaseException) -> str:
@@ -80,6 +84,7 @@ class DebuggerClock:
     @asynccontextmanager
     async def _pausable_timeout(self, deadline_s: float) -> AsyncIterator[None]:
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def expire_if_due() -> None:
             nonlocal timer

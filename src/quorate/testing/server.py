@@ -29,7 +29,7 @@ from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.authorizer import Authorizer
-from quorate.objects.debugging import DEBUGGER_CLOCK, PausableLoop
+from quorate.objects.debugging import DEBUGGER_CLOCK, SERVER_CLOCKS, PausableLoop
 from quorate.objects.model.base import to_datetime
 from quorate.objects.model.loader import UserCode
 from quorate.objects.worker.environment import real_environment
@@ -121,6 +121,7 @@ class Server:
         self._code = UserCode(objects) if objects else None
         self._objects_address = Address(HOST, 0)
         self._clock = ServerClock(None if start_time is None else _start_ms(start_time))
+        self._has_start_time = start_time is not None
         self._debugging = ExitStack()
         self._is_advancing = False
         self._outbound = Outbound(self.now) if capture_outbound else None
@@ -235,6 +236,9 @@ class Server:
             if self._code is not None:
                 self._objects_address = Address(HOST, self._objects_address.port or self._reservation.take_block(1))
             self._thread.call(self._start())
+            if self._code is not None and self._has_start_time:
+                SERVER_CLOCKS[self.objects] = self._clock.now_ms
+                self._debugging.callback(SERVER_CLOCKS.pop, self.objects, None)
         except BaseException:
             self.stop()
             raise

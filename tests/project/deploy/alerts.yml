@@ -28,6 +28,17 @@ tests:
           - {labels: '{alertname="QuorateNewerData"}', value: 1}
           - {labels: '{alertname="QuorateReleaseNeedsAttention"}', value: 1}
 
+  - name: A migration fails on one node, and the object is repaired after 200 s
+    interval: 10s
+    input_series:
+      - {series: 'quorate_failed_migrations{cluster="shop", instance="db0"}', values: "1x19 0x9"}
+      - {series: 'quorate_failed_migrations{cluster="shop", instance="db1"}', values: "0x29"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname="QuorateMigrationFailed"})
+        eval_time: 100s
+        exp_samples: [{labels: '{alertname="QuorateMigrationFailed"}', value: 1}]
+      - {expr: 'ALERTS{alertname="QuorateMigrationFailed"}', eval_time: 250s, exp_samples: []}
+
   - name: Two servers report an agent whose host reboots, and then two agents that fail from minute 5 to minute 15
     interval: 1m
     input_series:

@@ -40,7 +40,8 @@ def test_help_of_every_command_has_examples(command: str) -> None:
     result = CliRunner().invoke(main, [*command.split(), "--help"])
     assert result.exit_code == 0
     assert f"  quorate {command}" in result.output
-    assert "import " not in result.output, "the help text contains source code"
+    text = result.output.replace(f"quorate {command}", "").replace(f"Usage: main {command}", "")
+    assert "import " not in text, "the help text contains source code"
 
 
 def test_unknown_command_suggests_similar_one() -> None:

@@ -21,6 +21,7 @@ import quorate
 from quorate import crdt
 from quorate.objects import debugging
 from quorate.objects.debugging import DEBUGGER_CLOCK
+from tests.support.e2e.cluster import eventually
 
 
 @quorate.activity(attempts=1)
@@ -110,25 +111,28 @@ def test_ten_minutes_in_the_debugger_expire_no_timeout(
     quorate_server: quorate.Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stops: list[None] = []
+    client_loops: list[asyncio.AbstractEventLoop] = []
     monotonic, time_ns = time.monotonic, time.time_ns
+
+    def skip_time_if_paused() -> bool:
+        with DEBUGGER_CLOCK._lock:
+            if is_paused := DEBUGGER_CLOCK._state[1] is not None:
+                stops.append(None)
+        return is_paused
 
     class SlowUser(io.StringIO):
         """Lets ten minutes pass at each prompt."""
 
         def readline(self, *size: object) -> Any:
-            count = len(stops)
-            while len(stops) == count:
-                time.sleep(0.01)
-                with DEBUGGER_CLOCK._lock:
-                    if DEBUGGER_CLOCK._state[1] is not None:
-                        stops.append(None)
-            time.sleep(0.3)  # The event loops notice their timers.
+            eventually(skip_time_if_paused, "the server has noticed the debugger")
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(0), client_loops[0]).result()  # Its due timers run.
             return "continue\n"
 
     def set_trace() -> None:
         pdb.Pdb(stdin=SlowUser(), stdout=io.StringIO(), readrc=False).set_trace(sys._getframe(1))
 
     async def debug() -> None:
+        client_loops.append(asyncio.get_running_loop())
         async with quorate.AsyncObjects(quorate_server.objects) as client, client.watch(Bill, "a") as watch:
             await anext(watch)
             assert await client.call(Bill.add, "a", 1) == 1
@@ -166,6 +170,16 @@ def test_the_clock_runs_from_the_start_time(year: int) -> None:
         assert start <= client.call(Bill.stamp, "a") < start + timedelta(hours=1)
         server.advance_time(timedelta(hours=2))
         assert client.get(Bill, "a").count == 3
+
+
+@pytest.mark.quorate(start_time=datetime(1999, 1, 1, tzinfo=UTC))
+def test_a_start_in_the_past_does_not_repeat_the_first_call(
+    quorate_objects: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stops = []
+    monkeypatch.setattr(sys, "breakpointhook", lambda: stops.append("stop"))
+    quorate_objects.call(Bill.add, "a", 1)
+    assert stops == ["stop"]
 
 
 def test_the_start_time_needs_a_time_zone() -> None:

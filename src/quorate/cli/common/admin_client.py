@@ -92,6 +92,10 @@ class AccessDeniedError(AdminRequestError):
     """
 
 
+class InvalidRequestError(AdminRequestError):
+    """The node rejected the content of a request, and changed nothing."""
+
+
 class ChangeOutcomeUnknownError(Exception):
     """A change request may have reached the node, but it is unknown whether the change was made."""
 
@@ -139,8 +143,15 @@ async def request_schema_check(
     body = msgspec.json.encode({"schema": schema_json})
     if len(body) > MAX_SCHEMA_CHECK_BYTES:
         raise AdminRequestError(f"its schema has {len(body):,} bytes, and the limit is {MAX_SCHEMA_CHECK_BYTES:,}")
-    request = _http_request(address, credentials, "POST", "/schemas/check", body)
-    return _decode(_successful_body(*await _with_timeout(request, timeout_s, credentials)), SchemaCheck)
+    return await post_json(address, credentials, "/schemas/check", body, SchemaCheck, timeout_s)
+
+
+async def post_json(
+    address: Address, credentials: Credentials, path: str, body: bytes, response_type: type[_T], timeout_s: float
+) -> _T:
+    """Send a `POST` that is safe to repeat, and return its response, or raise `AdminRequestError`."""
+    request = _http_request(address, credentials, "POST", path, body)
+    return _decode(_successful_body(*await _with_timeout(request, timeout_s, credentials)), response_type)
 
 
 async def request_change(
@@ -327,7 +338,7 @@ def _successful_body(status: int, response: bytes) -> bytes:
     _check_authorized(status, response)
     if status != 200:
         reason = _problem_in(response) or f"unexpected HTTP status {status}"
-        raise AdminRequestError(reason)
+        raise (InvalidRequestError if status == 400 else AdminRequestError)(reason)
     return response
 
 

@@ -14,6 +14,7 @@ from quorate.cli.common.cluster_status import ClusterView
 from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view, find_node, format_command
 from quorate.cli.common.errors import EXIT_FAILURE, CliError, UnavailableError
 from quorate.cli.common.tables import render_table
+from quorate.cli.objects.session import RepairSession, printable
 from quorate.cli.ops.member_change import submit_change
 from quorate.cli.run.serve import load_schema
 from quorate.net.wire.admin import SchemaCheck
@@ -32,12 +33,12 @@ schema of its code when it starts. See docs/guides/object-upgrades.md.
 """
 CHECK_EPILOG = """\b
 Examples:
-  quorate schema check shop.py --endpoint 10.0.0.1:4181 && ./deploy.sh
+  quorate schema check shop.py --migrate --endpoint 10.0.0.1:4181 && ./deploy.sh
 
 \b
 Exit codes:
   0    the cluster would accept the code
-  1    the code is incompatible with the stored data, or cannot be loaded
+  1    the code is incompatible with the stored data, cannot be loaded, or fails to migrate an object
   69   the cluster could not be asked
 """
 
@@ -51,22 +52,33 @@ def schema() -> None:
 
 @schema.command(epilog=CHECK_EPILOG)
 @click.argument("file", type=click.Path(path_type=Path))
+@click.option("--migrate", is_flag=True, help="Also load every stored object with the code, and name those that fail.")
 @json_option
 @endpoint_option
-def check(endpoints: Endpoints, file: Path, as_json: bool) -> None:
+def check(endpoints: Endpoints, file: Path, migrate: bool, as_json: bool) -> None:
     """Check whether a running cluster would accept the code in FILE, without deploying it.
 
-    This is the check that a node makes when it starts with FILE. It changes nothing, and it does not run __upgrade__().
+    This is the check that a node makes when it starts with FILE. With --migrate, the command also downloads the objects
+    and runs their __upgrade__() on this machine. It never writes anything.
     """
-    result = asyncio.run(_check(endpoints, load_schema(file).to_json()))
+    result, report = asyncio.run(_check(endpoints, load_schema(file).to_json())), None
+    if migrate and result.compatible:
+        from quorate.cli.objects.migration_check import check_migration
+
+        report = asyncio.run(check_migration(RepairSession(endpoints), file.absolute()))
     if as_json:
-        _print_json(result)
+        _print_json(msgspec.structs.asdict(result) | ({"migration": report} if migrate else {}))
     elif not result.compatible:
         raise CliError("\n".join([f"{file} is incompatible with the stored data:", *result.problems]))
+    elif report is not None and report.failed:
+        lines = [printable(f"{each.class_name} {each.key!r}: {each.error}") for each in report.failed]
+        raise CliError("\n".join([f"{file} cannot migrate {len(lines):,} of {report.checked:,} objects:", *lines]))
     else:
         known = "has a new schema" if result.number is None else f"has schema {result.number}"
         click.echo(f"{file} is compatible with the stored data, and {known}")
-    if not result.compatible:
+        if report is not None:
+            click.echo(f"loaded {report.checked:,} object{'' if report.checked == 1 else 's'} without an error")
+    if not result.compatible or (report is not None and report.failed):
         sys.exit(EXIT_FAILURE)
 
 

@@ -11,6 +11,7 @@ from quorate.client.objects.sender import RequestSender
 from quorate.errors import InvalidCommand, QuorateError
 from quorate.objects.model.deferred_calls import build_path
 from quorate.objects.model.openapi import CLASSES_EXTENSION, ClassSummary
+from quorate.objects.repair_messages import ObjectRecord, state_checksum
 
 
 async def export_pages(sender: RequestSender, names: Sequence[str]) -> AsyncGenerator[tuple[str, list[bytes]]]:
@@ -23,8 +24,19 @@ async def export_pages(sender: RequestSender, names: Sequence[str]) -> AsyncGene
             else:
                 response = await sender.read(path, "", "strong")
             page = msgspec.json.decode(response.body, type=ListPage)
-            records = [{"class": summary.name, **msgspec.structs.asdict(item)} for item in page.objects]
-            yield summary.name, [msgspec.json.encode(record) + b"\n" for record in records]
+            states = [msgspec.json.decode(item.state) for item in page.objects]
+            records = [
+                ObjectRecord(
+                    class_name=summary.name,
+                    key=item.key,
+                    revision=item.revision,
+                    version=item.version,
+                    checksum=state_checksum(state),
+                    state=state,
+                )
+                for item, state in zip(page.objects, states, strict=True)
+            ]
+            yield summary.name, [record.to_line() + b"\n" for record in records]
             path = page.next
 
 

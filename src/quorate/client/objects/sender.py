@@ -47,7 +47,7 @@ from quorate.errors import (
 from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
 from quorate.net.http1.client import ClientResponse, was_sent
 from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation, track_service
-from quorate.objects.debugging import DEBUGGER_CLOCK
+from quorate.objects.debugging import DEBUGGER_CLOCK, SERVER_CLOCKS
 from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, SESSION_TOO_LARGE
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, id_of_key, make_request_id
@@ -145,6 +145,8 @@ class RequestSender:
         self._causal_session = CausalSession()
         self._clock_offset_ms = 0
         self._wall_clock = wall_clock
+        if (server_clock := SERVER_CLOCKS.get(nodes.failover.nodes[0].client.url)) is not None:
+            self._clock_offset_ms = server_clock() - self._now_ms()
         self._random = nodes.random
         self._primaries = PrimaryChooser(self._random, nodes.slots.range_of)
         self._in_flight = 0

@@ -323,6 +323,8 @@ class SchemaStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The classes and functions whose objects or tasks need code that was rolled back."""
     held_rules: tuple[tuple[str, str], ...] = ()
     """The class and operation of each access rule that is in force although no member's code declares it."""
+    unreadable: tuple[str, ...] = ()
+    """The first few objects whose migration has failed on the node."""
 
 
 class SchemaCheck(msgspec.Struct, frozen=True):

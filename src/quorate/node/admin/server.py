@@ -49,11 +49,12 @@ from quorate.node.admin.status_stream import MAX_SUBSCRIBERS
 from quorate.node.monitoring.metrics import CONTENT_TYPE
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer, Caller, Permission
+from quorate.objects.repair_messages import MAX_WRITE_BYTES
 
 HTTP_OPTIONS: Final = HttpOptions(
     max_connections=MAX_SUBSCRIBERS + 64,
     max_body_bytes=160 << 10,
-    max_body_bytes_by_path={"/schemas/check": MAX_SCHEMA_CHECK_BYTES},
+    max_body_bytes_by_path={"/schemas/check": MAX_SCHEMA_CHECK_BYTES, "/objects/write": MAX_WRITE_BYTES},
 )
 """The connection limit stays below `RESERVED_FDS`, the number of file descriptors that client connections may not
 use. A body has room for the largest value that the console edits, even if JSON escapes double its size.
@@ -236,8 +237,7 @@ class AdminRouter:
             raise
         finally:
             operation = f"{request.method} {request.path}"
-            # The audit log never contains stored values.
-            details = body and {name: field for name, field in body.items() if name != "value"}
+            details = body and _audit_details(request.path, body)
             audit.record("admin", caller.principal, request.client_host, operation, details, outcome)
 
     def _no_route_response(self, path: str) -> Response:
@@ -249,19 +249,41 @@ class AdminRouter:
         return text_response(f"{path} not found; available paths: {known_path}\n", HTTPStatus.NOT_FOUND)
 
 
+def _audit_details(path: str, body: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a request's fields without the stored values, which the audit log never contains."""
+    if path != "/objects/write":
+        return {name: field for name, field in body.items() if name != "value"}
+    records = body["objects"] if isinstance(body.get("objects"), list) else []
+    names = [
+        {name: each.get(name) for name in ("class_name", "key", "revision")}
+        for each in records
+        if isinstance(each, dict)
+    ]
+    return {"mode": body.get("mode", "edit"), "objects": names}
+
+
+class _ObjectResult(msgspec.Struct):
+    """The result for one object, without the problem, which may quote a value."""
+
+    outcome: str
+
+
 class _OperationResult(msgspec.Struct):
     """The fields of an admin operation's JSON response that determine its outcome in the audit log."""
 
     done: bool = True
     problem: str | None = None
     danger: str | None = None
+    results: list[_ObjectResult] = []
 
 
 def _audit_outcome(reply: AnyResponse) -> str:
-    """Return "ok", or the reason why the operation was not performed."""
+    """Return "ok", or the reason why the operation was not performed, or else the outcome for each object."""
     if not isinstance(reply, Response):
         return "ok"
     result = msgspec.json.decode(reply.body, type=_OperationResult)
+    if any(each.outcome not in ("created", "updated", "deleted") for each in result.results):
+        return ", ".join(each.outcome for each in result.results)
     return result.problem or (None if result.done else result.danger) or "ok"
 
 

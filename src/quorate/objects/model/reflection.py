@@ -121,6 +121,11 @@ class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     shared: Sequence[int] = ()
     """See `plain_values.shared_positions`. Omitted if nothing is shared, unless index entries follow."""
 
+    def to_plain(self, formats: StateFormats) -> PlainState:
+        state = PlainState(bytes(self.fields), self.shared)
+        formats.add_omitted_fields(self.schema, state)
+        return state
+
 
 class RemoteFunction:
     """A user's object method, transaction or activity, with the JSON codecs for its arguments and return value."""
@@ -430,8 +435,17 @@ class ObjectType(Generic[O]):
             lambda: self.defaults if previous is None else vars(self.decode_state("", 0, previous, formats)),
         )
 
-    def decode_state(self, key: str, revision: int, data: bytes, formats: StateFormats | None = None) -> O:
+    def decode_state(
+        self,
+        key: str,
+        revision: int,
+        data: bytes,
+        formats: StateFormats | None = None,
+        edited: PlainState | None = None,
+    ) -> O:
         """Decode a stored state into an instance, and upgrade it if an older version of the class wrote it.
+
+        The upgrade starts from `edited` if an operator has corrected the `plain_state`.
 
         Raises:
             NewerSchema: Newer code has written the state.
@@ -450,7 +464,7 @@ class ObjectType(Generic[O]):
             if version == self.version:
                 fields = codec.decode(bytes(stored.fields))
             else:
-                fields = codec.decode_migrated(self._upgrade_fields(key, stored, formats))
+                fields = codec.decode_migrated(self._upgrade_fields(key, stored, formats, edited))
             return self._instantiate(key, revision, self.with_defaults(fields))
         except (SerializationError, TypeError) as error:
             advice = f"__upgrade__() from version {version}"
@@ -459,12 +473,20 @@ class ObjectType(Generic[O]):
             summary = f"{name} {key} was stored with different fields"
             raise SchemaMismatchError(summary, f"{error}; {advice} must convert them") from error
 
-    def _upgrade_fields(self, key: str, stored: _StoredObject, formats: StateFormats) -> PlainState:
+    def stored_version(self, data: bytes) -> int:
+        return self._stored_decoder.decode(data).version
+
+    def plain_state(self, data: bytes, formats: StateFormats) -> PlainState:
+        """Return a stored state as a migration would see it, without running any user code."""
+        return self._stored_decoder.decode(data).to_plain(formats)
+
+    def _upgrade_fields(
+        self, key: str, stored: _StoredObject, formats: StateFormats, edited: PlainState | None
+    ) -> PlainState:
         """Run the class's `__upgrade__` hook on the plain fields of an older version. Raises `SchemaMismatchError`."""
         summary = f"{self.cls.__name__} {key} could not be upgraded from version {stored.version}"
         try:
-            state = PlainState(bytes(stored.fields), stored.shared)
-            formats.add_omitted_fields(stored.schema, state)
+            state = edited or stored.to_plain(formats)
             returned = cast(Any, self.cls).__upgrade__(state.fields, stored.version)
             if isinstance(returned, dict) and returned is not state.fields:
                 raise TypeError("__upgrade__() returned a new dict, which would be ignored: change `state` in place")

@@ -101,6 +101,7 @@ class Transaction:
         self._pending_revision = pending_revision
         self._formats = formats
         self.newer_schema: NewerSchema | None = None  # checked by the worker, because user code can catch it
+        self._unreadable: ObjectName | None = None
         self._read = read
         self._new_key = new_key
         self._tracked: dict[ObjectName, _TrackedObject] = {}
@@ -277,6 +278,9 @@ class Transaction:
                 tracked = _TrackedObject(object_type, self._formats(object_type), name, state, self._pending_revision)
             except NewerSchema as error:
                 self.newer_schema = error
+                raise
+            except Exception:
+                self._unreadable = name
                 raise
             self._tracked.setdefault(name, tracked)
         return self._tracked[name]

@@ -301,6 +301,8 @@ class BatchResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="B
     """Identifies the state that this execution left in the worker's cache, or is 0 if it left none. One work item can
     be executed more than once, with different results, so the work id cannot identify that state.
     """
+    unreadable: ObjectName | None = None
+    """The stored object that the code could not migrate or decode."""
 
 
 class ReadObject(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="ReadObject"):
@@ -361,6 +363,8 @@ class TransactionResult(msgspec.Struct, frozen=True, array_like=True, gc=False, 
     """The prefetched objects that the transaction did not read."""
     needs_revision: bool = False
     """The transaction was abandoned because it read a revision that is not assigned yet (`ObjectState.revision`)."""
+    unreadable: ObjectName | None = None
+    """The stored object that the code could not migrate or decode."""
 
 
 class CancelWork(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="CancelWork"):

@@ -94,9 +94,11 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name
 from quorate.objects.protocol.slots import extend_to_slot
+from quorate.objects.repair_messages import REPAIR_PREFIX
 from quorate.objects.worker.activities import ActivityAttempt, send_outbound
 from quorate.objects.worker.history import SchemaHistory
 from quorate.objects.worker.outbound import OutboundResponse
+from quorate.objects.worker.repair.records import run_repair
 from quorate.objects.worker.threads import ActivityThreads
 from quorate.objects.worker.tracing import Respond, trace_call, trace_work
 
@@ -278,13 +280,17 @@ class UserCodeExecutor:
         start_s = self._environment.clock_s()
         try:
             self._environment.on_progress(batch.work_id, 0)
+            if batch.calls and not batch.calls[0].method and batch.calls[0].arguments.startswith(REPAIR_PREFIX):
+                return run_repair(object_type, self._history.formats(object_type), batch)
             cached = self._load_object(object_type, batch)
             if cached is None:
                 return BatchResult(batch.work_id, (), needs_state=True)
             results = self._run_batch(object_type, batch, cached)
         except (NewerSchema, SchemaMismatchError, ObjectError, TooLarge, SerializationError) as error:
             self._report_error(error, f"loading {object_type.cls.__name__} {batch.target.key!r}")
-            return _fail_batch(batch, problem_from_exception(error, object_type.cls.__name__))
+            failure = _fail_batch(batch, problem_from_exception(error, object_type.cls.__name__))
+            is_unreadable = batch.revision and not isinstance(error, NewerSchema)
+            return msgspec.structs.replace(failure, unreadable=batch.target) if is_unreadable else failure
         cached.cache_tag = self._last_cache_tag = self._last_cache_tag + 1
         self._add_to_cache(batch.target, cached)
         state = cached.state if any(result.has_changed for result in results) else None
@@ -611,6 +617,8 @@ class UserCodeExecutor:
         if pending_revision.was_read:
             result = TransactionResult(request.work_id, needs_revision=True)
         unused = tuple([state.target for state in request.prefetched if not transaction.has_read(state.target)])
+        if transaction._unreadable is not None:  # That object counts as read, because a repair changes the result.
+            result, unused = msgspec.structs.replace(result, unreadable=transaction._unreadable), ()
         respond(msgspec.structs.replace(result, unused_prefetches=unused) if unused else result)
 
     async def _read_object(

@@ -14,6 +14,7 @@ parts:
 - `tasks` runs scheduled calls, transactions and HTTP requests.
 - `resharding` moves slots to other shards.
 - `schemas` registers the schema of the code, and refuses code that cannot read the stored data.
+- `repair` lets operators show and change objects, and tracks failed migrations.
 - `workers` starts and supervises the worker processes, and sends them work.
 - `store` is the deterministic state machine. It holds objects, cached results and tasks.
 - `service` registers the service with a node, and `monitoring` declares its conditions and metrics.

@@ -39,6 +39,13 @@ WORKERS_FAILING: Final = ConditionType(
     "The worker processes cannot start or load the object code.",
     "fix the error in the node's log, then restart it if needed",
 )
+MIGRATION_FAILED: Final = ConditionType(
+    "migration_failed",
+    Severity.WARNING,
+    (),
+    "The node could not migrate a stored object, so the requests for that object fail.",
+    "list the objects with `quorate schema check FILE --migrate`, then fix `__upgrade__` or use `quorate object edit`",
+)
 CODE_SUPERSEDED: Final = ConditionType(
     "code_superseded",
     Severity.WARNING,
@@ -93,6 +100,9 @@ def _find_conditions(status: NodeStatus) -> Iterator[Condition]:
             cause = f"its code is refused as incompatible with the stored data:\n{refusal}"
             yield CODE_REFUSED.report(f"{prefix}: {cause}", service)
             continue
+        if names := router.schemas.unreadable:
+            others = " and others" if stats.get("failed_migrations", 0) > len(names) else ""
+            yield MIGRATION_FAILED.report(f"node {status.node} cannot migrate {', '.join(names)}{others}", service)
         if stats.get("workers_failing"):
             cause = "its worker processes cannot start or load the object code"
             yield WORKERS_FAILING.report(f"{prefix}: {cause}", service)
@@ -113,6 +123,11 @@ _METRICS: Final = (
     ),
     MetricSpec(
         "failed_tasks", "failed_tasks", "Tasks that failed permanently while this node was the leader.", is_counter=True
+    ),
+    MetricSpec(
+        "failed_migrations",
+        "failed_migrations",
+        "Objects that this node could not migrate, and that are not repaired yet. It counts up to 100.",
     ),
     MetricSpec("slots", "shard_slots", "Slots that the shard owns.", is_per_shard=True),
     MetricSpec("objects", "shard_objects", "Objects in the shard.", is_per_shard=True),
@@ -206,6 +221,7 @@ OBJECTS_MONITORING: Final = ServiceMonitoring(
         NEWER_DATA,
         ACCESS_UNCONFIRMED,
         WORKERS_FAILING,
+        MIGRATION_FAILED,
     ),
     _find_conditions,
 )

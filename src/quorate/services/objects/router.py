@@ -50,6 +50,8 @@ from quorate.services.objects.execution.result import (
     await_result,
     outcome_unknown,
 )
+from quorate.services.objects.repair.editor import ObjectEditor
+from quorate.services.objects.repair.unreadable import UnreadableObjects
 from quorate.services.objects.resharding.reconciliation import on_reconcile, reconcile_shards
 from quorate.services.objects.routing.leader_forwarder import MAX_ID_ATTEMPTS, LeaderForwarder
 from quorate.services.objects.routing.listing import KeyLister
@@ -155,6 +157,9 @@ class ObjectsRouter:
         self.watches: Final = WatchHub(self.locator, self.client, self._reads, config.scheduler, self._tasks)
         self.eventual: Final = Coordinator(host, config, self._worker)
         self.local_state: Final = self.eventual.table
+        self.editor: Final = ObjectEditor(self.client, self.lister, self._worker, self.eventual, self.find_catalogue)
+        self._unreadable: Final = UnreadableObjects(self.editor, self._worker, self._tasks)
+        self._worker.on_unreadable = self._unreadable.add
         config.quota.measure = self._used_bytes
         config.quota.repack = self._repack
         self._register_handlers()
@@ -518,7 +523,7 @@ class ObjectsRouter:
         )
 
     def describe_schemas(self) -> SchemaStatus:
-        return self.schemas.describe()
+        return msgspec.structs.replace(self.schemas.describe(), unreadable=self._unreadable.examples())
 
     async def check_schema(self, schema_json: str) -> SchemaCheck | None:
         """Check an operator's code without deploying it. See `SchemaRegistrar.check`."""
@@ -554,6 +559,7 @@ class ObjectsRouter:
             "running_attempts": self._activities.running_count,
             "watches": self.watches.watcher_count,
             "code_hash": 0 if catalogue is None else int(catalogue.digest[:8], 16),
+            "failed_migrations": len(self._unreadable),
             "workers_failing": int(self._worker.is_failing()),
             **self.eventual.stats(),
         }

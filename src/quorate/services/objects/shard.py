@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+import msgspec
+
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.session_token import SessionToken
@@ -20,7 +22,7 @@ from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
-from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter, Waiter, submit_commit
+from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter, Outcome, Waiter, submit_commit
 from quorate.services.objects.execution.deletion import delete_object, is_deletion
 from quorate.services.objects.execution.quota import Quota, opaque_key_bytes
 from quorate.services.objects.execution.read_gate import ReadGate
@@ -44,7 +46,7 @@ from quorate.services.objects.routing.shard_client import ShardClient
 from quorate.services.objects.schemas.backfill import IndexBackfill
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, make_result_key
-from quorate.services.objects.store.state import ApplyResult
+from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.activity_runner import ActivityRunner
 from quorate.services.objects.tasks.task_delivery import TASK_TIMEOUT_MS, TaskDelivery
@@ -158,7 +160,10 @@ class ShardFrontend:
         return await future
 
     async def on_submit_command(self, request: SubmitCommand) -> CommandOutcome:
-        outcome = await self.submit(request.command, self.group.leadership.term, request.rows)
+        commit = msgspec.msgpack.decode(request.command, type=Commit) if request.obeys_quota else None
+        outcome: Outcome = Aborted(AbortReason.OVER_QUOTA)
+        if commit is None or not self.quota.rejects(commit):
+            outcome = await self.submit(request.command, self.group.leadership.term, request.rows, commit)
         result, rejection = (None, outcome) if isinstance(outcome, RejectReason) else (outcome, None)
         return CommandOutcome(result, rejection, self.group.session_token(), self.session_token().version)
 

@@ -151,6 +151,8 @@ class SubmitCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     command: bytes
     rows: int = 0
     """The number of rows that the command writes, from which its cost is estimated."""
+    obeys_quota: bool = False
+    """Whether the command is a `Commit` that a full storage quota must abort."""
 
 
 class CommandOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
@@ -309,6 +311,8 @@ class ReadObjects(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20
     """Whether to refuse with a conflict if another transaction holds an advisory lock on one of the objects."""
     lock_id: int = 0
     """Unless this is 0, first take an advisory lock on the objects, which `PreparePart` or `ReleaseObjects` ends."""
+    needs_read_index: bool = False
+    """Whether the read must be linearizable. A transaction validates its reads later instead."""
 
 
 class ObjectRows(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):

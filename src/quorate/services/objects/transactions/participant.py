@@ -53,15 +53,19 @@ class Participant:
         self._locks: dict[int, _RemoteLock] = {}
         """The advisory locks that remote transactions hold or wait for, by `ReadObjects.lock_id`."""
 
-    def on_read(self, request: ReadObjects, *, sender: NodeId) -> Awaitable[ObjectRows]:
+    def on_read(self, request: ReadObjects, *, sender: NodeId) -> Awaitable[ObjectRows | None]:
         rows: dict[bytes, Row | None] = {}
-        if request.lock_id or (response := self._read(request, rows)) is None:
+        if request.lock_id or request.needs_read_index or (response := self._read(request, rows)) is None:
             return self._wait_and_read(request, rows, sender)
         future: asyncio.Future[ObjectRows] = asyncio.get_running_loop().create_future()
         future.set_result(response)
         return future
 
-    async def _wait_and_read(self, request: ReadObjects, rows: dict[bytes, Row | None], sender: NodeId) -> ObjectRows:
+    async def _wait_and_read(
+        self, request: ReadObjects, rows: dict[bytes, Row | None], sender: NodeId
+    ) -> ObjectRows | None:
+        if request.needs_read_index and not await self._replica.read_index():
+            return None
         if request.lock_id:
             await self._lock(request.lock_id, request.targets, sender)
         while (response := self._read(request, rows)) is None:

@@ -66,6 +66,8 @@ class WorkerClient:
         self.loaded: Final = asyncio.Event()
         self.on_loaded: Callable[[Catalogue], None] = self.resume
         """Called when a worker process has loaded the code. It must call `resume` once the code has been checked."""
+        self.on_unreadable: Callable[[ObjectName], None] = lambda target: None
+        """Called when this node's worker has failed to migrate a stored object."""
         self._worker: Final = worker
         self.fallback: Fallback | None = None
         self._schemas: SetSchemas | None = None
@@ -97,6 +99,10 @@ class WorkerClient:
             self._schemas = message
             self._cache_entries.clear()
             self.send(message)
+
+    @property
+    def schemas(self) -> SetSchemas | None:
+        return self._schemas
 
     def in_flight_count(self) -> int:
         """Return the number of work items in flight."""
@@ -152,6 +158,8 @@ class WorkerClient:
             self.on_loaded(message)
             return
         if isinstance(message, (BatchResult, TransactionResult)):
+            if message.unreadable is not None:
+                self.on_unreadable(message.unreadable)
             work = self._local_work.pop(message.work_id, None)
             if work is not None and self.fallback is not None and _may_need_newer_code(message):
                 self._hand_on(self.fallback, work, message)

@@ -70,7 +70,7 @@ def export(
 ) -> None:
     """Export objects as JSON Lines.
 
-    Writes a line with `class`, `key`, `revision` and `state` for each object of the given classes, or of all classes.
+    Writes a line for each object of the given classes, or of all classes. `quorate import` reads these lines.
     """
     from quorate.client.objects.node_pool import NodePool
     from quorate.client.objects.sender import RequestSender

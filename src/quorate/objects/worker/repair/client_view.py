@@ -1,0 +1,178 @@
+"""Applies the JSON that clients see to an object, and keeps the stored values that this JSON hides.
+
+The JSON is decoded as a client would decode it, with masks for secrets and without excluded fields. The result is then
+merged with the stored value, part by part. A hidden part without a stored counterpart is refused.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter
+from collections.abc import Hashable, Mapping, Sequence, Set
+from functools import cache
+from typing import Any, Final
+
+import msgspec
+
+from quorate.common.serialization.declared_types import SECRETS, UNDECLARED, DeclaredType, generic_origin, is_record
+from quorate.common.serialization.models import derives_from
+from quorate.common.serialization.pydantic_schemas import has_serializer
+from quorate.objects.model.json_values.decoder import OutputDecoder
+from quorate.objects.model.pydantic_json import encode_output, json_type
+from quorate.objects.model.reflection import ObjectType, decode_custom_type
+from quorate.objects.repair_messages import RepairRefused
+
+_ABSENT: Final = object()
+_MASKS: Final = ("**********", b"**********")
+
+
+def apply(object_type: ObjectType[Any], key: str, current: Any, state: Mapping[str, Any]) -> Any:
+    """Return a new instance with these fields and the other fields of `current`, which may be None."""
+    fields = {} if current is None else {**vars(current)}
+    shown = {} if current is None else msgspec.json.decode(object_type.to_json(current))
+    changed = [name for name in state if name not in shown or repr(state[name]) != repr(shown[name])]
+    for name in changed:
+        try:
+            value = _field_decoder(object_type, name).decode(msgspec.json.encode(state[name]))
+        except msgspec.DecodeError as error:
+            raise RepairRefused(f"`{name}`: {error}") from error
+        fields[name] = _merge(value, fields.get(name, _ABSENT), name)
+    instance = object_type.create(key, fields)
+    result = msgspec.json.decode(object_type.to_json(instance))
+    for name in changed:
+        _check_members(state[name], result[name], name, needs_all=may_hide_values(object_type.field_types[name]))
+    return instance
+
+
+@cache
+def _field_decoder(object_type: ObjectType[Any], name: str) -> OutputDecoder:
+    return OutputDecoder(json_type(object_type.hints[name]), decode_custom_type)
+
+
+@cache
+def may_hide_values(declared: DeclaredType) -> bool:
+    return any(part.has_hidden_parts or _has_serializers(part.cls) for part in declared.walk(into_subclasses=True))
+
+
+def match_items(new: Sequence[Hashable], old: Sequence[Hashable]) -> list[int | None]:
+    """Return the old position of each item of an edited list, or None for an item that is new or ambiguous."""
+    changed = [item for item, previous in zip(new, old, strict=False) if item != previous]
+    if len(new) == len(old) and len(changed) <= 1:
+        return [*range(len(new))]
+    positions, new_counts, old_counts = {item: index for index, item in enumerate(old)}, Counter(new), Counter(old)
+    return [positions[item] if new_counts[item] == old_counts[item] == 1 else None for item in new]
+
+
+def _check_members(given: Any, result: Any, path: str, *, needs_all: bool) -> None:
+    """Refuse the members that decoding has ignored, and with `needs_all` those that it has filled with defaults."""
+    if isinstance(given, dict) and isinstance(result, dict):
+        if unknown := given.keys() - result.keys():
+            raise RepairRefused(f"`{path}.{min(unknown)}` is not a field that clients can see")
+        if needs_all and (missing := result.keys() - given.keys()):
+            raise RepairRefused(f"`{path}.{min(missing)}` is missing, and its default would replace the real value")
+        for name, item in given.items():
+            _check_members(item, result[name], f"{path}.{name}", needs_all=needs_all)
+    elif isinstance(given, list) and isinstance(result, list):
+        if len(given) > len(result) or (needs_all and len(given) < len(result)):
+            raise RepairRefused(f"`{path}` has {len(given)} items, but would be stored with {len(result)}")
+        for index, item in enumerate(given):
+            _check_members(item, result[index], f"{path}[{index}]", needs_all=needs_all)
+
+
+def _merge(new: Any, old: Any, path: str) -> Any:
+    if old is not _ABSENT and _visible(new) == _visible(old) and not _sets_secret(new):
+        return old
+    cls: Any = type(new)
+    if derives_from(cls, *SECRETS):
+        if new.get_secret_value() in _MASKS or (type(old) is cls and not _sets_secret(new)):
+            raise _hidden_error(path, "is a secret")
+        return new
+    if is_record(cls):
+        return _merge_record(new, old if generic_origin(type(old)) is generic_origin(cls) else _ABSENT, path)
+    if isinstance(new, dict):
+        merged, previous = copy.copy(new), old if isinstance(old, dict) else {}
+        for key, item in new.items():
+            merged[_merge(key, _ABSENT, path)] = _merge(item, previous.get(key, _ABSENT), f"{path}[{key!r}]")
+        return merged
+    if items := _items(new):
+        olds = _items(old)
+        positions = match_items([*map(_visible, items)], [*map(_visible, olds)])
+        for index, position in enumerate(positions):
+            items[index] = _merge(items[index], _ABSENT if position is None else olds[position], f"{path}[{index}]")
+        return cls(*items) if hasattr(cls, "_fields") else cls(items)
+    return new
+
+
+def _merge_record(new: Any, old: Any, path: str) -> Any:
+    cls: Any = type(new)
+    if _has_serializers(cls):
+        raise _hidden_error(path, "has custom serializers, which may hide values")
+    merged = copy.copy(new)
+    for name, declared in DeclaredType(cls).fields.items():
+        if not _is_excluded(new, name, declared):
+            value = _merge(getattr(new, name), getattr(old, name, _ABSENT), f"{path}.{name}")
+        elif old is _ABSENT:
+            raise _hidden_error(f"{path}.{name}", "is excluded")
+        else:
+            value = getattr(old, name)
+        (msgspec.structs.force_setattr if isinstance(new, msgspec.Struct) else object.__setattr__)(merged, name, value)
+    return merged
+
+
+def _visible(value: Any) -> Hashable:
+    """Return the parts of a value that clients see, for a comparison that depends on no user-defined `__eq__`."""
+    cls: Any = type(value)
+    if derives_from(cls, *SECRETS) or _has_serializers(cls):
+        return generic_origin(cls), bytes(encode_output(value))
+    if is_record(cls) or isinstance(value, dict):
+        parts = tuple([(repr(name), _visible(part)) for name, part in _visible_parts(value)])
+        return generic_origin(cls) if is_record(cls) else dict, parts
+    if isinstance(value, Set):
+        return frozenset(Counter(map(_visible, value)).items())
+    return tuple(map(_visible, _items(value))) or repr(value)
+
+
+def _sets_secret(value: Any) -> bool:
+    if derives_from(type(value), *SECRETS):
+        return value.get_secret_value() not in (*_MASKS, "", b"")
+    return any(_sets_secret(part) for _, part in _visible_parts(value))
+
+
+def _visible_parts(value: Any) -> list[tuple[Any, Any]]:
+    return [(name, part) for name, part, declared in UNDECLARED.parts(value) if not _is_excluded(value, name, declared)]
+
+
+def _items(value: Any) -> list[Any]:
+    return (
+        []
+        if isinstance(value, dict) or is_record(value.__class__)
+        else [part for _, part, _ in UNDECLARED.parts(value)]
+    )
+
+
+def _is_excluded(record: Any, name: str, declared: DeclaredType) -> bool:
+    """Return whether a field is absent from the record's JSON, which may depend on its value."""
+    if not declared.is_excluded:
+        return False
+    if name not in getattr(record, "model_fields_set", ()):
+        return True
+    info = type(record).model_fields[name]
+    return bool(info.exclude or info.exclude_if(getattr(record, name)))
+
+
+@cache
+def _has_serializers(cls: Any) -> bool:
+    if (decorators := getattr(cls, "__pydantic_decorators__", None)) is None:
+        return False
+    return bool(
+        decorators.field_serializers
+        or decorators.model_serializers
+        or getattr(cls, "model_config", {}).get("json_encoders")
+        or any(has_serializer(info.rebuild_annotation()) for info in cls.__pydantic_fields__.values())
+    )
+
+
+def _hidden_error(path: str, reason: str) -> RepairRefused:
+    return RepairRefused(
+        f"`{path}` {reason}, and no stored value matches it: use `quorate object edit --stored`, or restore a backup"
+    )

@@ -1,0 +1,155 @@
+"""Runs `RepairWork` in a worker. Unlike a call, it also works on an object that the code cannot load."""
+
+from __future__ import annotations
+
+import copy
+import traceback
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from quorate.common.serialization.declared_types import UNDECLARED, is_record
+from quorate.objects.model import pydantic_json
+from quorate.objects.model.deferred_calls import validate_key
+from quorate.objects.model.errors import is_user_file
+from quorate.objects.model.reflection import ObjectType, SchemaMismatchError, StateFormats
+from quorate.objects.protocol.messages import BatchResult, CallBatch, CallResult
+from quorate.objects.repair_messages import (
+    REPAIR_PREFIX,
+    ObjectRecord,
+    RepairRefused,
+    RepairResult,
+    RepairWork,
+    state_checksum,
+)
+from quorate.objects.worker.repair import client_view, stored_view
+
+
+def run_repair(object_type: ObjectType[Any], formats: StateFormats, batch: CallBatch) -> BatchResult:
+    """Run a batch whose only call carries `RepairWork`. Raises `NewerSchema`."""
+    if batch.revision and batch.state is None:
+        return BatchResult(batch.work_id, (), needs_state=True)
+    work = msgspec.json.decode(batch.calls[0].arguments.removeprefix(REPAIR_PREFIX), type=RepairWork)
+    target = _RepairedObject(object_type, formats, batch)
+    current = target.load(work.stored)
+    try:
+        result = RepairResult(current, None if work.replacement is None else target.replace(work.replacement))
+    except Exception as error:  # Validators are user code.
+        result = RepairResult(current, refusal=_describe(error))
+    return BatchResult(batch.work_id, (CallResult(msgspec.json.encode(result)),))
+
+
+class _RepairedObject:
+    """An object that may be missing or unreadable."""
+
+    def __init__(self, object_type: ObjectType[Any], formats: StateFormats, batch: CallBatch) -> None:
+        self._type = object_type
+        self._formats = formats
+        self._key, self._revision, self._stored = batch.target.key, batch.revision, batch.state
+        self._instance: Any = None
+        self._baseline: bytes | None = None
+        """The state of `_instance` as this code would write it. Both are None unless the object has loaded."""
+
+    def load(self, as_stored: bool) -> ObjectRecord | None:
+        if self._stored is None:
+            return None
+        object_type, error_text, state = self._type, "", dict[str, Any]()
+        stored_version = object_type.stored_version(self._stored)
+        if not as_stored or stored_version >= object_type.version:  # The migration could hang, or end the process.
+            try:
+                instance = object_type.decode_state(self._key, self._revision, self._stored, self._formats)
+                baseline = object_type.encode_state(instance, self._stored, self._formats)
+                state = msgspec.json.decode(object_type.to_json(instance))
+                self._instance, self._baseline = instance, baseline
+            except Exception as error:
+                error_text = _describe(error)
+                as_stored = as_stored or not any(map(client_view.may_hide_values, object_type.field_types.values()))
+        if as_stored:
+            try:
+                state = stored_view.to_json(object_type.plain_state(self._stored, self._formats).fields)
+            except Exception as error:  # For example, the state has a reference cycle.
+                error_text = _describe(error)
+        return ObjectRecord(
+            class_name=object_type.cls.__name__,
+            key=self._key,
+            revision=self._revision,
+            version=stored_version if as_stored else object_type.version,
+            checksum=state_checksum(state),
+            stored=as_stored,
+            error=error_text,
+            state=state,
+        )
+
+    def replace(self, record: ObjectRecord) -> bytes | None:
+        """Return the validated state that a record gives the object, or None if it has that state already."""
+        object_type = self._type
+        validate_key(object_type.cls, self._key)
+        if record.version != object_type.version:
+            instance = self._migrate(record)
+        else:
+            self._check_field_names(record)
+            if record.stored:
+                fields = stored_view.decode(object_type, self._formats, self._stored, record.state)
+                instance = object_type.create(self._key, fields)
+            else:
+                instance = client_view.apply(object_type, self._key, self._instance, record.state)
+        state = object_type.encode_state(instance, None, self._formats)
+        if state == self._baseline:
+            return None
+        object_type.check_changes(instance, self._baseline, self._formats)
+        _run_validators(vars(instance), {} if self._instance is None else vars(self._instance))
+        object_type.to_json(object_type.decode_state(self._key, 0, state, self._formats))  # Clients can read it.
+        return state
+
+    def _check_field_names(self, record: ObjectRecord) -> None:
+        types = self._type.field_types
+        if unknown := record.state.keys() - types.keys():
+            raise RepairRefused(f"there is no field `{min(unknown)}`; the fields are: {', '.join(types) or 'none'}")
+        missing = [name for name in types if name not in record.state]
+        if self._stored is None:
+            missing = [name for name in missing if client_view.may_hide_values(types[name])]
+        if missing and (record.stored or self._instance is None):
+            advice = "" if record.stored or self._stored is None else "; the object cannot be loaded, so use --stored"
+            raise RepairRefused(f"`{missing[0]}` is missing, and its default would replace the real value{advice}")
+
+    def _migrate(self, record: ObjectRecord) -> Any:
+        object_type, stored = self._type, self._stored
+        if not record.stored or stored is None or record.version != object_type.stored_version(stored):
+            raise RepairRefused(
+                f"the state has version {record.version} of the class, and this node has version "
+                f"{object_type.version}: convert the fields, and set `version`"
+            )
+        plain = object_type.plain_state(stored, self._formats)
+        stored_view.apply(plain, record.state)
+        return object_type.decode_state(self._key, self._revision, stored, self._formats, plain)
+
+
+def _run_validators(fields: Mapping[str, Any], old_fields: Mapping[str, Any]) -> None:
+    """Run the checks that a method would have run by constructing the changed records."""
+    for name, value in fields.items():
+        if name not in old_fields or value != old_fields[name]:
+            kept = {*map(id, _walk(old_fields.get(name)))}
+            for part in _walk(value):
+                if id(part) in kept:
+                    continue
+                if pydantic_json.needs_pydantic(type(part)):
+                    pydantic_json.encode_input(part)
+                elif is_record(part.__class__) and hasattr(part, "__post_init__"):
+                    copy.deepcopy(part).__post_init__()
+
+
+def _walk(value: Any) -> Iterator[Any]:
+    """Yield a value and its parts, except those inside a model, which pydantic validates as a whole."""
+    yield value
+    if not pydantic_json.needs_pydantic(type(value)):
+        for _, part, _ in UNDECLARED.parts(value):
+            yield from _walk(part)
+
+
+def _describe(error: Exception) -> str:
+    """Return an error's message, with the line of user code that caused it."""
+    cause = error.__cause__ if isinstance(error, SchemaMismatchError) and error.__cause__ else error
+    frames = [frame for frame in traceback.extract_tb(cause.__traceback__) if is_user_file(frame.filename)]
+    location = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
+    return f"{str(error)[:2_000] or type(error).__name__}{location}".encode(errors="replace").decode()
