@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -17,6 +18,7 @@ from quorate.objects.repair_messages import (
     WriteMode,
     WriteRequest,
 )
+from quorate.services.objects.store.commands import Commit
 from tests.support.objects_cluster import APPLES, Cluster, sharded_cluster
 
 
@@ -70,6 +72,14 @@ def test_an_import_and_a_scan_cover_all_shards_during_a_reshard(monkeypatch: pyt
         page = cluster.run(3, cluster.frontend(3).editor.scan(ScanRequest("cell", after)))
         scanned, after = [*scanned, *page.rows], page.next
     assert scanned == sorted(keys) != []
+
+
+def test_an_object_can_be_deleted_without_the_code_of_its_class() -> None:
+    cluster = Cluster()
+    commit = Commit((), ((b"gift_card\0a", msgspec.msgpack.encode((9, 1, {}))),))
+    cluster.run(cluster.leader, cluster.shard(cluster.leader).submit(msgspec.msgpack.encode(commit)))
+    response = cluster.run(0, cluster.frontend(0).editor.delete(DeleteRequest("GiftCard", "a")))
+    assert response.results[0].outcome == "deleted"
 
 
 def test_an_import_obeys_the_quota() -> None:

@@ -47,7 +47,7 @@ from quorate.services.objects.routing.messages import (
     SubmitCommand,
 )
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, RequestLost, ShardClient, ShardGone
-from quorate.services.objects.store.commands import Commit, object_key, object_slot, parse_object_key
+from quorate.services.objects.store.commands import Commit, object_key, object_slot
 from quorate.services.objects.store.state import AbortReason
 from quorate.services.objects.workers.client import WorkerClient
 
@@ -120,7 +120,7 @@ class ObjectEditor:
                 # Validating the revisions afterwards could fail forever on a busy object.
                 read: ObjectRows = await client.request(shard, ReadObjects(wanted, False, needs_read_index=True))
                 if read.refusal is None:
-                    rows.update({parse_object_key(key): row for key, row in read.rows.items()})
+                    rows.update({each: read.rows[key] for each in wanted if (key := object_key(each)) in read.rows})
                     continue
                 slot = object_slot(read.refusal.key)
             await client.on_wrong_shard(slot, shard)
@@ -171,8 +171,10 @@ class ObjectEditor:
                 return WriteResult("updated" if revision else "created", committed)
 
     async def _delete(self, request: DeleteRequest) -> WriteResult:
-        target, is_eventual = await self._resolve(request.class_name, request.key)
-        if is_eventual:
+        target = ObjectName(to_url_name(request.class_name), request.key)
+        # A stored object needs no code, so that one whose class was rolled back can be deleted.
+        is_stored = (await self.read_rows([target]))[target] is not None
+        if not is_stored and (await self._resolve(request.class_name, request.key))[1]:
             if request.revision is not None:
                 raise RepairRefused("the deletion of an eventually consistent object cannot depend on a revision")
             result: EventualResult = await await_result(partial(self._eventual.submit_delete, target, _QUORUM))
