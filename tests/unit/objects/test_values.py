@@ -7,7 +7,6 @@ from collections import defaultdict
 from dataclasses import dataclass, make_dataclass
 from datetime import datetime
 from decimal import Decimal
-from functools import reduce
 from typing import Annotated, Any, NamedTuple, TypedDict
 from zoneinfo import ZoneInfo
 
@@ -43,7 +42,7 @@ def stored(hint: Any, value: Any) -> Any:
 
 
 def nested(depth: int) -> Any:
-    return reduce(lambda inner, _: {"a": inner}, range(depth), "leaf")
+    return {"a": nested(depth - 1)} if depth else "leaf"
 
 
 def test_equal_sets_have_equal_bytes() -> None:
@@ -133,6 +132,17 @@ def test_client_does_not_use_the_default_for_a_renamed_field_of_a_result(hint: A
     assert decode(b"{}") == decode(b'{"currencyCode": "USD", "added": 1}') == hint()
     with pytest.raises(msgspec.ValidationError, match="renamed"):
         decode(b'{"code": "JPY"}')
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+def test_result_cannot_reveal_a_secret_through_its_json_form() -> None:
+    plain: dict[str, Any] = {"password": "hunter2"}
+    for hint, value in (list[SecretStr], ["hunter2"]), (Login | None, plain), (Login, Login.model_construct(**plain)):
+        with pytest.raises(TypeError, match="would not hide"):
+            echo(hint).encode_result(value)
 
 
 def positive(number: int) -> int:

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from quorate.common.serialization.declared_types import DeclaredType, changed_class_error, is_record
+from quorate.common.serialization.declared_types import DeclaredType, changed_class_error, has_subclasses, is_record
 from quorate.common.serialization.models import annotate, derives_from, is_from_pydantic, stored_type
 from quorate.common.serialization.pydantic_schemas import serializer, validator
 from quorate.common.serialization.schema import CONSTRAINT_NAMES
@@ -140,7 +140,7 @@ def _needs_checks(declared: DeclaredType, config: _Config) -> bool:
         or msgspec_constraints(part)
         or _is_constrained_class(part)
         or _is_pydantic_union(part, config)
-        or (_needs_exact_class(part, config) and any(cls.__name__ != "_Blank" for cls in part.cls.__subclasses__()))
+        or (_needs_exact_class(part, config) and has_subclasses(part.cls))
         for part in parts
     )
 

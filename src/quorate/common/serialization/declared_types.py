@@ -146,6 +146,11 @@ def is_record(cls: Any) -> bool:
     return has_fields and not issubclass(cls, enum.Enum)
 
 
+def has_subclasses(cls: type) -> bool:
+    subclasses: list[type] = cls.__subclasses__()
+    return any(subclass.__name__ != "_Blank" for subclass in subclasses)  # `blank_struct` creates that one
+
+
 def changed_class_error(sent: type, received: type) -> ValueError:
     return ValueError(
         f"{sent.__name__} would arrive as {received.__name__}: declare its class, or a union of classes that each have "

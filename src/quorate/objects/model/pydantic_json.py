@@ -155,7 +155,7 @@ def _decode_union(hint: Any, mode: Mode, value: Any) -> Any:
         names = " or ".join(type(match).__name__ for match in matches)
         raise AmbiguousUnion(f"the value could be {names}: give each class a different Literal field")
     if matches:
-        return UNCHECKED if mode == "check" and _contains_custom_output(type(matches[0])) else matches[0]
+        return UNCHECKED if mode == "check" and _contains_custom_output(matches[0].__class__) else matches[0]
     if mode == "check":
         hint = map_arguments(stored_type(hint), partial(_output_type, mode=mode))
     hint = _check_aliases(hint, set()) if mode == "output" else hint
@@ -209,7 +209,9 @@ def _output_type(hint: Any, mode: Mode) -> Any:
         return _output_type(hint.hint, mode)
     origin, type_args = get_origin(hint), get_args(hint)
     if mode == "check" and (
-        _has_custom_output(hint) if is_model(hint) else dataclasses.is_dataclass(hint) and _contains_custom_output(hint)
+        _has_custom_output(hint)
+        if is_model(hint)
+        else hasattr(hint, "__dataclass_fields__") and _contains_custom_output(hint)
     ):
         return annotate(Any, [pydantic.PlainValidator(lambda value: UNCHECKED)])
     if is_model(hint):

@@ -27,7 +27,7 @@ import msgspec
 
 from quorate.common.serialization.codec import AttributesCodec
 from quorate.common.serialization.constraints import Constraints, msgspec_constraints
-from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType
+from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, has_subclasses
 from quorate.common.serialization.models import annotate, derives_from, is_json_alias, is_model, stored_type
 from quorate.common.serialization.object_codecs import ObjectCodecBuilder
 from quorate.common.serialization.plain_values import PlainState
@@ -511,11 +511,15 @@ class ObjectType(Generic[O]):
         return struct
 
     def to_json(self, instance: O) -> bytes:
-        return msgspec.json.encode(vars(instance) if self._is_plain else _STATE_ENCODER.fields_to_plain(instance))
+        if (classes := self._plain_records) is not None and not any(map(has_subclasses, classes)):
+            return msgspec.json.encode(vars(instance))  # 50 times as fast for a list of dataclasses
+        return msgspec.json.encode(_STATE_ENCODER.fields_to_plain(instance))
 
     @cached_property
-    def _is_plain(self) -> bool:
-        return all(map(_is_plain, self.hints.values()))
+    def _plain_records(self) -> set[type] | None:
+        """The record classes in the fields, or None if msgspec would encode a field differently from `JsonEncoder`."""
+        parts = [part for field in self.field_types.values() for part in field.walk()]
+        return {part.cls for part in parts if part.is_record} if all(map(_is_plain, parts)) else None
 
     def check_version(self, version: object) -> None:
         """Raise `msgspec.ValidationError` if another version of the class has encoded a state as JSON."""
@@ -693,13 +697,10 @@ def _value_kinds(hint: Any) -> set[ValueKind | None]:
     return {kind for part in parts if part is not NoneType for kind in _value_kinds(part)}
 
 
-def _is_plain(hint: Any) -> bool:
-    """Return whether an annotation allows only scalars and ordered built-in containers of them."""
-    return (
-        all(map(_is_plain, get_args(hint)))
-        if get_args(hint) and get_origin(hint) in (list, dict, tuple, UnionType)
-        else hint in (int, float, str, bytes, bool, NoneType, Any, ...)
-    )
+def _is_plain(declared: DeclaredType) -> bool:
+    cls = declared.cls
+    omits_defaults = issubclass(cls, msgspec.Struct) and cls.__struct_config__.omit_defaults
+    return not (omits_defaults or issubclass(cls, datetime | Set) or needs_pydantic(cls))
 
 
 def _has_fields(cls: type) -> bool:

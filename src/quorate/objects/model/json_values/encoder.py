@@ -71,23 +71,23 @@ class JsonEncoder:
 
     def _to_plain(self, value: Any, declared: DeclaredType) -> Any:
         cls: Any = type(value)
+        if declared.has_hidden_parts:
+            self._check_stays_hidden(value, declared)
         if cls in EXACT_TYPES:
             return value
-        outer, declared = declared, declared.resolve(value)
+        declared = declared.resolve(value)
         if isinstance(value, CRDT):
             return self._to_plain(value.to_plain(), UNDECLARED)
         _check_scalar(value, declared)
         if is_record(cls) or _is_pydantic_class(cls):
             return self._record_to_plain(value, declared)
         if isinstance(value, dict):
-            if self._form == "result" and outer.has_hidden_parts and not issubclass(declared.cls, Mapping):
-                raise TypeError("a dict would reveal the hidden fields of the declared model: return the model")
             return {
                 format_zoned(key) if is_zoned(key) else key: self._to_plain(item, declared.value_type(key))
                 for key, item in value.items()
             }
         if isinstance(value, _ARRAY_TYPES) and not isinstance(value, enum.Enum):
-            is_exact = EXACT_TYPES.issuperset(map(type, value))
+            is_exact = not declared.has_hidden_parts and EXACT_TYPES.issuperset(map(type, value))
             items = value if is_exact else [*map(self._to_plain, value, declared.item_types())]
             return sorted_items(items, msgspec.json.encode) if isinstance(value, set | frozenset) else items
         if isinstance(value, ObjectBase):
@@ -101,7 +101,7 @@ class JsonEncoder:
         return format_zoned(value) if is_zoned(value) else value
 
     def _record_to_plain(self, value: Any, declared: DeclaredType) -> Any:
-        cls = type(value)
+        cls: Any = type(value)
         is_subclass = declared.is_subclass_instance(value)
         if is_subclass and self._form != "state":
             raise changed_class_error(cls, declared.cls)
@@ -128,9 +128,18 @@ class JsonEncoder:
         encode = pydantic_json.encode_input if self._form == "input" else pydantic_json.encode_result
         return msgspec.Raw(pydantic_json.encode_finite(encode(value), None, may_have_dataclasses=False))
 
+    def _check_stays_hidden(self, value: Any, declared: DeclaredType) -> None:
+        """Refuse a result that has a string in place of a secret, or a dict in place of a model with hidden fields."""
+        if self._form == "result" and isinstance(value, str | bytes | dict):
+            cls = declared.resolve(value).cls
+            if not issubclass(cls, str | bytes | Mapping | enum.Enum) and not declared.is_excluded:
+                raise TypeError(f"a plain {type(value).__name__} would not hide its content: use the declared class")
+
     def _check_parts(self, value: Any, declared: DeclaredType) -> None:
         """Check the inside of a value that pydantic encodes, which would drop the fields of a subclass."""
         for _, part, part_type in declared.parts(value):
+            if part_type.has_hidden_parts and not part_type.is_excluded:
+                self._check_stays_hidden(part, part_type)
             if type(part) not in EXACT_TYPES and (self._form == "input" or not part_type.is_excluded):
                 resolved = part_type.resolve(part)
                 if resolved.is_subclass_instance(part):
