@@ -113,8 +113,20 @@ class Payment(BaseModel):
     currency: str = Field("USD", alias="currencyCode")
 
 
+@dataclass
+class Note:
+    text: str = ""
+
+
 class Lenient(BaseModel, extra="ignore"):
-    payment: Payment
+    payment: Payment = Payment.model_construct()
+    note: Note | None = None
+
+
+def test_unknown_member_next_to_an_alias_path_is_refused() -> None:
+    model = pydantic.create_model("Guest", city=(str, Field(validation_alias=pydantic.AliasPath("address", "city"))))
+    with pytest.raises(msgspec.ValidationError, match="unknown field `zip`"):
+        echo(model).decode_arguments(b'{"value": {"address": {"city": "Oslo", "zip": 1}}}')
 
 
 def test_extra_applies_only_to_the_model_that_sets_it() -> None:
@@ -123,6 +135,8 @@ def test_extra_applies_only_to_the_model_that_sets_it() -> None:
     for name in "other", "currency":
         with pytest.raises(msgspec.ValidationError, match=rf"\$\.value\.payment\.{name}"):
             decode(json.dumps({"value": {"payment": {name: "JPY"}}}).encode())
+    with pytest.raises(msgspec.ValidationError, match=r"note\.other"):
+        decode(b'{"value": {"note": {"other": 1}}}')
     assert Payment.model_validate({"other": 1}).currency == "USD", "the user's class is unchanged"
 
 

@@ -12,7 +12,7 @@ from functools import cache, partial
 from typing import Any, Final, Literal, cast, get_args
 
 from quorate.common.serialization.declared_types import DeclaredType
-from quorate.common.serialization.models import Delegated, annotate, derives_from
+from quorate.common.serialization.models import Delegated, annotate, derives_from, is_model
 from quorate.common.serialization.schema import CONSTRAINT_NAMES
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import format_zoned, is_zoned, parse_zoned
@@ -83,9 +83,35 @@ def _edit(schema: Any, edit_node: Callable[[_Node], _Node]) -> Any:
 
 
 def _forbid_unknown_fields(node: _Node) -> _Node:
-    if node["type"] in ("model", "dataclass", "typed-dict"):
-        node["config"] = {"extra_fields_behavior": "forbid", **node.get("config", {})}
+    from pydantic_core import core_schema
+
+    if node["type"] not in ("model", "dataclass", "typed-dict"):
+        return node
+    # The node's own `config` may be inherited from an enclosing model.
+    cls: Any = node.get("cls")
+    config = cls.model_config if is_model(cls) else getattr(cls, "__pydantic_config__", {})
+    if config.get("extra") in ("ignore", "allow") or "extras_schema" in node:
+        return node
+    node.pop("extra_behavior", None)
+    node["config"] = {**node.get("config", {}), "extra_fields_behavior": "forbid"}
+    aliases = [info.validation_alias or name for name, info in getattr(cls, "__pydantic_fields__", {}).items()]
+    paths = [getattr(choice, "path", [choice]) for alias in aliases for choice in getattr(alias, "choices", [alias])]
+    if any(len(path) > 1 for path in paths):
+        node["schema"] = core_schema.no_info_before_validator_function(
+            partial(_check_alias_paths, paths), node["schema"]
+        )
     return node
+
+
+def _check_alias_paths(paths: list[list[Any]], value: Any) -> Any:
+    """Refuse the unknown members next to those that an `AliasPath` selects, which pydantic always ignores."""
+    for key, item in value.items() if isinstance(value, dict) else ():
+        rests = [path[1:] for path in paths if path[0] == key]
+        if rests and all(rests) and isinstance(item, dict):
+            if unknown := item.keys() - {rest[0] for rest in rests}:
+                raise ValueError(f"`{key}` contains unknown field `{min(unknown)[:100]}`")
+            _check_alias_paths(rests, item)
+    return value
 
 
 @cache

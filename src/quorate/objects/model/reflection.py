@@ -590,7 +590,12 @@ def _parameter_type(hint: Any, parameter: inspect.Parameter, label: str) -> Any:
     for part in walk_types([decoded_type], into_models=False):
         defaults = [field.default for field in dataclasses.fields(part)] if dataclasses.is_dataclass(part) else []
         has_field_info = any(derives_from(type(default), "FieldInfo") for default in defaults)
-        if has_field_info or (needs_pydantic(part) and (not isinstance(part, type) or dataclasses.is_dataclass(part))):
+        is_constraint = isinstance(part, type) and stored_type(part) is not part  # such as `AwareDatetime`
+        if (
+            has_field_info
+            or is_constraint
+            or (needs_pydantic(part) and (not isinstance(part, type) or dataclasses.is_dataclass(part)))
+        ):
             raise TypeError(
                 f"{label}: pydantic cannot validate {part} inside a dataclass or Struct; make that class a BaseModel"
             )
