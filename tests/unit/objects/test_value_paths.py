@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from hypothesis import example, given, settings
 
 import quorate
-from quorate.cli.ops.migration.export import export
+from quorate.cli.objects.export import export
 from tests.support.deadlines import scaled
 from tests.support.objects.generated_values import (
     HIDDEN,
