@@ -211,7 +211,14 @@ class Journey:
             self.check("new argument for old code", partial(self.send, self.new), sender=self.new)
             self.new.ADDED.clear()
         if "more: int" not in self.case.definitions:
-            self.check("old result for a new client", partial(self.client.run, self.new.give), FOR_CLIENTS)
+            self.check("old result for a new client", self.old_result, FOR_CLIENTS)
+
+    def old_result(self) -> Any:
+        try:
+            return self.client.run(self.new.give)
+        except quorate.VersionMismatch as error:  # A client cannot tell a field that it added from a removed one.
+            assert "was renamed, removed or not yet added" in str(error)
+            return self.old.value()
 
     def check_reads(self) -> None:
         client, box = self.client, self.old.Box

@@ -37,6 +37,7 @@ from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, block
 from quorate.client.objects.errors import TaskNotFound
 from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistency, HttpClientFactory, NodePool
 from quorate.client.objects.queries import CountProgress, Page, encode_query
+from quorate.client.objects.results import check_complete
 from quorate.client.objects.sender import OwnKey, RequestSender
 from quorate.client.objects.watch import AsyncObjectWatch, EventReceiver, ObjectWatch
 from quorate.client.shared.config import (
@@ -400,7 +401,7 @@ class AsyncObjects:
         while limit != 0:
             paging = encode_query(None, limit=min(limit or PAGE_SIZE, PAGE_SIZE), cursor=cursor)
             path = f"{build_path(object_type_of(cls).name)}?{paging}&{query}".removesuffix("&")
-            page = msgspec.json.decode((await self._read(cls, path, "", consistency, max_age)).body, type=ListPage)
+            page = msgspec.json.decode(await self._query(cls, path, consistency, max_age), type=ListPage)
             objects = [_decode_object(cls, item.key, item.state, item.revision, item.version) for item in page.objects]
             limit, cursor = None if limit is None else limit - len(objects), page.cursor
             yield Page(objects, cursor)
@@ -468,12 +469,12 @@ class AsyncObjects:
 
         Raises:
             InvalidCommand: A field has no index, a condition is invalid, or the class does not allow listing.
+            VersionMismatch: There are conditions, and the cluster's class has another version.
             Unavailable: No node could serve a request within the timeout, or a new index is not ready yet.
         """
         path = f"{COUNT_PATH}{build_path(object_type_of(cls).name)}?{encode_query(where, prefix=prefix)}"
         while True:
-            response = await self._read(cls, path, "", consistency, max_age)
-            progress = msgspec.json.decode(response.body, type=CountProgress)
+            progress = msgspec.json.decode(await self._query(cls, path, consistency, max_age), type=CountProgress)
             if progress.next is None:
                 return cast(int, progress.count)
             path = progress.next
@@ -699,15 +700,27 @@ class AsyncObjects:
             return await self._sender.request_eventual("GET", path, key, level, b"")
         return await self._sender.read(path, key, level or "strong")
 
+    async def _query(self, cls: type[O], path: str, consistency: Consistency | None, max_age: Duration | None) -> bytes:
+        """Return a page or a count. Even an empty result is wrong if a condition's field has changed its meaning."""
+        response = await self._read(cls, path, "", consistency, max_age)
+        if version := response.headers.get("quorate-class-version"):
+            try:
+                object_type_of(cls).check_version(int(version))
+            except msgspec.ValidationError as error:
+                raise _schema_mismatch(f"the query of {cls.__name__}", error) from error
+        return response.body
+
     def _decode(self, function: Callable[..., Any], response: ClientResponse) -> Any:
         decoder = self._decoders.get(function)
         if decoder is None:
             return_type = result_type(function_type_hints(function, function.__qualname__))
             decoder = self._decoders[function] = result_decoder(return_type)
         try:
-            return decoder.decode(response.body)
+            result = decoder.decode(response.body)
+            check_complete(result, response.body)
         except msgspec.DecodeError as error:
             raise _schema_mismatch(f"{function.__qualname__} was executed, but its result", error) from error
+        return result
 
 
 class AsyncKeyedRequest:

@@ -164,7 +164,7 @@ def _decode_union(hint: Any, mode: Mode, value: Any) -> Any:
 
 def _can_write_keys(member: Any, keys: Set[str]) -> bool:
     """Return whether the output of a union's member may have exactly these keys."""
-    if not is_model(member) or _has_custom_output(member):  # only its serializers know the keys
+    if not is_model(member) or has_custom_output(member):  # only its serializers know the keys
         return True
     fields = {info.serialization_alias or name: info for name, info in member.model_fields.items() if not info.exclude}
     computed = {info.alias or name for name, info in member.model_computed_fields.items()}
@@ -209,13 +209,13 @@ def _output_type(hint: Any, mode: Mode) -> Any:
         return _output_type(hint.hint, mode)
     origin, type_args = get_origin(hint), get_args(hint)
     if mode == "check" and (
-        _has_custom_output(hint)
+        has_custom_output(hint)
         if is_model(hint)
         else hasattr(hint, "__dataclass_fields__") and _contains_custom_output(hint)
     ):
         return annotate(Any, [pydantic.PlainValidator(lambda value: UNCHECKED)])
     if is_model(hint):
-        if _has_custom_output(hint):
+        if has_custom_output(hint):
             return annotate(Any, [pydantic.PlainValidator(partial(_decode_custom, _check_aliases(hint, set())))])
         return annotate(Any, [pydantic.PlainValidator(partial(_construct, hint, mode))])
     if origin is Annotated:
@@ -264,13 +264,13 @@ def _check_aliases(hint: Any, seen: set[Any]) -> Any:
 @cache
 def _contains_custom_output(cls: Any) -> bool:
     return any(
-        hasattr(part.cls, "__pydantic_decorators__") and _has_custom_output(part.cls)
+        hasattr(part.cls, "__pydantic_decorators__") and has_custom_output(part.cls)
         for part in DeclaredType(cls).walk()
     )
 
 
 @cache
-def _has_custom_output(model: Any) -> bool:
+def has_custom_output(model: Any) -> bool:
     """Return whether the model's JSON is not just its fields, so that only its validators can convert it back."""
     decorators, config = (
         model.__pydantic_decorators__,

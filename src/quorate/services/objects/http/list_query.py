@@ -68,6 +68,8 @@ class ListQuery:
         self._has_newer_index: Final = has_newer_index
         self._indexes: Final[dict[str, Index]] = {}
         """The indexes that the request uses, by field."""
+        self.class_version = 0
+        """The version that gives these fields their meaning, or 0 if the request uses no index."""
         pairs = parse_qsl(query_string, keep_blank_values=True)
         self.parameters: Final = dict(pairs)
         if type_name in catalogue.eventual and (others := self.parameters.keys() - {"after", "cursor", "limit"}):
@@ -104,6 +106,7 @@ class ListQuery:
     def _use_index(self, field: str, role: str) -> Index:
         state = _parse_schema(self._catalogue.schema).classes[self.type_name]
         if field in state.indexes:
+            self.class_version = state.version
             return self._indexes.setdefault(field, state.indexes[field])
         if self._has_newer_index(self.type_name, field):
             message = f"the index of {state.name}.{field} is not ready until every node runs the code that declares it"
@@ -139,7 +142,8 @@ class ListQuery:
             return f"{self.type_name}\0{after}".encode() if after else b"", 0
         with suppress(ValueError, msgspec.DecodeError):
             position, counted = _decode_cursor(b64decode(cursor + "==", b"-_")[_CHECKSUM_BYTES:])
-            if cursor == self._encode_cursor(position, counted):
+            heads = f"{self.type_name}\0".encode() if self.selection.order is None else (NULL, NOT_NULL)
+            if position.startswith(heads) and cursor == self._encode_cursor(position, counted):
                 return position, counted
         raise RequestError(
             "invalid",

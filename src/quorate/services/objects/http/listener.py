@@ -645,7 +645,8 @@ class HttpListener:
         except ScanFailed as failure:
             return _to_response(failure.result, contexts)
         token = self._extend_token(read_options.token, result.token)
-        return _to_response(replace(result, value=query.encode_count(count, last), token=token), contexts)
+        body = query.encode_count(count, last)
+        return _to_response(replace(result, value=body, token=token, class_version=query.class_version), contexts)
 
     async def _build_page(
         self, query: ListQuery, read_options: ObjectReadOptions, contexts: tuple[SlotContext, ...], deadline_s: float
@@ -671,7 +672,7 @@ class HttpListener:
             # The client's token may be long, so it is merged only once for each batch.
             token = token.merge(reduce(SessionToken.merge, dict.fromkeys([state.token for state in results])))
             states += results
-        result = replace(page.result, token=token)
+        result = replace(page.result, token=token, class_version=query.class_version)
         if read_options.level is ConsistencyLevel.EVENTUAL:
             # The states may come from other replicas than the keys did.
             result = replace(result, age_ms=weakest_consistency([result, *states]).age_ms)

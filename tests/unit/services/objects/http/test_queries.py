@@ -14,6 +14,8 @@ import pytest
 
 import quorate
 from quorate import crdt
+from quorate.objects.model.loader import UserCode
+from quorate.services.objects.http.list_query import ListQuery
 from tests.support.objects.http_api import RawHttpClient
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -116,11 +118,17 @@ def test_cursor_resumes_only_its_own_query_in_any_client(url: str) -> None:
         changes: list[dict[str, Any]] = [{"where": {"status": "new"}}, {"order_by": "-key"}, {"prefix": "3"}]
         for change in [*changes, {"cursor": cursor[:-2]}, {"cursor": "é"}, {"cursor": "&limit=1"}]:
             with pytest.raises(quorate.InvalidCommand, match="another query"):
-                shop.page(Order, **({"where": where, "cursor": cursor} | change))
+                shop.page(Order, **dict[str, Any]({"where": where, "cursor": cursor}, **change))
         with pytest.raises(quorate.InvalidCommand, match="another query"):
             shop.page(Views, cursor=shop.page(Order, limit=1).cursor)
         with pytest.raises(quorate.InvalidCommand, match="takes a list"):
             shop.count(Order, where={"customer": {"in": "ann"}})
+
+
+def test_forged_cursor_cannot_leave_its_class(url: str) -> None:
+    query = ListQuery("order", "", UserCode([Order]).catalogue, lambda *_: False)
+    for position, status in (b"order\0\xfe", 200), (b"secret\0a", 400), (b"\xff", 400):
+        assert RawHttpClient(url).request("GET", f"/order?cursor={query._encode_cursor(position)}")[0] == status
 
 
 def test_eventual_objects_have_a_count_and_a_cursor(url: str) -> None:
