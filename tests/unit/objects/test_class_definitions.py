@@ -365,10 +365,11 @@ def test_openapi_has_every_method_with_its_parameters() -> None:
         return await t.get(Basket, basket)
 
     api: dict[str, Any] = msgspec.json.decode(UserCode([Basket, check_out]).catalogue.openapi)
-    assert [*api["paths"]][:4] == ["/basket", "/basket/{key}", "/basket/{key}/put", "/check_out"]
+    assert [*api["paths"]][:5] == ["/basket", "/-/count/basket", "/basket/{key}", "/basket/{key}/put", "/check_out"]
     assert [parameter["name"] for parameter in api["paths"]["/basket"]["get"]["parameters"]] == [
         "after",
         "limit",
+        "cursor",
         "prefix",
         "order_by",
     ]
