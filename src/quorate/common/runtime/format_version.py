@@ -16,8 +16,8 @@ import msgspec
 
 from quorate._version import __version__
 
-OLDEST: Final = 19
-NEWEST: Final = 19
+OLDEST: Final = 20
+NEWEST: Final = 20
 """Until the first release, raise `OLDEST` and `NEWEST` together. Never reuse a number: development data may have it."""
 
 
