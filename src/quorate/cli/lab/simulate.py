@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import combinations
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -227,6 +228,7 @@ class CountRange(RangeType):
     metavar="LIST",
     help="Comma-separated services that the cluster hosts together: zookeeper, etcd, consul, objects, recipes "
     "(quorate.AsyncClient on the etcd service), eventual (eventually consistent objects on the objects service), "
+    "releases (deployments of object code; it runs alone, and needs pydantic), "
     "or small-disks (objects that fill disks of a fixed size; it runs alone). "
     "`all` selects every service.",
 )
@@ -485,6 +487,12 @@ def _validate_plan(plan: Plan, simulator: SimulatorApi) -> str:
             return f"unknown service {name!r}; expected one of: {', '.join(simulator.services)}"
     if "small-disks" in services and len(services) > 1:
         return "the small-disks workload must run alone, because other workloads never delete their data"
+    if "releases" in services and len(services) > 1:
+        return "the releases workload must run alone, because it restarts nodes after the faults have ended"
+    if "releases" in services and (plan.nodes < 3 or ":" in (plan.protocol or "")):
+        return "the releases workload adds and removes members, so it needs at least 3 nodes and no fixed quorum sizes"
+    if "releases" in services and find_spec("pydantic") is None:
+        return "the releases workload needs pydantic: pip install 'quorate-cluster[pydantic]'"
     for name, other in (("etcd", "recipes"), ("objects", "eventual")):
         if name in services and other in services:
             return f"the {name} and {other} workloads cannot run together, because each needs its own {name} service"

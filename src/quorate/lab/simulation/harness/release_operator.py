@@ -150,16 +150,18 @@ class ReleaseOperator:
             self._change = ""
 
     def _deploy(self, node: int) -> None:
-        world = self._world
-        self._cluster.releases[node], self._awaited = self._target, node
-        self._next_step_s = world.simulation.now_s + MAX_VERDICT_WAIT_S
-        world.coverage["rollout"] += 1
-        world.record_trace(
-            "fault", f"rollout: node-{node} gets the release with {', '.join(self._target) or 'no change'}"
-        )
-        if self._cluster.is_up(node):
-            restart = world.stop(node) if self._random.random() < 0.5 else world.crash(node)
-            world.simulation.after(self._random.uniform(0, GRACEFUL_STOP_S), restart)
+        self._awaited, self._next_step_s = node, self._world.simulation.now_s + MAX_VERDICT_WAIT_S
+        restart_node(self._world, self._random, node, self._target)
+
+
+def restart_node(world: World, random: Random, node: int, release: tuple[str, ...]) -> None:
+    """Stop or kill a node, and restart it with a release. A node that is down gets the release at its next start."""
+    world.cluster.releases[node] = release
+    world.coverage["rollout"] += 1
+    world.record_trace("fault", f"rollout: node-{node} gets the release with {', '.join(release) or 'no change'}")
+    if world.cluster.is_up(node):
+        restart = world.stop(node) if random.random() < 0.5 else world.crash(node)
+        world.simulation.after(random.uniform(0, GRACEFUL_STOP_S), restart)
 
 
 def has_toggled_index(release: tuple[str, ...]) -> bool:

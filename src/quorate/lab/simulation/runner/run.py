@@ -248,6 +248,10 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
     if any(quorum_sizes(name) is not None for name in protocols):
         faults = tuple(name for name in faults if not FAULTS[name].changes_membership)
     shard_outages = (generate_shard_outage(seed),) if options.shards > 1 else ()
+    injections = generate_injections(seed, setting, faults)
+    if "releases" in service_names(options.service):
+        # Its checks excuse no lost data, and its code lacks the classes that a shard outage calls.
+        injections, shard_outages = tuple(each for each in injections if each.fault != RecoverShards.name), ()
     return Plan(
         seed=seed,
         protocol=options.protocol,
@@ -257,7 +261,7 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
         operations_per_s=options.operations_per_s,
         duration_s=options.duration_s,
         faults=faults,
-        injections=tuple(generate_injections(seed, setting, faults)),
+        injections=injections,
         shards=options.shards,
         core_nodes=_choose_core_nodes(seed, options),
         liveness=options.liveness,

@@ -186,7 +186,7 @@ def _plan_errors(plan: Plan) -> Iterator[str]:
         yield f"nodes is {plan.nodes}, which includes data nodes; they need the objects service and at least 2 shards"
     if not 1 <= plan.shards <= MAX_SHARDS:
         yield f"shards is {plan.shards}; it must be from 1 to {MAX_SHARDS}"
-    if plan.shards > 1 and {"objects", "eventual", "small-disks"}.isdisjoint(service_names(plan.service)):
+    if plan.shards > 1 and {"objects", "eventual", "releases", "small-disks"}.isdisjoint(service_names(plan.service)):
         yield f"shards is {plan.shards}, but only the objects service can be sharded; add it to the services"
     if plan.shards > 1 and ":" in (plan.protocol or ""):
         yield f"shards is {plan.shards}, but a cluster with fixed quorum sizes cannot be sharded"

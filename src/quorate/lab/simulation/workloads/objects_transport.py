@@ -176,6 +176,10 @@ class SimulatedObjects(AsyncObjects):
             keys, path = keys + [item.key for item in page.objects], page.next
         return keys
 
+    async def post(self, path: str, key: str, arguments: Mapping[str, object]) -> bytes:
+        """Like `call`, or like `run` if `key` is empty, but take the arguments of any release, and return JSON."""
+        return (await self._sender.request("POST", path, key, {}, msgspec.json.encode(arguments))).body
+
     async def first_tasks(self, query: Mapping[str, object]) -> Sequence[TaskInfo]:
         """Return the first page of tasks, whose size the query may limit."""
         response = await self._sender.request("GET", f"/-/tasks?{urlencode(query)}", "", {}, b"")

@@ -13,6 +13,7 @@ from quorate.lab.simulation.workloads.etcd.workload import EtcdClients
 from quorate.lab.simulation.workloads.eventual.workload import EVENTUAL
 from quorate.lab.simulation.workloads.objects.workload import OBJECTS
 from quorate.lab.simulation.workloads.recipes import workload as recipes
+from quorate.lab.simulation.workloads.releases.workload import RELEASES
 from quorate.lab.simulation.workloads.small_disks import SMALL_DISKS
 from quorate.lab.simulation.workloads.zookeeper.observed_store import make_observed_zookeeper
 from quorate.lab.simulation.workloads.zookeeper.workload import ZooKeeperClients
@@ -115,6 +116,7 @@ SERVICES: Mapping[str, SimulatedService] = MappingProxyType(
         "recipes": _RECIPES,
         "objects": OBJECTS,
         "eventual": EVENTUAL,
+        "releases": RELEASES,
         "small-disks": SMALL_DISKS,
         "consul": CONSUL,
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -28,6 +29,7 @@ from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehav
 from quorate.lab.simulation.workloads.objects.workflows.checker import WORKFLOW_COVERAGE
 from quorate.lab.simulation.workloads.objects.workflows.fixtures import serve_post
 from quorate.objects.model.loader import UserCode
+from quorate.objects.protocol.worker_api import Worker
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.service import make_service
 from quorate.services.sharded import ShardedService
@@ -44,16 +46,18 @@ CODE_LOSING_FAULTS: Final = (
 """The faults after which the only node that ran a new release may no longer count as a member."""
 
 
-def _load_code() -> UserCode:
-    loop = asyncio.get_running_loop()
-    assert isinstance(loop, SimulatedLoop)
-    return load_release(loop.machine.release)
-
-
-def _make_observed_objects(node: NodeId, checker: StateHashChecker) -> ShardedService:
+def make_observed_objects(
+    node: NodeId, checker: StateHashChecker, load_code: Callable[[tuple[str, ...]], UserCode] = load_release
+) -> ShardedService:
     """Return the objects frontend and store, with the production worker in simulated processes."""
     behavior = replace(PROCESS_BEHAVIOR, on_report=lambda attempt: checker.on_report(attempt))
-    service = make_service(lambda: simulated_worker(_load_code(), behavior, serve_post), HttpListener)
+
+    def create_worker() -> Worker:
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, SimulatedLoop)
+        return simulated_worker(load_code(loop.machine.release), behavior, serve_post)
+
+    service = make_service(create_worker, HttpListener)
     return replace(service, create_store=lambda shard: ObservedStore(checker, node, shard))
 
 
@@ -72,14 +76,14 @@ def _create_scenario(workload: Workload) -> Scenario:
         history.may_lose_code = lambda: any(at_s <= world.simulation.now_s for at_s in loss_times_s)
     client = partial(run_client, client_type, plan.clients / plan.operations_per_s)
     client = partial(run_with_watch, client, client_type.cells)
-    check_restores = partial(find_restore_violations, workload, client_type.cells, _make_observed_objects)
+    check_restores = partial(find_restore_violations, workload, client_type.cells, make_observed_objects)
     probe = None if world is None else partial(probe_objects, world)
     return Scenario(client, partial(check_final_state, client_type.cells), find_violations=check_restores, probe=probe)
 
 
 OBJECTS: Final = SimulatedService(
     "objects",
-    _make_observed_objects,
+    make_observed_objects,
     describe_http,
     _create_scenario,
     required_coverage=(
