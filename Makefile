@@ -135,6 +135,7 @@ campaigns: compile-simulator
 	$(SIMULATE) --service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40 --seeds $$(( $(SEEDS) * 3 / 2 ))
 	$(SIMULATE) --service objects --nodes 30 --shards 10-16 --rate 50 --duration 20 --seeds $$(( ($(SEEDS) + 9) / 10 ))
 	$(SIMULATE) --service eventual --nodes 3-5 --shards 1-4 --rate 50 --duration 20 --seeds $$(( $(SEEDS) * 3 ))
+	$(SIMULATE) --service releases --nodes 3-5 --shards 1-3 --clients 4 --rate 20 --duration 25 --no-liveness --seeds $$(( $(SEEDS) * 2 ))
 	for protocol in raft paxos zab; do \
 		$(SIMULATE) --protocol $$protocol --service small-disks --nodes 3-5 --shards 1-4 --duration 20 --faults none --no-liveness; \
 	done

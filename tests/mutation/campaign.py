@@ -26,6 +26,8 @@ EVENTUAL: Final = "eventual"
 """This workload runs with one to four shards on three to five nodes, as in `make campaigns`."""
 EVENTUAL_DURATION_S: Final = 20.0
 EVENTUAL_OPERATIONS_PER_S: Final = 50.0
+RELEASES: Final = "releases"
+"""This workload also runs with the options of `make campaigns`."""
 MAX_TEXT_CHARS = 4000
 """Maximum length of a finding's text, which the worker sends to the runner in a single line."""
 BROKEN_CODE: Final = re.compile(r"\b(?:Name|UnboundLocal|Type|Attribute|Import|ModuleNotFound)Error(?=[:(])")
@@ -92,6 +94,9 @@ def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation |
         nodes, shards = choose_size(seed, range(3, 6), range(1, 5))
         options = replace(options, nodes=nodes, shards=shards, duration_s=EVENTUAL_DURATION_S)
         options = replace(options, operations_per_s=EVENTUAL_OPERATIONS_PER_S)
+    elif service == RELEASES:
+        nodes, shards = choose_size(seed, range(3, 6), range(1, 4))
+        options = replace(options, nodes=nodes, shards=shards, clients=4, operations_per_s=20.0, duration_s=25.0)
     if duration_s is not None:
         options = replace(options, duration_s=duration_s)
     return run(generate_plan(seed, options)).violation

@@ -6,7 +6,9 @@ have ended, the procedure must finish.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from random import Random
@@ -21,8 +23,10 @@ from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.workloads.releases import shop
 from quorate.lab.simulation.workloads.releases.guarantees import Guarantees
 from quorate.lab.simulation.workloads.releases.shop import Release, closing_change, describe
+from quorate.net.wire.admin import ChangeResponse
 from quorate.node.sharding.operations import ShardOperations
 from quorate.services.membership.commands import Add, Remove
+from quorate.services.objects.schemas.registrar import SchemaRegistrar
 
 Steps: TypeAlias = Iterator[str]
 
@@ -42,6 +46,7 @@ STEP_TIMEOUT_S: Final = 30.0
 """The time for one step after the faults have ended."""
 MEMBERSHIP_TIMEOUT_S: Final = 6.0
 """Faults can make it impossible to add or remove a member. After this time, the operator restarts a node instead."""
+COMMAND_TIMEOUT_S: Final = 5.0
 RETRY_INTERVAL_S: Final = 0.4
 RECHECK_INTERVAL_S: Final = 5.0
 """A node checks refused code at intervals of up to a minute. To save time, the operator restarts it this often."""
@@ -108,12 +113,14 @@ class Deployments:
                 self._world.coverage[name] += 1
 
     def _roll_out(self, kind: str) -> Steps:
-        guarantees = self._guarantees
+        guarantees, loss_count = self._guarantees, self._guarantees.lost_holder_count
         release = guarantees.stable = self._create_release(kind)
         yield from self._deploy_first(self._random_member(), release)
         yield from self._deploy_everywhere()
         guarantees.completed_s[release[-1]] = self._world.simulation.now_s
         if kind == shop.OPENED:
+            if guarantees.lost_holder_count > loss_count:  # A removal may have completed the rollout.
+                yield from self._run_command("confirm-access", SchemaRegistrar.confirm_access)
             yield from self._await_success("read")
 
     def _deploy_refused_release(self) -> Steps:
@@ -168,13 +175,17 @@ class Deployments:
 
     def _roll_back(self, kind: str) -> Steps:
         """Deploy a release to some or all members, and return to the previous one with the operator's command."""
-        release, members = self._create_release(kind), self._members()
-        first, *others = self._random.sample(members, self._random.randint(1, len(members)))
+        guarantees, release, members = self._guarantees, self._create_release(kind), self._members()
+        first, *others = self._random.sample(members, self._random.randint(2, len(members)))
         yield from self._deploy_first(first, release)
         for node in others:
             yield from self._deploy(node, release)
-        self._guarantees.announced_s.pop(release[-1], None)
-        # ROLLBACK
+        guarantees.announced_s.pop(release[-1], None)
+        self._restart(first, guarantees.stable)
+        yield from self._run_command("rollback", partial(_roll_back_to, guarantees.stable))
+        yield from self._deploy(first, guarantees.stable)
+        yield from self._announce(first, guarantees.withdrawn_s, release[-1])
+        guarantees.withdrawn_s.clear()
         yield from self._abandon(release)
 
     def _abandon(self, release: Release) -> Steps:
@@ -187,7 +198,7 @@ class Deployments:
         if release[-1].startswith(shop.CLOSED):
             yield from self._observe()
             guarantees.may_open.add(release[-1])
-            # CONFIRM
+            yield from self._run_command("confirm-access", SchemaRegistrar.confirm_access)
             yield from self._await_success("read")
             self._world.coverage["looser rules confirmed"] += 1
 
@@ -208,13 +219,16 @@ class Deployments:
 
     def _deploy_first(self, node: int, release: Release) -> Steps:
         """Deploy a release to its first node, and leave the clients some time with both releases."""
-        guarantees, simulation = self._guarantees, self._world.simulation
         self._restart(node, release)
         yield from self._add_member(node)
         yield from self._deploy(node, release)
+        yield from self._announce(node, self._guarantees.announced_s, release[-1])
+
+    def _announce(self, node: int, times_s: dict[str, float], change: str) -> Steps:
+        """Wait for some requests, and record for a change when all members have learned which release a node runs."""
         for step in self._observe():
-            if guarantees.is_holder(node) and all(self._knows(other, node, release) for other in self._members()):
-                guarantees.announced_s.setdefault(release[-1], simulation.now_s)
+            if self._guarantees.is_holder(node) and all(self._knows(other, node) for other in self._members()):
+                times_s.setdefault(change, self._world.simulation.now_s)
             yield step
 
     def _deploy_everywhere(self) -> Steps:
@@ -259,9 +273,9 @@ class Deployments:
         router = self._guarantees.router(node)
         return router is not None and router.describe_schemas().refusal is not None
 
-    def _knows(self, node: int, holder: int, release: Release) -> bool:
-        """Return whether a node has learned that `holder` runs a release."""
-        router, digest = self._guarantees.router(node), shop.load_shop(release).schema.digest
+    def _knows(self, node: int, holder: int) -> bool:
+        """Return whether a node has learned which release `holder` runs."""
+        router, digest = self._guarantees.router(node), shop.load_shop(self._cluster.releases[holder]).schema.digest
         registered = () if router is None else router.describe_schemas().registered
         return any(each.digest == digest and holder in each.nodes for each in registered)
 
@@ -297,6 +311,26 @@ class Deployments:
 
     # --- waiting -----------------------------------------------------------------------------
 
+    def _run_command(self, name: str, command: Callable[[SchemaRegistrar], Awaitable[ChangeResponse]]) -> Steps:
+        """Run a `quorate schema` command on random nodes, until it succeeds."""
+
+        async def run(schemas: SchemaRegistrar) -> bool:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(COMMAND_TIMEOUT_S):
+                    return (await command(schemas)).done
+            return False
+
+        while True:
+            yield (step := f"`quorate schema {name}` to succeed")
+            if (router := self._guarantees.router(node := self._random_member())) is not None:
+                machine = self._cluster.machine(node)
+                self._world.record_trace("fault", f"the operator runs `quorate schema {name}` on node-{node}")
+                task = self._world.simulation.start(machine, run(router.schemas), name)
+                while machine.alive and not task.done():
+                    yield step
+                if machine.alive and task.result():
+                    return
+
     def _observe(self) -> Steps:
         return self._sleep(self._random.uniform(0.5, 2.0), "the clients to send requests")
 
@@ -310,3 +344,9 @@ class Deployments:
         while guarantees.succeeded_s.get(request, -1) < start_s:
             yield f"a {request} request to succeed"
         guarantees.awaited_request = ""
+
+
+async def _roll_back_to(release: Release, schemas: SchemaRegistrar) -> ChangeResponse:
+    digest = shop.load_shop(release).schema.digest
+    numbers = [each.number for each in schemas.describe().registered if each.digest == digest]
+    return await schemas.roll_back(max(numbers, default=0))

@@ -25,6 +25,10 @@ class Guarantees:
         """For each change with a holder, the time since which all nodes have known its schema."""
         self.completed_s: Final[dict[str, float]] = {}
         """For each change with a holder, the time at which its rollout was complete."""
+        self.withdrawn_s: Final[dict[str, float]] = {}
+        """For the change that is being rolled back, the time since which all nodes have known of the rollback."""
+        self.lost_holder_count = 0
+        """The number of holders that were removed or have lost their data."""
         self.may_open: Final[set[str]] = set()
         """The closing changes whose rules the operator has asked to loosen."""
         self.paused_request = ""
@@ -69,10 +73,13 @@ class Guarantees:
                 member = None if latest is None else latest.members.get(node)
                 if held != release or (latest is not None and (member is None or member.incarnation != incarnation)):
                     del self._holders[node]
+                    self.lost_holder_count += held == release
         releases = [release for release, _ in self._holders.values()]
         for times_s in (self.announced_s, self.completed_s):
             for change in {*times_s}.difference(*releases):
                 del times_s[change]
+        if self.stable not in releases:
+            self.withdrawn_s.clear()
         self._opened.update(self.may_open.difference(map(closing_change, releases)))
 
     def _is_registered(self, node: int) -> bool:
