@@ -106,6 +106,8 @@ class ReleaseOperator:
             return False
         if is_refused and router.schemas.describe().is_pending:
             return False  # Later code was registered before this node's. It hands on requests until it has registered.
+        if is_refused and router.schemas.describe().superseded is not None:
+            is_refused = False  # It takes over when the last node with the later code has been rolled back.
         if is_refused != any(change.startswith(REFUSED_CHANGES) for change in release):
             text = f"node {node} has {'refused' if is_refused else 'accepted'} the release with {', '.join(release)}"
             self._world.on_violation(Violation("releases", text))

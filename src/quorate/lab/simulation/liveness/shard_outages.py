@@ -33,6 +33,7 @@ from quorate.lab.simulation.runtime.plan import Outage, OutageKind
 from quorate.lab.simulation.runtime.violation import Violation, format_error
 from quorate.lab.simulation.workloads.objects.fixtures import Cell, touch_all
 from quorate.lab.simulation.workloads.objects.probes import MAX_TRANSACTION_SHARDS, key_per_shard
+from quorate.lab.simulation.workloads.objects.releases import migrated_cell
 from quorate.lab.simulation.workloads.objects_transport import SimulatedObjects, until_done
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardId, ShardMap, balanced_ranges
@@ -165,7 +166,7 @@ class ShardOutage:
         self._versions[key] = version
 
     async def _read(self, key: str) -> int:
-        version = (await self._objects.get(Cell, key)).size
+        version = (await self._objects.get(migrated_cell(self._world.cluster), key)).size
         self._check_version(key, version)
         return version
 

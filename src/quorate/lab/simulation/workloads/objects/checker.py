@@ -11,6 +11,7 @@ from quorate.lab.checking.serializability import DuplicateVersionError, Recorded
 from quorate.lab.simulation.invariants.losses import RecoveryLosses
 from quorate.lab.simulation.workloads.objects.chores import ChoreHistory
 from quorate.lab.simulation.workloads.objects.deletion_checker import DeletionHistory
+from quorate.lab.simulation.workloads.objects.fixtures import Cell, CellBase
 from quorate.lab.simulation.workloads.objects.journals import JournalHistory
 from quorate.lab.simulation.workloads.objects.releases import load_release, new_methods
 from quorate.lab.simulation.workloads.objects.workflows.checker import WorkflowHistory
@@ -62,6 +63,8 @@ class ObjectsHistory:
         self.finished_clients = 0
         self.served_release: Callable[[], tuple[str, ...]] = tuple
         """Returns the newest release, as soon as one node serves it."""
+        self.migrated_cell: Callable[[], type[CellBase]] = lambda: Cell
+        """Returns the class with the newest version that a node may have."""
         self.may_lose_code: Callable[[], bool] = bool
         """Returns whether one of its methods may be unknown again for a while, because that node may have left."""
         self._observed: dict[str, list[tuple[float, int]]] = {}

@@ -17,6 +17,7 @@ from quorate.errors import Unavailable
 from quorate.lab.simulation.harness.probe import SHORT_DEADLINE_S, Probe
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.workloads.objects.fixtures import Cell, touch_all
+from quorate.lab.simulation.workloads.objects.releases import migrated_cell
 from quorate.lab.simulation.workloads.objects_transport import SimulatedObjects
 from quorate.objects.protocol.slots import key_slot
 
@@ -63,14 +64,14 @@ async def repeat_on_each_shard(
 
 async def probe_objects(world: World, probe: Probe) -> None:
     async def read(objects: AsyncObjects, keys: Sequence[str]) -> None:
-        await objects.get(Cell, keys[0])
+        await objects.get(migrated_cell(world.cluster), keys[0])
 
     async def write(objects: AsyncObjects, keys: Sequence[str]) -> None:
         await objects.call(Cell.touch, keys[0], "")
 
     async def write_and_read(objects: AsyncObjects, keys: Sequence[str]) -> None:
         version = await objects.call(Cell.touch, keys[0], "")
-        if (cell := await objects.get(Cell, keys[0], consistency="session")).size < version:
+        if (cell := await objects.get(migrated_cell(world.cluster), keys[0], consistency="session")).size < version:
             probe.fail("session read", f"a read of {keys[0]} returned version {cell.size}, expected at least {version}")
 
     async def read_with_new_client(_: AsyncObjects, keys: Sequence[str]) -> None:
@@ -87,18 +88,18 @@ async def probe_objects(world: World, probe: Probe) -> None:
         repeat_on_each_shard(world, probe, "session reads", write_and_read, extra_s=SECOND_REQUEST_S),
         repeat_on_each_shard(world, probe, "new clients", read_with_new_client, extra_s=SECOND_REQUEST_S),
         repeat_on_each_shard(world, probe, "transactions", run_transaction, extra_s=TRANSACTION_EXTRA_S),
-        _watch(probe, probe.random.choice(key_per_shard(world, f"{probe.name} watches"))),
+        _watch(world, probe, probe.random.choice(key_per_shard(world, f"{probe.name} watches"))),
     )
 
 
-async def _watch(probe: Probe, key: str) -> None:
+async def _watch(world: World, probe: Probe, key: str) -> None:
     """Write a cell and wait for its state. The watch is replaced only after the client has reported an outage."""
     versions = asyncio.Queue[int]()
 
     async def receive() -> None:
         while True:
             with suppress(Unavailable):
-                async for cell in watcher.watch(Cell, key):
+                async for cell in watcher.watch(migrated_cell(world.cluster), key):
                     versions.put_nowait(cell.size)
 
     async def write_and_wait() -> None:

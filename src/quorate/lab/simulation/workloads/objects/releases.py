@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final
 
+from quorate.lab.simulation.harness.cluster import SimulatedCluster
 from quorate.lab.simulation.harness.release_operator import (
     ADDED_FIELD,
     INCOMPATIBLE,
@@ -56,6 +57,14 @@ def load_release(release: tuple[str, ...], *other_classes: type) -> UserCode:
     cell = types.new_class("Cell", (CellBase,), options, lambda body: body.update(namespace))
     added = [function for name in new_methods(release) for function in define_release(f"_{name}")]
     return UserCode([cell, *DEFINITIONS, *added, *other_classes])
+
+
+def migrated_cell(cluster: SimulatedCluster) -> type[CellBase]:
+    """Return the cells' class with all migrations deployed so far. A client needs it to decode their states."""
+    migrations = [
+        tuple(each for each in release if each.startswith(RENAMED_FIELD)) for release in cluster.releases.values()
+    ]
+    return load_release(max(migrations, key=len, default=())).object_types["cell"].cls
 
 
 def _names(release: tuple[str, ...], prefix: str, kind: str) -> list[str]:

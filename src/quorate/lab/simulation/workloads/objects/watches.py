@@ -8,12 +8,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorate.client.objects.watch import AsyncObjectWatch
-from quorate.errors import QuorateError, Unavailable
+from quorate.errors import QuorateError, Unavailable, VersionMismatch
 from quorate.lab.simulation.harness.workload import Client, ClientWorld
 from quorate.lab.simulation.workloads.objects.checker import CELL
 from quorate.lab.simulation.workloads.objects.client import get_history
-from quorate.lab.simulation.workloads.objects.fixtures import Cell
+from quorate.lab.simulation.workloads.objects.fixtures import CellBase
 from quorate.lab.simulation.workloads.objects_transport import RETRY_DELAY_S, connect
+from quorate.objects.model.reflection import object_type_of
 from quorate.services.objects.routing.watches import POLL_TIMEOUT_S, READ_TIMEOUT_S
 
 TIMEOUT_S: Final = 2.0
@@ -35,19 +36,21 @@ async def run_with_watch(client: Client, cells: Sequence[str], world: ClientWorl
 
 
 async def _keep_watching(cells: Sequence[str], world: ClientWorld) -> None:
+    cell_type = get_history(world).migrated_cell
     while not world.stopping:
         key = world.random.choice(cells)
-        async with connect(world, timeout=TIMEOUT_S) as objects, objects.watch(Cell, key) as watch:
+        async with connect(world, timeout=TIMEOUT_S) as objects, objects.watch(cell_type(), key) as watch:
             try:
                 await _check_watch(watch, key, world)
             except Unavailable:
                 world.coverage["watches interrupted"] += 1
             except QuorateError as error:
-                world.fail("watch", f"the watch of {key} ended with a final error: {error}")
+                if not (isinstance(error, VersionMismatch) and object_type_of(cell_type()).version > 1):
+                    world.fail("watch", f"the watch of {key} ended with a final error: {error}")
         await asyncio.sleep(RETRY_DELAY_S)
 
 
-async def _check_watch(watch: AsyncObjectWatch[Cell], key: str, world: ClientWorld) -> None:
+async def _check_watch(watch: AsyncObjectWatch[CellBase], key: str, world: ClientWorld) -> None:
     """Follow one watch. It ends voluntarily only when it has the newest version that any client has observed."""
     history, started_s = get_history(world), world.now_s()
     lineage = history.lineage(key, started_s)

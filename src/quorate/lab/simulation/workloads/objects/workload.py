@@ -21,7 +21,7 @@ from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.lab.simulation.workloads.objects.client import HISTORY_KEY, WorkloadClient, check_final_state, run_client
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
 from quorate.lab.simulation.workloads.objects.probes import probe_objects
-from quorate.lab.simulation.workloads.objects.releases import load_release
+from quorate.lab.simulation.workloads.objects.releases import load_release, migrated_cell
 from quorate.lab.simulation.workloads.objects.restores import find_restore_violations
 from quorate.lab.simulation.workloads.objects.sharded_client import ShardedClient
 from quorate.lab.simulation.workloads.objects.watches import run_with_watch
@@ -72,6 +72,7 @@ def _create_scenario(workload: Workload) -> Scenario:
         history.workflows.resume_activities = partial(resume_activities, world.cluster, Random(f"{plan.seed}/resume"))
         history.losses = world.shards.invariants.losses
         history.served_release = lambda: world.cluster.served_release
+        history.migrated_cell = partial(migrated_cell, world.cluster)
         loss_times_s = [injection.at_s for injection in plan.injections if injection.fault in CODE_LOSING_FAULTS]
         history.may_lose_code = lambda: any(at_s <= world.simulation.now_s for at_s in loss_times_s)
     client = partial(run_client, client_type, plan.clients / plan.operations_per_s)

@@ -17,13 +17,13 @@ from typing import Final, TypeAlias
 from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.release_operator import POLL_INTERVAL_S, restart_node
 from quorate.lab.simulation.harness.world import World
-from quorate.lab.simulation.liveness.readiness import unready_reason
 from quorate.lab.simulation.runtime.plan import Injection
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.workloads.releases import shop
 from quorate.lab.simulation.workloads.releases.guarantees import Guarantees
 from quorate.lab.simulation.workloads.releases.shop import Release, closing_change, describe
 from quorate.net.wire.admin import ChangeResponse
+from quorate.node.admin.health import readyz
 from quorate.node.sharding.operations import ShardOperations
 from quorate.services.membership.commands import Add, Remove
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
@@ -267,7 +267,9 @@ class Deployments:
         self._guarantees.update()
 
     def _is_ready(self, node: int) -> bool:
-        return self._guarantees.router(node) is not None and not unready_reason(self._cluster, node)
+        return (
+            self._guarantees.router(node) is not None and not readyz(self._cluster.nodes[node].status())[1]["reasons"]
+        )
 
     def _is_refused(self, node: int) -> bool:
         router = self._guarantees.router(node)
