@@ -61,6 +61,8 @@ class ShardOperator:
         self._shard_map: ShardMap | None = None
         self._replica_ids: dict[tuple[ShardId, int], int] = {}
         """The last replica ID that the directory had for each (shard, node)."""
+        self._latest_wall_ms = 0
+        """The latest time that any node's clock has shown. A reboot can set that clock back."""
 
     def shard_map(self) -> ShardMap | None:
         """Return the newest slot map that a node has had, or None before the first reshard."""
@@ -82,6 +84,8 @@ class ShardOperator:
 
     def poll(self) -> None:
         """Update the map, and count the replicas that have moved since the last call."""
+        for node in self._cluster.nodes:
+            self._latest_wall_ms = max(self._latest_wall_ms, self._cluster.machine(node).wall_ms())
         self.shard_map()
         replica_sets = self._operator.latest_directory().replica_sets()
         for shard, group in self.groups().items():
@@ -158,7 +162,7 @@ class ShardOperator:
         many minutes, and under a leader whose clock is behind, the task would wait that long.
         """
         machines = [self._cluster.machine(node) for node in self._cluster.nodes]
-        latest_ms = max(self.invariants.latest_time_ms, min_time_ms)
+        latest_ms = max(self.invariants.latest_time_ms, self._latest_wall_ms, min_time_ms)
         for machine in machines:
             latest_ms = max(latest_ms, machine.wall_ms(), EPOCH_MS + int(machine.true_s() * 1000))
         for machine in machines:
