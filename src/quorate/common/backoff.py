@@ -9,7 +9,7 @@ from quorate.common.retry_policy import backoff_delay_s
 from quorate.common.runtime.random_source import RandomSource
 
 
-class Backoff:
+class RetryDelays:
     """Counts the attempts of one retry loop, and waits between them. The public options are in `retry_policy`."""
 
     __slots__ = ("_failures", "_initial_s", "_max_s", "_random")

@@ -32,7 +32,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
 
 TICK_S: Final = 0.25
@@ -439,7 +439,7 @@ class Failover(Generic[N]):
             # A short election should not make every client connect to every node.
             await asyncio.sleep(STAGGER_S)
             await asyncio.wait([self.probe(self.current)], timeout=STAGGER_S)
-        backoff = Backoff(0.1, 0.4, self.random)
+        backoff = RetryDelays(0.1, 0.4, self.random)
         while True:
             start = self.nodes.index(self.current) + 1 if self.current in self.nodes else 0
             for node in sorted(self.nodes[start:] + self.nodes[:start], key=lambda each: each.health is Health.FAILED):

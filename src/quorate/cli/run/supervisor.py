@@ -16,7 +16,7 @@ from pathlib import Path
 
 from quorate.cli.common.errors import EXIT_CORRUPT_DATA, EXIT_INVALID_CONFIG
 from quorate.cli.run.tracebacks import FailureReader
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 
 STOP_GRACE_S = 10.0
 """How long nodes may take to stop before they are killed."""
@@ -68,7 +68,7 @@ class NodeProcess:
     async def run(self, stopping: asyncio.Event) -> None:
         """Run and restart the node, returning once it has stopped permanently."""
         loop = asyncio.get_running_loop()
-        backoff = Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, random=None)
+        backoff = RetryDelays(INITIAL_BACKOFF_S, MAX_BACKOFF_S, random=None)
         starts = 0
         while not stopping.is_set() and not self.retired:
             started_s = loop.time()

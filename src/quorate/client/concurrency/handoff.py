@@ -25,7 +25,7 @@ from opcode import opmap
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from quorate.client.concurrency.portal import Portal
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.interpreter import is_tested_interpreter
 
 R = TypeVar("R")
@@ -142,10 +142,10 @@ class AcquisitionHandoff:
         self._has_returned = True
         self._portal.call_soon(partial(self._poll, release))
 
-    def _poll(self, release: Release, backoff: Backoff | None = None) -> None:
+    def _poll(self, release: Release, backoff: RetryDelays | None = None) -> None:
         has_returned = self._has_returned  # read first, because the caller's thread sets it last
         if self._has_failed or (self._statement is not None and not self._statement.is_running):
             release()
         elif self._statement is not None or not has_returned:
-            backoff = backoff or Backoff(INITIAL_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S, random=None)
+            backoff = backoff or RetryDelays(INITIAL_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S, random=None)
             asyncio.get_running_loop().call_later(backoff.next_delay_s(), self._poll, release, backoff)

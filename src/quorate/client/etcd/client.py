@@ -39,7 +39,7 @@ from quorate.client.etcd.errors import (
 )
 from quorate.client.etcd.member import Member
 from quorate.client.etcd.watch import REQUIRE_LEADER, Watch, WatchStream
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.net.failover import AbandonedError, Failover, Health
 from quorate.net.grpc.client.channel import Channel, ClientStream
 from quorate.net.grpc.status import GrpcError, NotSentError
@@ -235,9 +235,9 @@ class EtcdClient:
         """Whether the client is connected, so that a call can be sent immediately."""
         return self._connection is not None
 
-    def backoff(self) -> Backoff:
+    def backoff(self) -> RetryDelays:
         """Return the delays for a loop that repeats a request of this client."""
-        return Backoff(0.02, 0.2, self._random)
+        return RetryDelays(0.02, 0.2, self._random)
 
     # --- lifecycle -------------------------------------------------------------------------------------
 

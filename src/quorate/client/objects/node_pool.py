@@ -21,7 +21,7 @@ import msgspec
 
 from quorate.client.objects.errors import parse_problem
 from quorate.client.shared.slot_cache import SlotCache
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.tls_context import default_context
 from quorate.net.failover import Failover, Health
@@ -59,7 +59,7 @@ class ObjectsNode(HttpNode):
         super().__init__(client)
         self._auth_headers = auth_headers
         self.zone = ""
-        self.rechecks: Final = Backoff(1.0, MAX_RECHECK_INTERVAL_S, random)
+        self.rechecks: Final = RetryDelays(1.0, MAX_RECHECK_INTERVAL_S, random)
         self.next_recheck_s = -inf
 
     async def has_leader(self) -> bool:
@@ -105,7 +105,7 @@ class NodePool:
         self._discovery_task: asyncio.Task[None] | None = None
         self._next_discovery_s = 0.0
         """Loop time of the next node discovery. The interval starts short, because nodes may still be starting."""
-        self._discoveries: Final = Backoff(1.0, MAX_DISCOVERY_INTERVAL_S, random)
+        self._discoveries: Final = RetryDelays(1.0, MAX_DISCOVERY_INTERVAL_S, random)
         self._eventual_nodes: dict[str, ObjectsNode] = {}
         """The node for eventually consistent objects, by level. Level `one` stays on a node that is cut off."""
         self.slots: Final = SlotCache(self._node_for_url, self.auth_headers, random)

@@ -18,7 +18,7 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
 from quorate.net.http1.failover import HttpNode
 from quorate.objects.protocol.session_token import SessionToken
@@ -57,7 +57,7 @@ class SlotCache(Generic[N]):
         self._replicas: dict[int, int] = {}
         self._reachable: dict[int, N] = {}
         self._refresh_task: asyncio.Task[None] | None = None
-        self._refreshes = Backoff(REFRESH_INTERVAL_S, MAX_REFRESH_INTERVAL_S, random)
+        self._refreshes = RetryDelays(REFRESH_INTERVAL_S, MAX_REFRESH_INTERVAL_S, random)
         self._next_refresh_s = 0.0
 
     def __bool__(self) -> bool:

@@ -35,7 +35,7 @@ from quorate.client.zookeeper.errors import (
 )
 from quorate.client.zookeeper.server import Server
 from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.duration import to_milliseconds
 from quorate.common.runtime.random_source import RandomSource
 from quorate.net.failover import OUTCOME_WAIT_S, AbandonedError, Failover, Health
@@ -526,7 +526,7 @@ class ZooKeeperClient:
         """Connect and reconnect until the session ends."""
         self.failover.set_nodes(_shuffled(self.failover.nodes, self._random))
         loop = asyncio.get_running_loop()
-        backoff = Backoff(0.02, 0.2, self._random)
+        backoff = RetryDelays(0.02, 0.2, self._random)
         disconnected_at_s = loop.time()
         while self._is_connecting():
             await self._may_connect.wait()

@@ -15,7 +15,7 @@ from http import HTTPStatus
 from math import inf
 from typing import Final, Generic, TypeVar
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.net.failover import REQUEST_PROBE_TICKS, STAGGER_S, Failover, Health, Node
 from quorate.net.http1.client import ClientResponse, HttpClient, is_proxy_error
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
@@ -122,7 +122,7 @@ class NodeRotation(Generic[N]):
     def __init__(self, failover: Failover[N], *, needs_leader: bool = True) -> None:
         self._failover = failover
         self._needs_leader = needs_leader
-        self._backoff: Backoff | None = None
+        self._backoff: RetryDelays | None = None
         self._tried: tuple[N, ...] = ()
         """The nodes that have failed the request in this pass."""
         self._refusers: tuple[N, ...] = ()
@@ -148,7 +148,7 @@ class NodeRotation(Generic[N]):
             ):
                 break
             self._tried = ()
-            self._backoff = self._backoff or Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, failover.random)
+            self._backoff = self._backoff or RetryDelays(INITIAL_BACKOFF_S, MAX_BACKOFF_S, failover.random)
             await failover.wait_for_change(min(loop.time() + self._backoff.next_delay_s(), deadline_s))
         return None
 

@@ -16,7 +16,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any, cast
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder, FrameError
 from quorate.common.runtime.histogram import Histogram
 from quorate.common.runtime.random_source import RandomSource
@@ -145,7 +145,7 @@ class PeerLink:
         """The times from sending a keep-alive to receiving its echo."""
         self._events = events
         self._max_frame_bytes = max_frame_bytes
-        self._backoff = Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, random)
+        self._backoff = RetryDelays(INITIAL_BACKOFF_S, MAX_BACKOFF_S, random)
         self._encoder = FrameEncoder()
         self.queue: list[Any] = []
         self._connection: _OutgoingConnection | None = None

@@ -24,7 +24,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
 from quorate.net.http1.messages import AnyResponse, StreamingResponse
 from quorate.net.wire.admin import BackupStatus
@@ -85,7 +85,7 @@ class BackupSchedule:
         loop = asyncio.get_running_loop()
         check_interval_s = min(self._settings.interval_s, MAX_CHECK_INTERVAL_S)
         checked_at_s, retry_delay_s = -math.inf, 0.0
-        backoff = Backoff(FIRST_RETRY_DELAY_S, check_interval_s, self._random)
+        backoff = RetryDelays(FIRST_RETRY_DELAY_S, check_interval_s, self._random)
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             delay_s = retry_delay_s if self._should_save() else check_interval_s

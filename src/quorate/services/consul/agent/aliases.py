@@ -18,7 +18,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.net.http1.client import ClientResponse
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, Outcome
@@ -139,7 +139,7 @@ class Aliases:
     # --- Targets in this node's store ----------------------------------------------------------
 
     async def _follow_stored(self, alias: Check) -> None:
-        backoff = Backoff(MIN_PAUSE_S, MAX_PAUSE_S, self._backend.group.random)
+        backoff = RetryDelays(MIN_PAUSE_S, MAX_PAUSE_S, self._backend.group.random)
         while True:
             if await self._report_and_wait(alias):
                 backoff.reset()
@@ -206,7 +206,7 @@ class Aliases:
     # --- Targets that a client agent reads from the servers ------------------------------------
 
     async def _follow_remote(self, alias: Check) -> None:
-        loop, backoff = asyncio.get_running_loop(), Backoff(MIN_PAUSE_S, MAX_PAUSE_S, self._backend.group.random)
+        loop, backoff = asyncio.get_running_loop(), RetryDelays(MIN_PAUSE_S, MAX_PAUSE_S, self._backend.group.random)
         deadline_s: float | None = None
         while True:
             try:

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, TypeAlias
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.causal_token import limit_gaps, merge_contexts
@@ -66,7 +66,7 @@ class Rounds:
         self._deadline_s = deadline_s
         self._count = 0
         self._is_repeated = False
-        self._repeats = Backoff(FIRST_REPEAT_DELAY_S, ROUND_DELAY_S, random)
+        self._repeats = RetryDelays(FIRST_REPEAT_DELAY_S, ROUND_DELAY_S, random)
 
     def __aiter__(self) -> Rounds:
         return self

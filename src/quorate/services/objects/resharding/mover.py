@@ -23,7 +23,7 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.services.api import Group, RejectReason
 from quorate.services.common.shard_map import MoveObstacle, ShardId, SlotMove
@@ -219,7 +219,7 @@ class SlotMover:
             self._delayed_version = batch.version
             self._counts["moves_delayed_by_locks"] += 1
         deadline_ms = self._host.now_ms() + PATIENCE_S * 1000
-        backoff = Backoff(LOCK_POLL_INTERVAL_S, RETRY_DELAY_S, self._host.random)
+        backoff = RetryDelays(LOCK_POLL_INTERVAL_S, RETRY_DELAY_S, self._host.random)
         while self._store.prepared.touches(batch.start, batch.end):
             if self._host.now_ms() >= deadline_ms:
                 self._report(MoveObstacle.LOCKS, batch)

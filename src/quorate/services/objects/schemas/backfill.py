@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.objects.protocol.indexes import (
     READ_ENTRIES,
@@ -105,7 +105,7 @@ class IndexBackfill:
         return sorted({type_name for type_name, _ in (*incomplete, *upgraded, *stored.difference(required))})
 
     async def _run(self) -> None:
-        backoff = Backoff(RETRY_DELAY_S, MAX_RETRY_DELAY_S, random=None)
+        backoff = RetryDelays(RETRY_DELAY_S, MAX_RETRY_DELAY_S, random=None)
         while type_names := self._outdated_classes():
             for type_name in type_names:
                 await self._rewrite_class(type_name)

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import ChangeResponse, RegisteredSchema, SchemaCheck, SchemaStatus
 from quorate.objects.model.schema import Incompatibility, Schema, incompatible_changes, parse_schema
@@ -294,7 +294,7 @@ class SchemaRegistrar:
 
     async def roll_back(self, number: int) -> ChangeResponse:
         """Register an earlier schema again, unless stored data needs a later one. The caller must set a timeout."""
-        retries, has_tried = Backoff(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random), False
+        retries, has_tried = RetryDelays(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random), False
         while True:
             if await self.refresh() and (registry := self._registry).retirement is None:
                 if not 0 < number <= len(self._schemas):
@@ -312,7 +312,7 @@ class SchemaRegistrar:
 
     async def confirm_access(self) -> ChangeResponse:
         """Drop the access rules that a rollback or a removal has kept in force. The caller must set a timeout."""
-        retries, has_tried = Backoff(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random), False
+        retries, has_tried = RetryDelays(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random), False
         while True:
             if await self.refresh() and (registry := self._registry).retirement is None:
                 if not registry.held and {*registry.disabled} == registry.declared_rules():
@@ -326,8 +326,8 @@ class SchemaRegistrar:
 
     async def _register(self, schema: Schema) -> None:
         """Try to register a schema, until a change of the registry cancels this task."""
-        retries = Backoff(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
-        rechecks = Backoff(RECHECK_DELAY_S, MAX_RECHECK_DELAY_S, self._host.random)
+        retries = RetryDelays(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
+        rechecks = RetryDelays(RECHECK_DELAY_S, MAX_RECHECK_DELAY_S, self._host.random)
         if len(members := self._host.members()) > MAX_RACING_MEMBERS:
             recorded, own_node = self._registry.members, self._host.node_id
             is_due = self._is_rollback_due(schema)
@@ -440,7 +440,7 @@ class SchemaRegistrar:
         """Retire the stranded parts once their data has been deleted. One node does this for the whole cluster."""
         host, registry = self._host, self._registry
         conflicts = [each for each in incompatible_changes(self._schemas, schema) if each.part in registry.stranded]
-        rechecks = Backoff(RECHECK_DELAY_S, MAX_RECHECK_DELAY_S, host.random)
+        rechecks = RetryDelays(RECHECK_DELAY_S, MAX_RECHECK_DELAY_S, host.random)
         while True:
             await rechecks.sleep()
             if not any(node < host.node_id and host.is_connected(node) for node in registry.nodes_running(self.number)):

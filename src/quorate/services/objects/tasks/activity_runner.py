@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.retry_policy import RetryPolicy
 from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.objects.protocol.messages import (
@@ -318,7 +318,7 @@ class ActivityRunner:
 
     async def _replicate(self, task: StoredTask, command: StartAttempt | Commit | Postpone) -> bool:
         """Send an idempotent command to the task's shard until it is applied. Return False if it no longer applies."""
-        slot, backoff = task_slot(task), Backoff(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
+        slot, backoff = task_slot(task), RetryDelays(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
         request = SubmitCommand(msgspec.msgpack.encode(replace(command, slot=slot)))
         while True:
             shard = self._client.owner(slot)

@@ -23,7 +23,7 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardId
@@ -218,7 +218,7 @@ class TaskDelivery:
         return TaskOutcome(status)
 
     async def _wait_for_turn(self, claim: Task) -> bool:
-        backoff = Backoff(MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S, random=None)
+        backoff = RetryDelays(MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S, random=None)
         deadline_ms = self._group.now_ms() + TURN_TIMEOUT_MS
         while not self._request_turn(claim):
             if self._group.now_ms() >= deadline_ms:

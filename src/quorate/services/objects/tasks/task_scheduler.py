@@ -24,7 +24,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.retry_policy import RetryPolicy
 from quorate.objects.protocol.messages import (
     UNKNOWN_TARGET,
@@ -418,7 +418,7 @@ class TaskScheduler:
 
     async def _wait_for_marked_task(self, key: bytes, marker: Task) -> TaskStatus:
         """Return the status of a marker's task, after giving it some time to take its turn. Raises `Deferred`."""
-        tasks, backoff = self._store.tasks, Backoff(MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S, random=None)
+        tasks, backoff = self._store.tasks, RetryDelays(MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S, random=None)
         deadline_ms = self._group.now_ms() + TURN_TIMEOUT_MS
         while (status := await self._delivery.find_marked_task(marker)) is TaskStatus.DONE and sequence_of(marker):
             await backoff.sleep()

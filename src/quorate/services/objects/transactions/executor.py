@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import Call, ObjectName, TaskSpec, TraceContext, TransactionResult
@@ -281,7 +281,7 @@ class TransactionExecutor:
 
         Return None if the request started on the node that received it, and should now go to the leader.
         """
-        backoff = Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, self._group.random)
+        backoff = RetryDelays(INITIAL_BACKOFF_S, MAX_BACKOFF_S, self._group.random)
         while True:
             txn.attempt_start_ms = self._group.now_ms()
             if txn.coordinator.awaited_shards:

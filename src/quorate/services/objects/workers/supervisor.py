@@ -21,7 +21,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol, TypeAlias
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.log_config import LogConfig
 from quorate.objects.protocol.code_location import locate_code
 from quorate.objects.protocol.messages import (
@@ -266,7 +266,7 @@ class WorkerProcess:
         self._on_message(message)
 
     async def _restart_loop(self) -> None:
-        backoff = Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, random=None)
+        backoff = RetryDelays(INITIAL_BACKOFF_S, MAX_BACKOFF_S, random=None)
         while True:
             work_id = 0
             try:

@@ -25,7 +25,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Final, TypeAlias
 
-from quorate.common.backoff import Backoff
+from quorate.common.backoff import RetryDelays
 from quorate.consensus.api.replica import NodeId
 from quorate.services.objects.eventual.messages import ListViews, ViewList
 from quorate.services.objects.eventual.peers import PeerChannel
@@ -109,7 +109,7 @@ class CatchUp:
         return [history for history in self._table.views.ranges() if history.later]
 
     async def _run(self) -> None:
-        backoff = Backoff(FIRST_RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
+        backoff = RetryDelays(FIRST_RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
         while unsettled := self._unsettled():
             self._wake.clear()
             idle = [part for part in unsettled if not any(_overlap(part, other) for other in self._copying.values())]
