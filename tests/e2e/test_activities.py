@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -94,6 +95,16 @@ async def lose_shared_connection(file: str) -> None:
     await sync_to_async(lose_connection)(file)
 
 
+LEAKED = []
+
+
+@quorate.activity(attempts=2, backoff=quorate.Backoff(0))
+def leak(unused: str) -> int:
+    while quorate.current_activity().attempt == 1:
+        LEAKED.append(bytes(64 << 20))
+    return os.getpid()
+
+
 class Job(quorate.Object):
     outcome: str = ""
 
@@ -164,6 +175,16 @@ def test_stuck_process_is_killed_after_its_other_attempts(jobs: Jobs, tmp_path: 
     (tmp_path / "blocked").unlink()
     assert jobs.outcome("long") == jobs.outcome("blocked") == "0"
     eventually(lambda: not Path(f"/proc/{process_id}").exists(), "the stuck process is still running")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not count memory that is never touched")
+def test_retry_after_the_memory_limit_gets_its_own_process(jobs: Jobs) -> None:
+    first, _ = jobs.hold(file := jobs.directory / "beside-leak")
+    retry = int(jobs.outcome(jobs.start("leak", "leak")))
+    shared = int(jobs.outcome(jobs.start("after-leak", "get_process_id")))
+    assert len({first, retry, shared}) == 3
+    file.unlink()
+    assert jobs.outcome(file.name) == "0"
 
 
 def test_thread_that_an_async_activity_leaves_behind_is_killed(jobs: Jobs) -> None:

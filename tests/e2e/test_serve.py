@@ -33,6 +33,7 @@ from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.e2e.json_requests import request_json
 from tests.support.e2e.up_command import NODES, UpCommand
+from tests.support.marks import soak
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes
@@ -203,6 +204,36 @@ def test_reload_follows_imports_keeps_data_and_survives_errors(serve: UpCommand,
     with urllib.request.urlopen(urllib.request.Request(url, None, preflight, method="OPTIONS")) as response:
         assert response.headers["access-control-allow-origin"] == preflight["origin"]
     assert serve.stop(signal.SIGINT) == 0
+
+
+@pytest.mark.parametrize("options", [["--reload", "--nodes=1"], *soak(["--reload"], ["--nodes=3"])])
+def test_undone_access_rule_is_lifted_by_the_printed_command(
+    serve: UpCommand, tmp_path: Path, options: list[str]
+) -> None:
+    url = f"http://localhost:{serve.ports['objects']}/note/a"
+
+    def can_read() -> bool:
+        response = request_json(url)
+        assert "n" in response or response["status"] == 403, response
+        return "n" in response
+
+    def deploy(is_open: bool, count: int) -> None:
+        code = f"import quorate\nclass Note(quorate.Object, allow_read={is_open}): n: int = 0"
+        (tmp_path / "shop.py").write_text(code)
+        if count > 1 and "--reload" in options:
+            eventually(lambda: serve.output().count("Serving Note") == count, "the code is reloaded")
+        else:
+            if count > 1:
+                serve.stop()
+            serve.start(*options)
+            serve.wait_until_ready()
+
+    for count, is_open in enumerate([True, False, True], 1):
+        deploy(is_open, count)
+        assert can_read() == (count == 1)
+    commands = eventually(lambda: re.findall(r".* schema confirm-access.*", serve.output()), "the command is printed")
+    subprocess.run(commands[-1], shell=True, check=True, timeout=scaled(60))
+    eventually(can_read, "the rule is lifted")
 
 
 HOOK_CODE = """

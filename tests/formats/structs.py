@@ -484,7 +484,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     _FIELD,
     _RECORD,
     _LAYOUT,
-    objects_schema.StateSchema(layout=_LAYOUT, version=2, has_upgrade=True),
+    objects_schema.StateSchema(layout=_LAYOUT, version=2, has_upgrade=True, base_versions={"s3": 4}),
     objects_schema.Schema(
         digest="s1",
         classes={"s2": objects_schema.StateSchema(layout=_LAYOUT, version=4)},
@@ -756,7 +756,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3),
     objects_commands.Prepare(
         attempt=objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3),
-        commit=objects_commands.Commit(reads=((b"b4", 5),), slot=6, participants=(7,)),
+        commit=objects_commands.Commit(reads=((b"b4", 5),), slot=6, participants=(7,), forbidden_by=("s8", "s9")),
     ),
     objects_commands.Resolve(attempt_id=b"b1", is_committed=True),
     objects_commands.Decide(attempt=objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3)),

@@ -56,6 +56,7 @@ from quorate.testing.outbound import Outbound
 
 HOST: Final = "127.0.0.1"
 ALL_SERVICES: Final = (*DEFAULT_SERVICES, "consul")
+CONFIRMATION_TIMEOUT_S: Final = 60.0
 MAX_ADVANCE_S: Final = 100 * 365 * 86_400
 """Request ids have room for timestamps until the year 2286."""
 _UNUSED_PEER_ADDRESS: Final = Address(HOST, 1)
@@ -374,6 +375,9 @@ class Server:
         node.failed.add_done_callback(lambda _: self._close(node))
         for group in node.groups():
             await _wait_until_serving(group, node)
+        for hosted in node.routers():
+            if isinstance(hosted.router, ObjectsRouter) and len(node.members.schemas.records) > 1:
+                await _confirm_access(hosted.router)
         for group in node.groups():
             if isinstance(group.frontend, EtcdFrontend):
                 group.frontend.lessor.keepalives.track_streams()
@@ -519,6 +523,14 @@ async def _wait_until_serving(group: ReplicatedGroup, node: Node) -> None:
             raise CannotStart(f"the server cannot start: {error}")
         _raise_if_failed(node)
         await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def _confirm_access(router: ObjectsRouter) -> None:
+    """Drop the access rules of earlier code. A server has no admin API through which an operator could do that."""
+    try:
+        await asyncio.wait_for(router.confirm_access(), CONFIRMATION_TIMEOUT_S)
+    except TimeoutError:
+        raise CannotStart("the server cannot start: it could not store the access rules of its code") from None
 
 
 def _raise_if_failed(node: Node) -> None:

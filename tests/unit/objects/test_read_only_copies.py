@@ -27,15 +27,31 @@ class Booking(quorate.Object):
         self.nights.append(Night(5))
         return [self]
 
-    def reset(self) -> None:
+    def reset(self) -> str:
         with suppress(Exception):
             self.status = "new"
+        return self.status
 
-    def discount(self) -> None:
+    def discount(self) -> str:
         self._first().cents -= 1
+        return self.status
 
-    def remind(self) -> None:
+    def remind(self) -> str:
         self.later(60).call(Booking.reset, "b")
+        return self.status
+
+    def cancel(self) -> None:
+        if self.status == "paid":
+            self.status = "cancelled"
+
+    def abandon(self):  # type: ignore[no-untyped-def]
+        self.cancel()
+
+    def receipt(self) -> str | None:
+        return None
+
+    def _check(self) -> None:
+        assert self.nights
 
     def price(self, guests: int) -> int:
         return guests * self._first().cents
@@ -45,6 +61,7 @@ class Booking(quorate.Object):
 
     @property
     def single_price(self) -> int:
+        self._check()
         return self.price(1)
 
 
@@ -69,7 +86,7 @@ def test_every_copy_refuses_changes(objects: quorate.Objects) -> None:
     copies = [*objects.call(Booking.extend, "b"), *objects.list(Booking), read := objects.get(Booking, "b")]
     copies += [next(iter(objects.watch(Booking, "b"))), pickle.loads(pickle.dumps(read)), copy.copy(read)]
     for booking in copies:
-        for name in "extend", "reset", "discount", "remind":
+        for name in "extend", "reset", "discount", "remind", "cancel", "abandon":
             with pytest.raises(quorate.InvalidCommand, match=rf"objects.call\(Booking.{name}, '{booking.key}'\)"):
                 getattr(booking, name)()
         with pytest.raises(quorate.InvalidCommand, match="read-only"):
@@ -79,6 +96,7 @@ def test_every_copy_refuses_changes(objects: quorate.Objects) -> None:
         assert (type(booking), len(booking.nights), booking.price(2), booking.single_price) == (Booking, 1, 10, 5)
     with pytest.raises(quorate.InvalidCommand, match="bound to an instance"):
         objects.call(read.price, "b")
+    assert read.receipt() is None
     local = Booking(key=read.key, **copy.deepcopy(vars(read)))
     local.status = "paid"
     assert len(local.extend()[0].nights) == 2

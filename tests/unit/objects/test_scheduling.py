@@ -45,8 +45,8 @@ class Order(quorate.Object):
     def notify(self) -> None:
         self.later().post("https://example.com").then(Order._reject, token=SecretStr("hunter2"))
 
-    def call_directly(self, is_async: bool) -> None:
-        (refund if is_async else charge)(1)
+    def call_directly(self, is_async: bool) -> bool:
+        return bool((refund if is_async else charge)(1))
 
     def _done(self, cents: int, id: str, name: str = "") -> None:
         self.note(f"{id} {name} {cents}")
@@ -172,6 +172,34 @@ def test_subclass_is_migrated_with_its_base() -> None:
     assert vars(type("Sub", (base,), {}))["_quorate_version"] == 3
     with pytest.raises(TypeError, match="version of its base class"):
         type("Sub", (base,), {}, version=2)
+
+
+HIERARCHY = """
+class _Other(quorate.Object, version=2): ...
+
+class _Priced(quorate.Object, version={0}):
+    price: int = 0
+
+    def set(self) -> None:
+        self.price = 5
+
+    @classmethod
+    def __upgrade__(cls, state, version):
+        if version < {0}:
+            state["price"] *= 100
+
+class Box(_Priced, {1}): ...
+"""
+
+
+@pytest.mark.parametrize("options", ["version=2", "", "version=3", "_Other"])
+def test_base_version_that_would_skip_a_subclass_is_refused(options: str) -> None:
+    old, new, advised = HIERARCHY.format(1, "version=2"), HIERARCHY.format(2, options), HIERARCHY.format(3, "")
+    assert "Give _Priced version=3" in refusal(old, new) and refusal(new, old)
+    assert not refusal(old, advised) and not refusal(old, old.replace("_Priced", "_Renamed"))
+    releases = Releases(old, advised)
+    releases.call(1, "set")
+    assert releases.call(2) == {"price": 500}
 
 
 def test_object_code_cannot_call_an_activity(shop: Objects) -> None:

@@ -372,7 +372,13 @@ async def _monitor_cluster(
     print_line(_format_startup_summary(cluster_dir, configs, view, supervisor, format_next_steps))
     if {router.frontend.get("code_hash") for status in view.statuses() for router in status.routers} == {0}:
         print_line(f"No worker process has loaded the code yet. See {cluster_dir}/node-*/node.log")
+    had_held_rules = False
     while True:
+        has_held_rules = any(router.schemas.held_rules for status in view.statuses() for router in status.routers)
+        if has_held_rules and not had_held_rules:
+            command = admin_command("schema confirm-access", configs[0].listen.admin, cluster_dir, OPERATORS_FILE)
+            print_line(f"The stricter access rules of the previous code still apply. To lift them, run:\n  {command}")
+        had_held_rules = has_held_rules
         await asyncio.sleep(POLL_INTERVAL_S)
         view = await query_members(admins, credentials, metadata.cluster)
         formation.update(view)
@@ -568,12 +574,12 @@ def _describe_role(status: NodeStatus, leaders: Mapping[str, int]) -> str:
     return f"leads {' and '.join(led_services)}" if 0 < len(led_services) < len(leaders) else status.role
 
 
-def status_command(admin: Address, cluster_dir: Path) -> str:
-    """Return the command that shows a local cluster's status. It needs options unless it can find the directory."""
-    command = f"{program_name()} status"
+def admin_command(arguments: str, admin: Address, cluster_dir: Path, token_file: str = OBSERVERS_FILE) -> str:
+    """Return a command line for a local cluster. It needs options unless it can find the directory."""
+    command = f"{program_name()} {arguments}"
     if cluster_dir == local_cluster_dir():
         return command
-    return f"{command} --endpoint {admin} --token-file {shlex.quote(str(cluster_dir / OBSERVERS_FILE))}"
+    return f"{command} --endpoint {admin} --token-file {shlex.quote(str(cluster_dir / token_file))}"
 
 
 def program_name() -> str:

@@ -27,11 +27,11 @@ from quorate.cli.common.errors import EXIT_FAILURE, CliError, InvalidConfigError
 from quorate.cli.common.ports import BasePorts, check_ports, reserve_base_port
 from quorate.cli.run.local_cluster import (
     ReloadRequested,
+    admin_command,
     build_node_config,
     format_suggestions,
     print_line,
     run_cluster,
-    status_command,
 )
 from quorate.cli.run.node import (
     load_node_config,
@@ -347,7 +347,7 @@ def format_next_steps(schema: Schema, configs: Sequence[NodeConfig], leader_pid:
         commands.append(
             f"curl localhost:{address.port}{path} -H 'content-type: application/json' -d {shlex.quote(arguments)}"
         )
-    commands.append(status_command(configs[0].listen.admin, data))
+    commands.append(admin_command("status", configs[0].listen.admin, data))
     return (
         f"Serving {served_names}.\nAPI browser: http://localhost:{address.port} (OpenAPI at /openapi.json)\n"
         + f"{_describe_client_access(configs)}\n\n"

@@ -20,12 +20,12 @@ from quorate.cli.common.discovery import DEFAULT_DATA_DIR
 from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.run.local_cluster import (
+    admin_command,
     build_node_config,
     example_service,
     format_suggestions,
     program_name,
     run_cluster,
-    status_command,
 )
 from quorate.cli.run.node import parse_settings
 from quorate.cli.run.options import (
@@ -184,7 +184,7 @@ def format_next_steps(configs: Sequence[NodeConfig], leader_pid: int | None, dat
         url = _url_flag(service, [str(config.listen[service]) for config in configs])
         commands = [f"{program_name()} put {key} hello{url}", f"{program_name()} get {key}{url}"]
     else:
-        commands = [status_command(configs[0].listen.admin, data)]
+        commands = [admin_command("status", configs[0].listen.admin, data)]
     return format_suggestions(commands, leader_pid)
 
 

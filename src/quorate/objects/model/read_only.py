@@ -1,7 +1,8 @@
 """Makes the copies of objects that a client receives read-only, because a change to one would never be stored.
 
 Only running a method shows whether it changes its object. A method of a copy therefore runs on a duplicate, which is
-checked for changes afterwards. Assignments, changes to CRDTs and `later` are refused at once.
+checked for changes afterwards. Assignments, changes to CRDTs and `later` are refused at once. So is a public method
+without a result: it is called for its effect, even if it would change nothing on a stale copy.
 
 A copy is an instance of the user's own class, so that `type`, `vars` and `pickle` work as usual. The hooks that
 protect it are installed when a process creates its first copy. A worker creates none, and keeps fast attribute access.
@@ -12,6 +13,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
+import inspect
 from collections.abc import Callable
 from types import MethodType
 from typing import Any, Final, TypeVar, cast
@@ -47,7 +49,7 @@ class _Guard:
         self.has_refused = True
         call = self.call or f"{self._class_name}.<method>, {self._key!r}, ..."
         return InvalidCommand(
-            f"this {self._class_name} is a read-only copy, so the change would not be stored: use objects.call({call})"
+            f"this {self._class_name} is a read-only copy, so a change would not be stored: use objects.call({call})"
         )
 
 
@@ -99,16 +101,24 @@ def _delete_attribute(instance: ObjectBase, name: str) -> None:
 
 @functools.lru_cache(maxsize=1024)
 def _refusing_changes(method: Callable[..., Any]) -> Callable[..., Any]:
+    # A private method without a result may be a check that a property uses.
+    declared = Any if method.__name__.startswith("_") else inspect.signature(method).return_annotation
+
     @functools.wraps(method)
     def run(instance: ObjectBase, /, *args: Any, **kwargs: Any) -> Any:
         duplicate = copy.deepcopy(instance)
         guard: _Guard = getattr(duplicate, _GUARD_ATTR)
         arguments = ", ..." if args or kwargs else ""
         guard.call = f"{type(instance).__name__}.{method.__name__}, {instance._quorate_key!r}{arguments}"
+        if declared in (None, "None"):
+            raise guard.refusal()
         fields = {**vars(duplicate)}
         before, previous = _snapshot(fields), IN_OBJECT_CODE.set(True)
         try:
-            return method(duplicate, *args, **kwargs)
+            result = method(duplicate, *args, **kwargs)
+            if result is None and declared is inspect.Signature.empty:
+                raise guard.refusal()
+            return result
         finally:
             IN_OBJECT_CODE.reset(previous)
             if guard.has_refused or before != _snapshot({name: vars(duplicate).get(name) for name in fields}):

@@ -33,7 +33,7 @@ from quorate.common.serialization.layout_builder import (
     declared_field,
     mark_computed_defaults,
 )
-from quorate.objects.model.base import ObjectBase, receiver_count
+from quorate.objects.model.base import ObjectBase, public_base, receiver_count
 from quorate.objects.model.deferred_calls import build_path
 from quorate.objects.model.pydantic_json import has_hidden_values
 from quorate.objects.model.reflection import (
@@ -60,6 +60,8 @@ class StateSchema(msgspec.Struct, frozen=True):
     has_upgrade: bool = False
     indexes: dict[str, Index] = {}
     """The index of each field that has one."""
+    base_versions: dict[str, int] = {}
+    """The version of each of the user's object classes from which this one inherits."""
 
     @property
     def name(self) -> str:
@@ -138,6 +140,7 @@ def describe_code(
             0 if object_type.is_eventual else object_type.version,
             object_type.has_upgrade,
             object_type.indexes,
+            _base_versions(object_type.cls),
         )
         for name, object_type in object_types.items()
     }
@@ -171,6 +174,11 @@ def describe_code(
     digest = _hash((structure, signatures)) + _hash(structure)
     public = tuple(name for name in transactions if not name.startswith("_"))
     return Schema(digest, classes, functions, results, public, next(_example_calls(object_types), None), disabled)
+
+
+def _base_versions(cls: type[ObjectBase]) -> dict[str, int]:
+    bases = cls.__mro__[1 : cls.__mro__.index(public_base(cls))]
+    return {base.__name__: base._quorate_version for base in bases if issubclass(base, ObjectBase)}
 
 
 def _hash(value: object) -> str:
@@ -304,13 +312,15 @@ def state_incompatibility(registered: Sequence[Schema], number: int, name: str, 
     if new.version < old.version:
         problem = f"{new.name} has version {new.version} in this code, but version {old.version} has written objects."
         return _paragraph(problem, (), rollback_advice)
+    later = [schema.classes[name] for schema in registered[number:] if name in schema.classes]
+    if skipped := _skipped_migration(old, later, new):
+        return skipped
     differences = state_differences(old, new)
     if new.version > old.version:
         if new.has_upgrade:
             return ""
         # An older version is converted through plain values, which needs no __upgrade__() if the new types accept them.
         differences = [item for item in differences if item.change not in (Change.WIDENED, Change.CHANGED_SHARING)]
-        later = [schema.classes[name] for schema in registered[number:] if name in schema.classes]
         if not differences and any(item.has_upgrade and old.version < item.version <= new.version for item in later):
             problem = f"{new.name}.__upgrade__() was removed, but objects of version {old.version} are stored."
             return _paragraph(problem, (), "Keep it until you have changed or deleted those objects.")
@@ -332,6 +342,21 @@ def state_incompatibility(registered: Sequence[Schema], number: int, name: str, 
         "      def __upgrade__(cls, state: dict[str, object], version: int) -> None:",
         f"          ...  # change `state`, the fields of version {old.version}",
     )
+
+
+def _skipped_migration(old: StateSchema, later: Sequence[StateSchema], new: StateSchema) -> str:
+    """Return why the version of a subclass's objects hides a change of its base's version, or an empty string."""
+    for base, after in new.base_versions.items():
+        before = next((each.base_versions[base] for each in (old, *later) if base in each.base_versions), after)
+        if before != after and max(before, after) <= old.version:
+            return _paragraph(
+                f"{base} has changed from version {before} to {after}, but objects of its subclass {new.name} "
+                f"already have version {old.version}, so they would not be migrated.",
+                (),
+                f"Give {base} version={old.version + 1}, guard its new step with `if version < {old.version + 1}`, "
+                "and remove any lower `version` from its subclasses.",
+            )
+    return ""
 
 
 def _changed_base(new: StateSchema, before: str, after: str) -> str:

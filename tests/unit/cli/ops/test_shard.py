@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 from collections.abc import Callable, Iterator
@@ -10,12 +11,15 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+import quorate
 from quorate.cli.main import main
 from quorate.cli.ops import shard as shard_module
+from quorate.lab.simulation.workloads.objects.worker_process import current_process
 from quorate.net.http1.messages import Response
+from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.execution.quota import Quota
 from tests.support.cli.fake_admin_servers import fake_listener, http_response, make_node_status
-from tests.support.objects_cluster import Cluster, sharded_cluster
+from tests.support.objects_cluster import Cluster, SynchronizedCluster, sharded_cluster
 
 Shard = Callable[..., Result]
 
@@ -125,3 +129,33 @@ def test_leader_zone_needs_no_listing_of_shards() -> None:
         address = f"127.0.0.1:{port}"
         result = CliRunner().invoke(main, ["shard", "leader-zone", "a", "--endpoint", address])
     assert result.output == "leaders are moving to the zone a\n"
+
+
+@quorate.activity(timeout=60)
+async def work() -> None:
+    current_process().report("start")
+    await asyncio.sleep(20)
+    current_process().report("end")
+
+
+class Job(quorate.Object):
+    def start(self) -> None:
+        self.later().run(work)
+
+
+@pytest.mark.integration
+class TestWithActivities:
+    @pytest.fixture
+    def cluster(self) -> Cluster:
+        cluster = SynchronizedCluster(served=[Job])
+        cluster.reshard(2, 1)
+        return cluster
+
+    def test_drain_waits_for_a_running_attempt(self, cluster: Cluster, shard: Shard) -> None:
+        events: list[str] = []
+        cluster.process_behavior.on_report = events.append
+        cluster.run(0, cluster.frontend(0).call(ObjectName("job", "a"), "start", b"{}"))
+        cluster.wait_until(lambda: events)
+        [node] = [node for node in cluster.routers() if cluster.frontend(node).stats()["running_attempts"]]
+        assert shard("drain", str(node)).exit_code == 0
+        assert events == ["start", "end"]

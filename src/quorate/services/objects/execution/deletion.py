@@ -39,6 +39,8 @@ from quorate.services.objects.store.store import ObjectsStore
 
 LEADER_POLL_S: Final = 0.02
 REJECTION_BACKOFF_S: Final = 0.25
+_LOCAL_REJECTIONS: Final = (RejectReason.STOPPING, RejectReason.DISK_FULL)
+"""The rejections after which another replica may still accept the command."""
 DELETION: Final = Call("", b"")
 """The call that stands for a deletion. Clients cannot call a method with an empty name."""
 
@@ -86,22 +88,18 @@ async def delete_object(
                     # A command submitted now could be executed after its caller has timed out.
                     await asyncio.sleep(LEADER_POLL_S)
                     continue
-                # A write that follows a later fence changes the revision, so the commit then returns to this check.
-                if call.caller is not None and (target.type_name, "delete") in store.fence.disabled:
-                    refusal = RequestResult(problem=forbidden_by_other_code(target.type_name, "delete"))
-                    return outcome_unknown() if in_doubt else refusal
                 revision, _ = store.objects.get(key) or (0, None)
                 existed = b"true" if revision else b"false"
-                encoded_result = msgspec.msgpack.encode(
-                    CachedResult(existed, None, fingerprint, slot=slot, caller=call.caller)
+                command = _build_commit(
+                    target,
+                    revision,
+                    result_key,
+                    CachedResult(existed, None, fingerprint, slot=slot, caller=call.caller),
                 )
-                command = Commit(
-                    ((key, revision),),
-                    ((key, None),),
-                    ((result_key, encoded_result),),
-                    deleted=(key,),
-                    slot=slot,
-                )
+                # If this replica is stale, the store rejects the commit, and the next iteration sees the new fence.
+                if command.forbidden_by in store.fence.disabled:
+                    refusal = RequestResult(problem=forbidden_by_other_code(target.type_name, "delete"))
+                    return outcome_unknown() if in_doubt else refusal
                 waiter = FutureWaiter()
                 was_in_doubt, in_doubt = in_doubt, True
                 group.submit([msgspec.msgpack.encode(command)], [waiter])
@@ -115,22 +113,32 @@ async def delete_object(
                     reason = locked_reason(store.shard, key)
                     if store.locks.is_locked(result.key):
                         await next_release(store.locks, result.key)
-                elif result in (RejectReason.STOPPING, RejectReason.DISK_FULL) and not local_only:
-                    return wrong_shard(in_doubt)
-                elif result is RejectReason.DISK_FULL and not revision:
-                    # Only the result would be stored. A first attempt that changes nothing does not need that.
-                    if in_doubt or is_retry:
-                        return not_logged(result, True)
-                    if await _is_missing(store, group, key) and store.results.rows.get(result_key) is None:
-                        return RequestResult(existed, token=session_token(store, group))
-                    await asyncio.sleep(REJECTION_BACKOFF_S)
-                elif result is RejectReason.DISK_FULL and group.now_ms() >= space_deadline_ms:
-                    return not_logged(result, in_doubt or is_retry)
                 elif isinstance(result, RejectReason):
+                    if not local_only and result in _LOCAL_REJECTIONS:
+                        return wrong_shard(in_doubt)
+                    if result is RejectReason.DISK_FULL and (not revision or group.now_ms() >= space_deadline_ms):
+                        # A first attempt that changes nothing needs no stored result, so it succeeds without space.
+                        if revision or in_doubt or is_retry:
+                            return not_logged(result, in_doubt or is_retry)
+                        if await _is_missing(store, group, key) and store.results.rows.get(result_key) is None:
+                            return RequestResult(existed, token=session_token(store, group))
                     reason = result.value
                     await asyncio.sleep(REJECTION_BACKOFF_S)
     except TimeoutError:
         return outcome_unknown() if in_doubt or is_retry else unavailable(reason or "the request timed out")
+
+
+def _build_commit(target: ObjectName, revision: int, result_key: bytes, result: CachedResult) -> Commit:
+    """Return the commit of a deletion. An operator's deletion has no caller, and ignores the access rules."""
+    key = object_key(target)
+    return Commit(
+        ((key, revision),),
+        ((key, None),),
+        ((result_key, msgspec.msgpack.encode(result)),),
+        deleted=(key,),
+        slot=result.slot,
+        forbidden_by=None if result.caller is None else (target.type_name, "delete"),
+    )
 
 
 async def _is_missing(store: ObjectsStore, group: Group, key: bytes) -> bool:

@@ -14,7 +14,7 @@ from quorate.objects.protocol.request_id import check_key, key_of, request_times
 from quorate.objects.protocol.schema_parts import SchemaPart, state_part, task_parts
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import SLOT_COUNT, has_too_many_values, key_slot
-from quorate.services.common.schema_registry import SchemaFence
+from quorate.services.common.schema_registry import AccessRule, SchemaFence
 from quorate.services.common.shard_map import SlotMove, SlotSpans
 from quorate.services.common.table import Rows
 
@@ -236,6 +236,8 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """
     participants: tuple[int, ...] = ()
     """The shards that have prepared `attempt`."""
+    forbidden_by: AccessRule | None = None
+    """For a client's deletion, the access rule that rejects the commit if it is in the shard's fence."""
 
 
 def parts_of(commit: Commit) -> list[SchemaPart]:

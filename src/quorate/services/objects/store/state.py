@@ -87,6 +87,7 @@ class AbortReason(enum.Enum):
     LOCKED = "a prepared transaction holds a conflicting lock, or the slot is draining"
     ATTEMPT_ABORTED = "the attempt was aborted or has passed its deadline"
     RETIRED_SCHEMA = "a state or task belongs to a retired schema"
+    FORBIDDEN = "an access rule forbids the operation"
     OVER_QUOTA = "the storage quota was reached while the command was queued, so it never entered the log"
 
 
@@ -177,6 +178,8 @@ class State:
                 expected = self.results.revision_of(expected)
             if (0 if row is None else row[0]) != expected:
                 return Aborted(AbortReason.CONFLICT, key)
+        if commit.forbidden_by is not None and commit.forbidden_by in self.fence.disabled:
+            return Aborted(AbortReason.FORBIDDEN)
         if self._fenced_parts and not self._fenced_parts.isdisjoint(parts_of(commit)):
             return Aborted(AbortReason.RETIRED_SCHEMA)
         if self._required_indexes:

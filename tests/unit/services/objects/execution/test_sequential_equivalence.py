@@ -208,6 +208,9 @@ async def read_final(frontend: ObjectsRouter, store: ObjectsStore, key: str) -> 
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 20))])
 def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> None:
     cluster, random = Cluster(seed, served=(Log, apply_all)), Random(seed)
+    # A leader that gets calls before its code runs transfers its leadership. The nodes' clocks are minutes apart, so
+    # the ids of the requests in flight would then expire, which leaves their outcomes unknown.
+    cluster.wait_until(lambda: sum(bool(router.schemas.number) for router in cluster.routers().values()) == 3)
     group = cluster.nodes.group(cluster.leader)
     assert group is not None and isinstance(group.store, ObjectsStore)
     frontend, store = cluster.frontend(cluster.leader), group.store

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 import quorate
 from quorate.node.admin.health import readyz
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName
+from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.membership.commands import Remove
+from quorate.services.objects.execution.commits import FutureWaiter
+from quorate.services.objects.store.commands import SetFence
 from tests.support.objects.deployment import Deployment, load
 from tests.support.objects.releases import refusal
 
@@ -196,6 +201,32 @@ def test_old_node_obeys_tightened_rules(is_unnoticed: bool) -> None:
 
     assert cluster.run(old, watch()).problem.code == "forbidden"
     assert cluster.run(old, cluster.frontend(old).delete(ObjectName("stock", "a"))).problem is None, "an operator may"
+
+
+def test_deletion_obeys_a_rule_that_its_replica_has_not_applied_yet() -> None:
+    cluster = Deployment(source=OLD)
+    cluster.call(node := cluster.leader, "start")
+    cluster.sleep(2)
+
+    async def delete_behind_fence() -> Any:
+        fence = SetFence(SchemaFence(99, disabled=(("stock", "delete"),)))
+        cluster.shard(node).group.submit([msgspec.msgpack.encode(fence)], [FutureWaiter()])
+        return (await cluster.frontend(node).delete(ObjectName("stock", "apples"), caller="")).problem
+
+    assert cluster.run(node, delete_behind_fence()).code == "forbidden"
+    assert cluster.http("GET", "/stock/apples")[1]["log"]
+
+
+def test_server_applies_the_access_rules_of_its_code(tmp_path: Path) -> None:
+    for is_open in False, True, False, True, False:
+
+        class Note(quorate.Object, allow_read=is_open, allow_delete=not is_open):
+            text: str = ""
+
+        with quorate.Server(tmp_path, objects=[Note]) as server, quorate.Objects(server.objects) as notes:
+            (notes.get if is_open else notes.delete)(Note, "a")
+            with pytest.raises(quorate.InvalidCommand):
+                (notes.delete if is_open else notes.get)(Note, "a")
 
 
 def test_every_shard_logs_tightened_rules_before_the_code_runs() -> None:
