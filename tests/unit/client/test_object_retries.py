@@ -34,7 +34,7 @@ class Account(quorate.Object, allow_delete=True):
         self.balance += amount
         return self.balance
 
-    def charge(self, *, idempotency_key: str = "", retry_failed: bool = False) -> str:
+    def charge(self, *, idempotency_key: str) -> str:
         self.balance -= 1
         return idempotency_key
 
@@ -173,19 +173,10 @@ def test_own_key_does_not_depend_on_the_order_of_a_set(server: quorate.Server) -
             assert bank.call(Account.add, "set", 1, frozenset(order), idempotency_key="set") == 1
 
 
-def test_keyword_that_is_both_an_option_and_a_parameter_is_refused(server: quorate.Server) -> None:
-    @quorate.transaction
-    async def pay(t: quorate.Transaction, idempotency_key: str) -> None: ...
-
+def test_parameter_named_idempotency_key_belongs_to_the_method(server: quorate.Server) -> None:
     with quorate.Objects(server.objects) as bank:
-        with pytest.raises(quorate.InvalidCommand, match=r"with_options.*call\(Account.charge, ..., idempotency_key="):
-            bank.call(Account.charge, "twice", idempotency_key="a")
-        with pytest.raises(quorate.InvalidCommand, match="retry_failed is both"):
-            bank.call(Account.charge, "twice", retry_failed=True)
-        with pytest.raises(quorate.InvalidCommand, match=r"with_options.*run\(pay, "):
-            bank.run(pay, idempotency_key="a")
         for _ in range(2):
-            assert bank.with_options(idempotency_key=None).call(Account.charge, "twice", idempotency_key="a") == "a"
+            assert bank.call(Account.charge, "twice", idempotency_key="a") == "a"
             assert bank.with_options(idempotency_key="b").call(Account.charge, "once", idempotency_key="a") == "a"
         assert [bank.get(Account, key).balance for key in ("twice", "once")] == [-2, -1]
 

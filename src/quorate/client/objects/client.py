@@ -216,7 +216,7 @@ class AsyncObjects:
             key: The object's key.
             *args: Positional arguments for the method.
             **kwargs: Keyword arguments for the method. `idempotency_key` and `retry_failed` are the options of
-                `with_options`. They are refused as ambiguous if it has a parameter of the same name.
+                `with_options`, unless it has parameters with these names.
 
         Returns:
             The method's return value.
@@ -286,7 +286,7 @@ class AsyncObjects:
             function: A function that is decorated with `quorate.transaction`.
             *args: Positional arguments for the function, after its `Transaction` parameter.
             **kwargs: Keyword arguments for the function. `idempotency_key` and `retry_failed` are the options of
-                `with_options`. They are refused as ambiguous if it has a parameter of the same name.
+                `with_options`, unless it has parameters with these names.
 
         Returns:
             The function's return value.
@@ -305,7 +305,7 @@ class AsyncObjects:
         path, body = encode_transaction(function, args, kwargs)
         return cast(R, self._decode(function, await self._sender.request("POST", path, "", {}, body, own_key=own_key)))
 
-    def with_options(self, *, idempotency_key: str | None, retry_failed: bool = False) -> AsyncKeyedRequest:
+    def with_options(self, *, idempotency_key: str, retry_failed: bool = False) -> AsyncKeyedRequest:
         """Return an object whose `call`, `run` and `delete` send a request with the caller's own idempotency key.
 
         Requests with the same key take effect once, and all receive the first one's result or error, also in another
@@ -313,7 +313,7 @@ class AsyncObjects:
 
         Args:
             idempotency_key: Identifies one request among those of all clients, with 1 to 255 printable ASCII
-                characters. The cluster remembers it for `objects.idempotency_retention_s`. `None` sends no key.
+                characters. The cluster remembers it for `objects.idempotency_retention_s`.
             retry_failed: If an error is recorded for the key, run the call again and record the new result instead.
                 A recorded success is still returned, so the call takes effect at most once.
         """
@@ -549,7 +549,7 @@ class AsyncObjects:
             OutcomeUnknown: No response arrived within the timeout, so the object may have been deleted.
         """
         path = build_path(object_type_of(cls).name, validate_key(cls, key))
-        own_key = _validate_own_key(idempotency_key)
+        own_key = None if idempotency_key is None else _validate_own_key(idempotency_key)
         await self._write(cls, "DELETE", path, key, b"", consistency, own_key)
 
     def watch(self, cls: type[O], key: str) -> AsyncObjectWatch[O]:
@@ -726,7 +726,7 @@ class AsyncObjects:
 class AsyncKeyedRequest:
     """Sends one request with the caller's own idempotency key. `AsyncObjects.with_options` creates it."""
 
-    def __init__(self, client: AsyncObjects, own_key: OwnKey | None) -> None:
+    def __init__(self, client: AsyncObjects, own_key: OwnKey) -> None:
         self._client = client
         self._own_key = own_key
 
@@ -742,7 +742,7 @@ class AsyncKeyedRequest:
 
     async def delete(self, cls: type[Object], key: str) -> None:
         """Delete an object, like `AsyncObjects.delete`."""
-        await self._client.delete(cls, key, idempotency_key=None if self._own_key is None else self._own_key.key)
+        await self._client.delete(cls, key, idempotency_key=self._own_key.key)
 
 
 class Objects(SyncWrapper[AsyncObjects]):
@@ -825,7 +825,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             key: The object's key.
             *args: Positional arguments for the method.
             **kwargs: Keyword arguments for the method. `idempotency_key` and `retry_failed` are the options of
-                `with_options`. They are refused as ambiguous if it has a parameter of the same name.
+                `with_options`, unless it has parameters with these names.
 
         Returns:
             The method's return value.
@@ -888,7 +888,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             function: A function that is decorated with `quorate.transaction`.
             *args: Positional arguments for the function, after its `Transaction` parameter.
             **kwargs: Keyword arguments for the function. `idempotency_key` and `retry_failed` are the options of
-                `with_options`. They are refused as ambiguous if it has a parameter of the same name.
+                `with_options`, unless it has parameters with these names.
 
         Returns:
             The function's return value.
@@ -903,7 +903,7 @@ class Objects(SyncWrapper[AsyncObjects]):
         """
         return self.portal.run(self._wrapped.run(function, *args, **kwargs), is_write=True)
 
-    def with_options(self, *, idempotency_key: str | None, retry_failed: bool = False) -> KeyedRequest:
+    def with_options(self, *, idempotency_key: str, retry_failed: bool = False) -> KeyedRequest:
         """Return an object whose `call`, `run` and `delete` send a request with the caller's own idempotency key.
 
         Requests with the same key take effect once, and all receive the first one's result or error, also in another
@@ -911,7 +911,7 @@ class Objects(SyncWrapper[AsyncObjects]):
 
         Args:
             idempotency_key: Identifies one request among those of all clients, with 1 to 255 printable ASCII
-                characters. The cluster remembers it for `objects.idempotency_retention_s`. `None` sends no key.
+                characters. The cluster remembers it for `objects.idempotency_retention_s`.
             retry_failed: If an error is recorded for the key, run the call again and record the new result instead.
                 A recorded success is still returned, so the call takes effect at most once.
         """
@@ -954,7 +954,7 @@ class Objects(SyncWrapper[AsyncObjects]):
 class KeyedRequest:
     """Sends one request with the caller's own idempotency key. `Objects.with_options` creates it."""
 
-    def __init__(self, client: Objects, own_key: OwnKey | None) -> None:
+    def __init__(self, client: Objects, own_key: OwnKey) -> None:
         self._client = client
         self._own_key = own_key
 
@@ -972,28 +972,22 @@ class KeyedRequest:
 
     def delete(self, cls: type[Object], key: str) -> None:
         """Delete an object, like `Objects.delete`."""
-        self._client.delete(cls, key, idempotency_key=None if self._own_key is None else self._own_key.key)
+        self._client.delete(cls, key, idempotency_key=self._own_key.key)
 
 
 def _take_own_key(function: Callable[..., Any], kwargs: dict[str, Any]) -> OwnKey | None:
-    """Remove and return the options of `with_options`. Raises `InvalidCommand` if one is also a parameter."""
-    for name in ("idempotency_key", "retry_failed"):
-        if name in kwargs and name in inspect.signature(function).parameters:
-            owner = getattr(function, OWNER_ATTR, None)
-            call = f"run({function.__name__}" if owner is None else f"call({owner.__name__}.{function.__name__}"
-            raise InvalidCommand(
-                f"{name} is both an option of the client and a parameter of {function.__name__}: use "
-                f"objects.with_options(idempotency_key=...).{call}, ..., {name}=...). The first key makes the "
-                "request idempotent, and may be None"
-            )
-    return _validate_own_key(kwargs.pop("idempotency_key", None), kwargs.pop("retry_failed", False))
-
-
-def _validate_own_key(own_key: object, retry_failed: bool = False) -> OwnKey | None:
-    if own_key is None:
-        if retry_failed:
-            raise InvalidCommand("retry_failed needs a key: use with_options(idempotency_key=..., retry_failed=True)")
+    """Remove and return the options of `with_options`, except those that are parameters of the function."""
+    if "idempotency_key" not in kwargs and "retry_failed" not in kwargs:
         return None
+    parameters = inspect.signature(function).parameters
+    own_key = None if "idempotency_key" in parameters else kwargs.pop("idempotency_key", None)
+    retry_failed = "retry_failed" not in parameters and kwargs.pop("retry_failed", False)
+    if own_key is None and retry_failed:
+        raise InvalidCommand("retry_failed needs a key: use with_options(idempotency_key=..., retry_failed=True)")
+    return None if own_key is None else _validate_own_key(own_key, retry_failed)
+
+
+def _validate_own_key(own_key: object, retry_failed: bool = False) -> OwnKey:
     if not isinstance(own_key, str):
         raise InvalidCommand(f"idempotency_key must be a string, not {type(own_key).__name__}")
     try:
