@@ -237,7 +237,7 @@ def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     router = router_status(map_version=1, shards={"0": 3}, remaining_slots=0)
     eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots", "catch_up_slots"]
     eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]
-    router["frontend"] = {f"eventual_{name}": 1 for name in eventual}
+    router["frontend"] = {f"eventual_{name}": 1 for name in eventual} | {"failed_migrations": 1}
     quotas = {"objects": {"used_bytes": 1, "limit_bytes": 2, "own_limit_bytes": 3}}
     metrics = NodeMetrics(["objects/0"])
     metrics.peer_round_trips[1] = Histogram()

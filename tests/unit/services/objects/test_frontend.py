@@ -118,7 +118,7 @@ def test_repeated_request_takes_effect_once(cluster: Cluster) -> None:
     assert cluster.add(0, APPLES, 0).value == b"4"
     old = cluster.add(0, APPLES, 5, f"{cluster.time_ms() - 61_000}-too-old-a-request")
     assert old.problem is not None and old.problem.code == "too_old"
-    with pytest.raises(ValueError, match="is not a valid request id"):
+    with pytest.raises(ValueError, match="is not a valid key"):
         cluster.add(0, APPLES, 5, "x" * 256)
 
 

@@ -13,7 +13,7 @@ from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.ownership import RecoveryState, StateRange
 
-FORMAT_VERSION: Final = 5
+FORMAT_VERSION: Final = 6
 TABLE_COUNT: Final = 8
 
 
