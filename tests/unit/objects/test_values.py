@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import enum
 import json
+import pickle
 from collections import defaultdict
 from dataclasses import dataclass, make_dataclass
-from datetime import datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
-from typing import Annotated, Any, NamedTuple, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict, cast
 from zoneinfo import ZoneInfo
 
+import annotated_types
 import msgspec
 import pydantic
+import pydantic_core
 import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 import quorate
 from quorate import crdt
+from quorate.common.serialization.models import annotate
 from quorate.common.serialization.object_codecs import MAX_JSON_DEPTH
+from quorate.common.serialization.pydantic_schemas import check_pydantic
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import RemoteFunction, object_type_of, result_decoder
@@ -260,3 +266,181 @@ def test_time_with_a_zone_is_indexed_and_posted_as_an_instant() -> None:
         server.advance_time(0)
         text = NOON.isoformat()
         assert server.outbound.requests[0].body == [text, {"times": {text: text}}]
+
+
+def read(hint: Any, value: Any) -> Any:
+    """Return what a client reads after a value was stored."""
+    object_type = holder(hint)
+    return object_type.from_json("k", object_type.to_json(object_type.decode_state("k", 1, stored(hint, value)))).value
+
+
+class Size(enum.StrEnum):
+    LARGE = "large"
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (date, NOON),
+        (date | None, NOON),
+        (dict[date, int], {NOON: 1}),
+        (int, True),
+        (list[float | None], [True]),
+        (Literal["small"], Size.LARGE),
+        (tuple[int, int], Slot(NOON, Decimal(1))),
+        (Note, {"text": "a", "other": 1}),
+        (Payment, {"currencyCode": "JPY", "other": 1}),
+    ],
+)
+def test_value_that_only_resembles_its_type_is_refused(hint: Any, value: Any) -> None:
+    function = echo(hint)
+    with pytest.raises(SerializationError):
+        stored(hint, value)
+    with pytest.raises(TypeError, match="does not match"):
+        function.encode_result(value)
+    with pytest.raises(msgspec.ValidationError):
+        function.decode_arguments(function.encode_arguments({"value": value}))
+
+
+class Invoice(quorate.Object):
+    reminders: int = 0
+
+    def remind(self, day: date, count: int) -> None: ...
+
+    def plan(self, mistake: str) -> None:
+        self.reminders += 1
+        self.later(60).call(Invoice.remind, "a", NOON if mistake == "day" else NOON.date(), mistake == "count" or 1)
+
+
+@pytest.mark.integration
+def test_invalid_argument_of_a_task_fails_the_call_that_schedules_it() -> None:
+    with quorate.Server(objects=[Invoice]) as server, quorate.Objects(server.objects) as client:
+        for mistake in "day", "count":
+            with pytest.raises(quorate.CallFailed):
+                client.call(Invoice.plan, "a", mistake)
+        client.call(Invoice.plan, "a", "")
+        assert client.get(Invoice, "a").reminders == 1
+
+
+class Profile(BaseModel, validate_assignment=True):
+    name: str = ""
+    risk: int = Field(default=0, exclude=True)
+
+
+class FormattedProfile(Profile):
+    name: Annotated[str, pydantic.PlainSerializer(lambda name: name)] = ""
+
+
+@pytest.mark.parametrize("model", [Profile, FormattedProfile])
+def test_copy_without_its_excluded_values_cannot_be_sent_back(model: Any) -> None:
+    function, copy = echo(list[model]), read(model, model(risk=9))
+    [result] = result_decoder(list[model]).decode(function.encode_result([model(risk=9)]))
+    assert copy == result == model()
+    copy.name = "ann"
+    for each in copy, result, copy.model_copy(), copy.model_copy(deep=True), pickle.loads(pickle.dumps(copy)):
+        with pytest.raises(ValueError, match=r"Profile\.risk is excluded"):
+            function.encode_arguments({"value": [each]})
+    copy.risk = 0
+    assert function.encode_arguments({"value": [copy, model()]}) == b'{"value":[{"name":"ann","risk":0},{}]}'
+
+
+def test_server_refuses_the_mask_of_a_secret() -> None:
+    function = echo(Login)
+    with pytest.raises(msgspec.ValidationError, match="masked"):
+        function.decode_arguments(b'{"value":%b}' % function.encode_result(Login(password=SecretStr("a"))))
+
+
+@pytest.mark.parametrize("name", ["SchemaValidator", "SchemaSerializer"])
+def test_pydantic_that_ignores_edited_schemas_is_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    build = getattr(pydantic_core, name)
+    monkeypatch.setattr(pydantic_core, name, lambda schema, *args, **options: build(schema, *args))
+    with pytest.raises(TypeError, match="supported version of pydantic"):
+        check_pydantic.__wrapped__()
+
+
+class Checked(BaseModel):
+    count: int
+
+    def model_post_init(self, context: Any) -> None:
+        positive(self.count)
+
+
+@pytest.mark.parametrize("base", [BaseModel, Checked, Initialized])
+@pytest.mark.parametrize(
+    "metadata",
+    [
+        [pydantic.AfterValidator(positive)],
+        [pydantic.PlainValidator(positive)],
+        [annotated_types.Predicate(bool)],
+        [
+            pydantic.PlainSerializer(lambda count: f"#{count}"),
+            pydantic.BeforeValidator(lambda text: text[1:]),
+            pydantic.AfterValidator(positive),
+        ],
+    ],
+)
+def test_validators_do_not_keep_clients_from_reading(base: Any, metadata: list[Any]) -> None:
+    for has_custom_output in False, True:
+        options = {"use_enum_values": True} if has_custom_output else {}
+        model: Any = type(base)("Item", (base,), {"__annotations__": {"count": annotate(int, metadata)}}, **options)
+        item = model.model_construct(count=1)
+        item.count = 0
+        assert read(model, item).count == 0
+
+
+@pytest.mark.parametrize(
+    "constraint", [msgspec.Meta(gt=0), annotated_types.Gt(0), Field(gt=0), annotated_types.Not(lambda count: count < 1)]
+)
+def test_constraint_applies_to_new_values_and_never_to_reads(constraint: Any) -> None:
+    count, new_type, typed_dict = annotate(int, [constraint]), cast(Any, NewType), cast(Any, TypedDict)
+    line, named = make_dataclass("Line", [("count", count)]), new_type("Count", count)
+    for hint, value in (count, 0), (named, 0), (line, line(0)):
+        object_type = holder(hint)
+        with pytest.raises(SerializationError):
+            object_type.check_changes(object_type.cls(value=value), None)
+        assert read(hint, value) == value
+    for hint in count, named:
+        with pytest.raises(msgspec.ValidationError):
+            echo(hint).decode_arguments(b'{"value":0}')
+    for hint in line, typed_dict("Line", {"count": count}):
+        with pytest.raises((msgspec.ValidationError, TypeError), match=r">= 1|cannot validate"):
+            echo(hint).decode_arguments(b'{"value":{"count":0}}')
+
+
+def test_constraint_that_nothing_would_enforce_is_refused() -> None:
+    for hint in Annotated[datetime, annotated_types.Timezone(...)], Annotated[Decimal, msgspec.Meta(gt=0)]:
+        for define in holder, echo:
+            with pytest.raises(TypeError, match="use pydantic"):
+                define(hint)
+
+
+class Rate(enum.Enum):
+    REDUCED = Decimal("0.07")
+
+
+@pytest.mark.parametrize(("hint", "value"), [(Rate, Rate.REDUCED), (Decimal, Decimal("inf")), (pydantic.Json, [1])])
+def test_client_reads_what_pydantic_writes_but_would_not_accept(hint: Any, value: Any) -> None:
+    hint = annotate(list[int], [hint()]) if hint is pydantic.Json else hint
+    model = pydantic.create_model("Item", value=(hint, ...))
+    assert read(model, model.model_construct(value=value)).value == value
+
+
+def test_model_whose_json_would_be_unreadable_or_ambiguous_is_refused() -> None:
+    model = pydantic.create_model("Item", data=(bytes, b""), price=(Decimal | str, "free"))
+    object_type = holder(model)
+    with pytest.raises(SerializationError, match="Base64Bytes"):
+        object_type.check_changes(object_type.cls(value=model(data=b"\xff")), None)
+    with pytest.raises(TypeError, match="use two fields"):
+        echo(model).encode_result(model(price="1"))
+
+
+def test_read_includes_the_defaults_that_an_argument_omitted() -> None:
+    [note], _ = echo(Note).decode_arguments(b'{"value":{}}')
+    object_type = holder(Note)
+    assert object_type.to_json(object_type.cls(value=note)) == b'{"value":{"text":""}}'
+
+
+def test_one_time_zone_among_many_records_is_kept() -> None:
+    line: Any = make_dataclass("Line", [("at", datetime | None)])
+    lines = [line(NOON.astimezone(UTC)), line(None), line(NOON)]
+    assert repr(read(list[line], lines)) == repr(lines)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial, reduce
+from functools import cache, partial, reduce
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
@@ -16,7 +16,7 @@ import msgspec
 
 from quorate.common.serialization.declared_types import DeclaredType, changed_class_error, has_subclasses, is_record
 from quorate.common.serialization.models import annotate, derives_from, is_from_pydantic, stored_type
-from quorate.common.serialization.pydantic_schemas import serializer, validator
+from quorate.common.serialization.pydantic_schemas import check_pydantic, serializer, validator
 from quorate.common.serialization.schema import CONSTRAINT_NAMES
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.common.serialization.zoned_times import may_have_zones
@@ -42,6 +42,7 @@ class Constraints:
 
     def __init__(self, fields: Mapping[str, DeclaredType]) -> None:
         self._checks: dict[tuple[DeclaredType, _Config], list[Callable[[Any], object]] | None] = {}
+        self._checked_fields: Callable[..., Any] = cache(self._find_checked_fields)
         self.fields = {name: declared for name, declared in fields.items() if _needs_checks(declared, None)}
         """The fields that can have a violation."""
 
@@ -79,17 +80,31 @@ class Constraints:
         if declared.is_union:
             config = config or () if _is_pydantic_union(declared, config) else config
             yield from self._find(value, declared.member_for(value), path, config, parents)
-        elif declared.args or declared.fields or declared.is_record:
-            cls: Any = type(value)
-            config, parents = _config_of(cls, config), (*parents, id(value))
-            infos, is_mapping = getattr(cls, "__pydantic_fields__", {}), isinstance(value, dict)
+        elif declared.is_record:
+            config, fields = self._checked_fields(declared, type(value), config)
+            for name, field, default in fields:
+                # pydantic does not validate defaults either.
+                if (part := getattr(value, name, default)) != default:
+                    yield from self._find(part, field, f"{path}.{name}", config, (*parents, id(value)))
+        elif declared.args or declared.fields:
+            parents, is_mapping = (*parents, id(value)), isinstance(value, dict)
             for key, part, part_type in declared.parts(value):
                 if is_mapping:
                     yield from self._find(key, declared.key_type, f"{path}[key]", config, parents)
-                if self._checks_of(part_type, config) is None or (key in infos and part == infos[key].default):
-                    continue  # pydantic does not validate defaults either
-                step = f"[{key!r}]" if is_mapping else f".{key}" if declared.is_record else "[...]"
-                yield from self._find(part, part_type, path + step, config, parents)
+                yield from self._find(
+                    part, part_type, path + (f"[{key!r}]" if is_mapping else "[...]"), config, parents
+                )
+
+    def _find_checked_fields(
+        self, declared: DeclaredType, cls: Any, outer: _Config
+    ) -> tuple[_Config, list[tuple[str, DeclaredType, Any]]]:
+        """Return a record's settings, and the name, type and pydantic default of each field that needs checks."""
+        config, infos = _config_of(cls, outer), getattr(cls, "__pydantic_fields__", {})
+        return config, [
+            (name, field, infos[name].default if name in infos else None)
+            for name, field in declared.fields_for(cls).items()
+            if self._checks_of(field, config) is not None
+        ]
 
 
 def pydantic_constraints(declared: DeclaredType, *, with_validators: bool = True) -> list[Any]:
@@ -98,7 +113,7 @@ def pydantic_constraints(declared: DeclaredType, *, with_validators: bool = True
         item
         for item in declared.options
         if is_from_pydantic(type(item))
-        if derives_from(type(item), "Predicate", *(["AfterValidator"] if with_validators else []))
+        if derives_from(type(item), "Predicate", "Not", *(["AfterValidator"] if with_validators else []))
         or any(getattr(item, name, None) is not None for name in _PYDANTIC_CONSTRAINTS)
     ]
 
@@ -106,6 +121,20 @@ def pydantic_constraints(declared: DeclaredType, *, with_validators: bool = True
 def msgspec_constraints(declared: DeclaredType) -> list[Any]:
     items = [item for item in declared.options if isinstance(item, msgspec.Meta)]
     return [item for item in items if any(getattr(item, name) is not None for name in (*CONSTRAINT_NAMES, "tz"))]
+
+
+def check_enforceable(declared: DeclaredType, label: str) -> None:
+    """Raise `TypeError` if an annotation has a constraint that neither msgspec nor pydantic would apply."""
+    for part in declared.walk():
+        if any(derives_from(type(item), "Timezone") for item in part.options):
+            raise TypeError(f"{label}: pydantic ignores Timezone(); use pydantic.AwareDatetime or NaiveDatetime")
+        if pydantic_constraints(part):
+            check_pydantic()
+        if constraints := msgspec_constraints(part):
+            try:
+                msgspec.json.Decoder(annotate(_outer_type(part), constraints))
+            except TypeError as error:
+                raise TypeError(f"{label}: {error}; use pydantic's Field()") from error
 
 
 def _is_constrained_class(declared: DeclaredType) -> bool:
@@ -121,6 +150,20 @@ def _is_pydantic_union(declared: DeclaredType, config: _Config) -> bool:
 
 def _is_pydantic_class(cls: Any) -> bool:
     return is_from_pydantic(cls) or hasattr(cls, "__pydantic_validator__")
+
+
+def _is_model_with_bytes(declared: DeclaredType) -> bool:
+    return _is_pydantic_class(declared.cls) and any(part.cls is bytes for part in declared.walk())
+
+
+def _check_bytes(model: Any) -> None:
+    try:
+        serializer(model.__class__).to_json(model, warnings=False)
+    except ValueError as error:
+        if "utf-8" in str(error):
+            raise ValueError(
+                "clients could not read bytes that are not UTF-8: use pydantic.Base64Bytes, or exclude the field"
+            ) from None
 
 
 def _config_of(cls: Any, outer: _Config) -> _Config:
@@ -139,6 +182,7 @@ def _needs_checks(declared: DeclaredType, config: _Config) -> bool:
         or pydantic_constraints(part)
         or msgspec_constraints(part)
         or _is_constrained_class(part)
+        or _is_model_with_bytes(part)
         or _is_pydantic_union(part, config)
         or (_needs_exact_class(part, config) and has_subclasses(part.cls))
         for part in parts
@@ -162,7 +206,11 @@ def _build_checks(declared: DeclaredType, config: _Config) -> Iterator[Callable[
         import pydantic
 
         settings: Any = dict(config or ())
-        yield pydantic.TypeAdapter(annotate(_outer_type(declared), constraints), config=settings).validate_python
+        yield pydantic.TypeAdapter(
+            annotate(_outer_type(declared), constraints), config=settings
+        ).validator.validate_python
+    if config is None and _is_model_with_bytes(declared):
+        yield _check_bytes
     if _needs_exact_class(declared, config):
         yield partial(_check_class, declared)
     if _is_pydantic_union(declared, config):

@@ -62,6 +62,10 @@ class DeclaredType:
         has_fields = self.is_record or self.is_typed_dict or hasattr(self.cls, "_fields")
         return _declared_fields(self.hint) if has_fields else {}
 
+    def fields_for(self, cls: Any) -> Mapping[str, DeclaredType]:
+        """Return the fields of a record whose class may differ from the declared one."""
+        return self.fields if cls is self.cls else _declared_fields(cls)
+
     def member_for(self, value: Any) -> DeclaredType:
         """Return the member of this union that declares a value, or `UNDECLARED` if its class does not tell."""
         cls = type(value)
@@ -96,7 +100,7 @@ class DeclaredType:
         """Return the name, key or position of each part of a value, with the part and its type."""
         cls: Any = type(value)
         if is_record(cls):
-            fields = self.fields if cls is self.cls else _declared_fields(cls)
+            fields = self.fields_for(cls)
             return [(name, getattr(value, name), field) for name, field in fields.items() if hasattr(value, name)]
         if isinstance(value, Mapping):
             return [(key, item, self.value_type(key)) for key, item in value.items()]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from datetime import date, datetime
 from functools import partial, reduce
 from types import MappingProxyType, UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
 
 _PACKAGES: Final = frozenset({"pydantic", "pydantic_core", "annotated_types"})
 
@@ -66,6 +66,13 @@ def is_model(cls: Any) -> bool:
 def is_json_alias(hint: Any) -> bool:
     """Return whether the hint is `pydantic.JsonValue`."""
     return getattr(hint, "__name__", "") == "JsonValue" and hint.__module__ == "pydantic.types"
+
+
+def aliased_type(hint: Any) -> Any:
+    """Return the annotation behind a `NewType` or a user's `type` statement, or None for any other hint."""
+    if type(hint).__name__ == "TypeAliasType" and not is_json_alias(hint):
+        return hint.__value__
+    return hint.__supertype__ if isinstance(hint, NewType) else None
 
 
 def map_arguments(hint: Any, function: Callable[[Any], Any]) -> Any:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import abc
 from collections.abc import Callable, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final, get_args, get_origin
 
 import msgspec
@@ -46,7 +46,7 @@ class ObjectCodecBuilder(CodecBuilder):
         if cls is Any:
             return JsonValueCodec()
         if cls is datetime:
-            return ZonedDatetimeCodec(cls, self.codec_for)
+            return ZonedDatetimeCodec(cls, self._subclass_codec)
         is_set = cls in (set, frozenset, abc.Set, abc.MutableSet)
         if not type_args and (is_set or cls in (object, list, dict)):
             raise TypeError(
@@ -56,8 +56,16 @@ class ObjectCodecBuilder(CodecBuilder):
         if cls is abc.Set:
             return self._union_codec((set[type_args[0]], frozenset[type_args[0]]))  # type: ignore[valid-type]
         if is_set:
-            return SetCodec(frozenset if cls is frozenset else set, self.codec_for(type_args[0]), self.codec_for)
+            return SetCodec(frozenset if cls is frozenset else set, self.codec_for(type_args[0]), self._subclass_codec)
         return super().codec_for(annotation)
+
+    def _scalar_classes(self, declared_type: type) -> tuple[type, ...]:
+        return tuple(cls for cls in super()._scalar_classes(declared_type) if cls is not bool or declared_type is bool)
+
+    def _subclass_codec(self, subclass: type) -> TypeCodec:
+        if subclass is bool or subclass is datetime:  # Clients could not read their JSON as a number or a date.
+            raise TypeError(f"convert it with {'int()' if subclass is bool else '.date()'}")
+        return self.codec_for(subclass)
 
     def _union_codec(self, type_args: Sequence[Any]) -> TypeCodec:
         if Any not in type_args:
@@ -74,6 +82,8 @@ class ZonedDatetimeCodec(TextCodec):
     """Encodes a datetime that may also have a `ZoneInfo`."""
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        if value.tzinfo is UTC and not value.fold:  # The usual zone needs no round trip to check it.
+            return msgspec.to_builtins(value)
         if not is_zoned(value):
             return super()._encode(value, seen)
         return encode_marker("fold", format_zoned(value)) if value.fold else format_zoned(value)

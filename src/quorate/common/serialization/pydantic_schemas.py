@@ -5,8 +5,10 @@ Each is compiled from an edited copy of the type's core schema, so the rules app
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
 from typing import Any, Final, Literal, cast, get_args
@@ -17,12 +19,13 @@ from quorate.common.serialization.schema import CONSTRAINT_NAMES
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import format_zoned, is_zoned, parse_zoned
 
-Rules = Literal["input", "stored", "output", "types"]
+Rules = Literal["input", "stored", "output", "parsers", "types"]
 """How JSON is validated.
 
 - `input`: Unknown fields are refused.
 - `stored`: A key or a job follows the rules of its model.
 - `output`: Constraints do not apply, and only those validators run that may reverse a serializer.
+- `parsers`: Like `output`, but without the validators that run after a value has its type.
 - `types`: Neither constraints nor validators apply.
 """
 
@@ -35,8 +38,39 @@ _CONSTRAINT_KEYS: Final = frozenset(
 
 
 @cache
+def check_pydantic() -> None:
+    """Raise `TypeError` unless the installed pydantic follows edited schemas.
+
+    This tests the behavior and not the version, because `_use_prebuilt` is undocumented and may lose its effect.
+    """
+    version = "none"
+    with suppress(ImportError, TypeError, AttributeError):
+        import pydantic
+
+        version = pydantic.VERSION
+        from pydantic_core import SchemaSerializer, SchemaValidator
+
+        schema = _edit(
+            pydantic.create_model("Probe", value=(int, 0)).__pydantic_core_schema__,
+            lambda node: (
+                node | {"validation_alias": "in", "serialization_alias": "out"}
+                if node["type"] == "model-field"
+                else node
+            ),
+        )
+        probe = SchemaValidator(schema, _use_prebuilt=False).validate_json('{"in":1}')
+        if SchemaSerializer(schema, _use_prebuilt=False).to_json(probe, by_alias=True) == b'{"out":1}':
+            return
+    raise TypeError(
+        f"this type needs a supported version of pydantic (installed: {version}): install pydantic 2.13 or newer, or "
+        "upgrade Quorate if you already have"
+    )
+
+
+@cache
 def adapter(hint: Any) -> Any:
     """Return pydantic's `TypeAdapter` for an annotation or a `Delegated` class."""
+    check_pydantic()
     import pydantic
 
     try:
@@ -137,16 +171,34 @@ def skipped_validators(hint: Any, rules: Rules) -> list[Any]:
         for name in serialized & part.fields.keys():
             reversing += _annotated_validators(part.fields[name])
         for item in (*decorators.field_validators.values(), *decorators.model_validators.values()):
-            functions.append(item.func)
+            functions.append((item.func, item.info.mode == "after"))
             names = getattr(item.info, "fields", ("*",))
             if not serialized.isdisjoint(part.fields if "*" in names else names):
-                reversing.append(item.func)
-    return [function for function in functions if rules == "types" or function not in reversing]
+                reversing.append((item.func, item.info.mode == "after"))
+    return [
+        function
+        for function, is_after in functions
+        if rules == "types" or (function, is_after) not in reversing or (is_after and rules == "parsers")
+    ]
 
 
-def _annotated_validators(declared: DeclaredType) -> list[Any]:
-    kinds = ("AfterValidator", "BeforeValidator", "WrapValidator")
-    return [item.func for item in declared.options if derives_from(type(item), *kinds)]
+def _annotated_validators(declared: DeclaredType) -> list[tuple[Any, bool]]:
+    """Return the function of each validator, and whether it runs after the value has its type."""
+    kinds = ("AfterValidator", "BeforeValidator", "WrapValidator", "PlainValidator")
+    items = [item for item in declared.options if derives_from(type(item), *kinds)]
+    return [(item.func, derives_from(type(item), "AfterValidator")) for item in items]
+
+
+def run_post_init(instance: Any) -> Any:
+    """Let a model that was read from output derive its private attributes, but neither change nor refuse its fields."""
+    if instance.__pydantic_post_init__:
+        fields, assigned = {**vars(instance)}, {*instance.model_fields_set}
+        with suppress(Exception):
+            vars(instance).update(copy.deepcopy(fields))
+            instance.model_post_init(None)
+        vars(instance).update(fields)
+        instance.model_fields_set.intersection_update(assigned)
+    return instance
 
 
 def has_serializer(hint: Any) -> bool:
@@ -155,12 +207,35 @@ def has_serializer(hint: Any) -> bool:
 
 
 def _accept_output(skipped: list[Any], node: _Node) -> _Node:
+    from pydantic_core import core_schema, to_json
+
     if node["type"] in ("function-after", "function-before", "function-wrap"):
         function = node["function"]["function"]
         # pydantic applies a constraint with such a function if the inner schema has no key for it.
         is_constraint = isinstance(function, partial) and not _CONSTRAINT_KEYS.isdisjoint(function.keywords)
-        if is_constraint or function in skipped:
+        is_predicate = getattr(function, "__module__", "") == "pydantic._internal._known_annotated_metadata"
+        if is_constraint or is_predicate or function in skipped:
             node.update(type="function-after", function={"type": "no-info", "function": lambda value: value})
+    elif node["type"] == "function-plain" and node["function"]["function"] in skipped:
+        replaced = node.get("serialization", {}).get("schema")  # Only the serializer still has the field's type.
+        if replaced and replaced["type"] != "any":
+            return cast(_Node, _edit(replaced, partial(_accept_output, skipped)))
+    elif node["type"] == "model":
+        node["custom_init"] = False
+        if node.pop("post_init", None):
+            ref, inner = node.pop("ref", None), _accept_output(skipped, node)
+            return {**core_schema.no_info_after_validator_function(run_post_init, inner, ref=ref)}
+    elif node["type"] == "json":  # `Json[T]` is written as a T.
+        return cast(_Node, node.get("schema") or core_schema.any_schema())
+    elif node["type"] == "enum" and not all(isinstance(member.value, str | int | float) for member in node["members"]):
+        members = {to_json(member.value): member for member in node["members"]}
+        return {
+            **core_schema.no_info_before_validator_function(
+                lambda value: members.get(to_json(value), value), node, ref=node.pop("ref", None)
+            )
+        }
+    elif node["type"] == "decimal":
+        node["allow_inf_nan"] = True
     elif node["type"] == "dataclass":
         node["post_init"] = False
     elif node["type"] == "dataclass-args":

@@ -148,7 +148,12 @@ class TypeCodec:
         value_type = type(value)
         if value_type in self.classes:
             return self._encode(value, seen)
-        return encode_marker("class", value_type.__qualname__, self.codec_for(value_type)._encode(value, seen))
+        codec = self.codec_for(value_type)
+        # The codec of a subclass knows neither the values of a declared `Literal` nor the items of a declared tuple.
+        base = value.value if isinstance(value, enum.Enum) else (*value,) if isinstance(value, tuple) else value
+        if codec.is_immutable and type(base) in self.classes:
+            self._encode(base, None)
+        return encode_marker("class", value_type.__qualname__, codec._encode(value, seen))
 
     def decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         if type(plain) is Ext:

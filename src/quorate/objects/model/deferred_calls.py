@@ -345,6 +345,11 @@ class TaskBuilder:
             )
         for text in (url, self._name, *(part for header in headers for part in header)):
             text.encode()  # raise on invalid Unicode here, so that the traceback points to the user's code
+        if function is not None:
+            try:  # Otherwise, the change would commit, and its task could only become a dead letter.
+                _cached_remote_function(function, function.__name__).decode_arguments(body)
+            except msgspec.DecodeError as error:
+                raise InvalidCommand(f"{function.__qualname__}: {error}") from error
         spec = TaskSpec(
             0, url, body, headers, self._name, is_timer=self._is_timer, cron=self._cron, timezone=self._timezone
         )

@@ -16,9 +16,9 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from math import isfinite
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
@@ -29,7 +29,9 @@ from quorate.common.serialization.declared_types import SECRETS, UNDECLARED, Dec
 from quorate.common.serialization.json_members import assign_defaults
 from quorate.common.serialization.models import (
     Delegated,
+    aliased_type,
     annotate,
+    blank_model,
     derives_from,
     input_path,
     is_from_pydantic,
@@ -41,7 +43,9 @@ from quorate.common.serialization.models import (
 from quorate.common.serialization.pydantic_schemas import (
     Rules,
     adapter,
+    check_pydantic,
     has_serializer,
+    run_post_init,
     serializer,
     skipped_validators,
     validator,
@@ -56,6 +60,7 @@ Mode = Literal["input", "stored", "output", "check"]
 MAX_REPORTED_ERRORS: Final = 10
 _DECIMAL_PATTERN: Final = r"^[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,9})?$"
 _SECRET_MASK: Final = "**********"
+_MASKED: Final = "a secret that was read from an object is masked, and would overwrite the real one"
 NOT_FINITE: Final = "the value contains infinity or NaN, which JSON cannot represent: use None"
 UNCHECKED: Final = object()
 """The result of `check` for a model whose serializers decide what clients receive."""
@@ -88,10 +93,16 @@ def needs_pydantic(hint: Any) -> bool:
     return isinstance(hint, Delegated) or is_from_pydantic(hint) or hasattr(hint, "__pydantic_validator__")
 
 
+is_pydantic_class: Final[Callable[[Any], bool]] = lru_cache(maxsize=4096)(needs_pydantic)
+
+
 def json_type(hint: Any) -> Any:
     """Return the type that msgspec decodes for an annotation. Raises `TypeError` if pydantic does not support it."""
+    if needs_pydantic(aliased := aliased_type(hint)):
+        return json_type(aliased)
     if isinstance(hint, Delegated) or not needs_pydantic(hint):
         return Any if is_json_alias(hint) else map_arguments(hint, json_type)
+    check_pydantic()
     if _has_bytes(DeclaredType(hint)):
         raise TypeError(f"{hint}: pydantic and Quorate encode bytes differently, so put the bytes in a model")
     return Delegated(getattr(hint, "__name__", "Union"), (), {"hint": hint})
@@ -111,8 +122,50 @@ def decode(hint: Any, value: Any, mode: Mode) -> Any:
     """Convert parsed JSON to an annotation or a `Delegated` class. Raises `InvalidFields`."""
     data = json.dumps(value).encode()  # A key or a job may contain infinity, which msgspec would turn into null.
     if mode == "input" or mode == "stored":
-        return _validate(hint, data, mode)
-    return _validate(_output_type(hint, mode), data, "output")
+        decoded = _validate(hint, data, mode)
+        if mode == "input" and _SECRET_MASK.encode() in data and any(map(_is_masked, _walk(decoded))):
+            raise InvalidFields([("", _MASKED)])
+        return decoded
+    decoded = _validate(_output_type(hint, mode), data, "output")
+    for part in _walk(decoded) if mode == "output" and _has_exclusions(hint) else ():
+        if is_model(type(part)):
+            object.__setattr__(part, "__pydantic_fields_set__", _VisibleFields(part.model_fields_set))
+    return decoded
+
+
+class _VisibleFields(set[str]):
+    """The `model_fields_set` of a model that was read from output, and so lacks the values of its excluded fields.
+
+    This mark survives `model_copy` and `pickle`, and does not affect equality.
+    """
+
+
+@cache
+def _has_exclusions(hint: Any) -> bool:
+    return any(part.is_excluded for part in DeclaredType(hint).walk())
+
+
+def _walk(value: Any) -> Iterator[Any]:
+    yield value
+    for _, part, _ in UNDECLARED.parts(value):
+        yield from _walk(part)
+
+
+def _is_masked(value: Any) -> bool:
+    return derives_from(type(value), *SECRETS) and value.get_secret_value() in (_SECRET_MASK, _SECRET_MASK.encode())
+
+
+def _check_complete(model: Any) -> None:
+    """Raise `ValueError` if a model was read from output, and an excluded field has not been assigned since."""
+    for part in _walk(model) if isinstance(model.model_fields_set, _VisibleFields) else ():
+        cls: Any = type(part)
+        for name, field in DeclaredType(cls).fields.items() if part is model or not is_model(cls) else ():
+            if field.is_excluded and name not in getattr(part, "model_fields_set", ()):
+                advice = "assign the field, " if part is model else ""
+                raise ValueError(
+                    f"{cls.__name__}.{name} is excluded from what clients read, so this copy would overwrite the real "
+                    f"value: {advice}create a new {type(model).__name__}, or pass only the fields that change"
+                )
 
 
 def decode_stored(hint: Any, value: Any) -> Any:
@@ -228,9 +281,12 @@ def _output_type(hint: Any, mode: Mode) -> Any:
 def _decode_custom(model: Any, value: Any) -> Any:
     """Decode the output of a model that has serializers. Its validators run only if they are needed to reverse them."""
     data = json.dumps(value).encode()
-    if skipped_validators(model, "types") != skipped_validators(model, "output"):
+    attempts: tuple[Rules, ...] = ("types", "parsers")
+    for rules in attempts:
+        if skipped_validators(model, rules) == skipped_validators(model, "output"):
+            break
         with suppress(ValueError):
-            candidate = _validate(model, data, "types")
+            candidate = _validate(model, data, rules)
             if _agrees(json.loads(serializer(model).to_json(candidate, by_alias=True, warnings=False)), value):
                 return candidate
     return _validate(model, data, "output")
@@ -304,21 +360,43 @@ def _construct(model: Any, mode: Mode, data: Any) -> Any:
     if not isinstance(data, dict):
         raise ValueError(f"expected an object for {model.__name__}")
     values = {}
-    # Tags come first, or the wrong members of a recursive union would take exponential time to rule out.
-    for name, info in sorted(
-        model.model_fields.items(), key=lambda item: get_origin(item[1].annotation) is not Literal
-    ):
+    for name, info in _fields_with_tags_first(model):
         if (key := info.serialization_alias or name) in data:
-            values[name] = decode(info.annotation, data[key], mode)
+            item = data[key]
+            is_exact = type(item) is info.annotation or (item is None and _is_optional(info.annotation))
+            values[name] = item if is_exact else decode(info.annotation, item, mode)
         elif info.is_required() and not info.exclude and not info.exclude_if:
             raise ValueError(f"{model.__name__} is missing the field `{key}`")
         elif not info.exclude and not info.exclude_if:
-            known = {field.serialization_alias or name for name, field in model.model_fields.items()}
-            known |= {field.alias or name for name, field in model.model_computed_fields.items()}
-            check_not_renamed(key, data.keys() - known)
-    instance = model.model_construct({*values}, **values)
-    vars(instance).update(values)  # `model_post_init` has run again, and one field's alias may be another's name
-    return instance
+            check_not_renamed(key, data.keys() - _output_keys(model))
+    if mode == "check" and (unknown := data.keys() - _output_keys(model)):
+        raise ValueError(f"{model.__name__} has no field `{min(unknown)}`")
+    instance = blank_model(model)  # `model_construct` would let `model_post_init` refuse or change the values
+    instance.model_fields_set.intersection_update(values)
+    fields = vars(instance)
+    for name, info in model.__pydantic_fields__.items():
+        if name in values:
+            fields[name] = values[name]
+        elif not info.is_required():
+            fields[name] = info.get_default(call_default_factory=True, validated_data=fields)
+    return run_post_init(instance)
+
+
+@cache
+def _is_optional(hint: Any) -> bool:
+    return get_origin(hint) in (Union, UnionType) and NoneType in get_args(hint)
+
+
+@cache
+def _output_keys(model: Any) -> set[str]:
+    computed = {info.alias or name for name, info in model.model_computed_fields.items()}
+    return computed | {info.serialization_alias or name for name, info in model.model_fields.items()}
+
+
+@cache
+def _fields_with_tags_first(model: Any) -> list[tuple[str, Any]]:
+    """In another order, the wrong members of a recursive union would take exponential time to rule out."""
+    return sorted(model.model_fields.items(), key=lambda item: get_origin(item[1].annotation) is not Literal)
 
 
 # --- encoding ---------------------------------------------------------------------------------
@@ -349,7 +427,7 @@ def encode_finite(value: Any, enc_hook: Callable[[Any], Any] | None, may_have_da
 def encode_output(value: Any, with_zones: bool = True) -> msgspec.Raw:
     """Encode a value as pydantic does. This is an `enc_hook` for msgspec, and raises `TypeError` for other values."""
     cls: Any = type(value)
-    if not needs_pydantic(cls):
+    if not is_pydantic_class(cls):
         raise TypeError(f"a {cls.__name__} cannot be encoded as JSON")
     return msgspec.Raw((serializer(cls) if with_zones else adapter(cls).serializer).to_json(value, by_alias=True))
 
@@ -414,11 +492,13 @@ def _as_input(value: Any, is_argument: bool) -> Any:
     """Replace the models in a value with dicts of all their fields, and the secrets with their contents."""
     convert = partial(_as_input, is_argument=is_argument)
     if is_model(type(value)):
+        if is_argument:
+            _check_complete(value)
         return convert(value.root) if value.__pydantic_root_model__ else _input_fields(value, is_argument)
     if derives_from(type(value), *SECRETS):
-        if (secret := value.get_secret_value()) in (_SECRET_MASK, _SECRET_MASK.encode()):
-            raise ValueError("a secret that was read from an object is masked, and would overwrite the real one")
-        return convert(secret)
+        if _is_masked(value):
+            raise ValueError(_MASKED)
+        return convert(value.get_secret_value())
     if isinstance(value, Mapping):
         return {convert(key) if is_zoned(key) else key: convert(item) for key, item in value.items()}
     if isinstance(value, set | frozenset):

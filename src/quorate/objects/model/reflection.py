@@ -26,9 +26,16 @@ from uuid import UUID
 import msgspec
 
 from quorate.common.serialization.codec import AttributesCodec
-from quorate.common.serialization.constraints import Constraints, msgspec_constraints
+from quorate.common.serialization.constraints import Constraints, check_enforceable, msgspec_constraints
 from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, has_subclasses
-from quorate.common.serialization.models import annotate, derives_from, is_json_alias, is_model, stored_type
+from quorate.common.serialization.models import (
+    aliased_type,
+    annotate,
+    derives_from,
+    is_json_alias,
+    is_model,
+    stored_type,
+)
 from quorate.common.serialization.object_codecs import ObjectCodecBuilder
 from quorate.common.serialization.plain_values import PlainState
 from quorate.common.serialization.schema import resolve_hints
@@ -305,6 +312,8 @@ class ObjectType(Generic[O]):
 
     def _check_constraints_apply(self) -> None:
         """Raise `TypeError` if the defaults violate a constraint. pydantic's constraints exempt their defaults."""
+        for name, declared in self.field_types.items():
+            check_enforceable(declared, f"{self.cls.__name__}.{name}")
         try:
             Constraints({name: DeclaredType(self.hints[name]) for name in self.defaults}).check(self.defaults, dict)
         except SerializationError as error:
@@ -512,7 +521,7 @@ class ObjectType(Generic[O]):
 
     def to_json(self, instance: O) -> bytes:
         if (classes := self._plain_records) is not None and not any(map(has_subclasses, classes)):
-            return msgspec.json.encode(vars(instance))  # 50 times as fast for a list of dataclasses
+            return msgspec.json.encode(vars(instance))  # several times as fast for a list of dataclasses
         return msgspec.json.encode(_STATE_ENCODER.fields_to_plain(instance))
 
     @cached_property
@@ -586,6 +595,7 @@ def _parameter_type(hint: Any, parameter: inspect.Parameter, label: str) -> Any:
     if derives_from(type(parameter.default), "FieldInfo"):
         raise TypeError(f"{label}: Field() is not a default value; write `{parameter.name}: Annotated[..., Field()]`")
     decoded_type = json_type(hint)
+    check_enforceable(DeclaredType(hint), label)
     _check_json_form(hint, label)
     for part in walk_types([decoded_type], into_models=False):
         defaults = [field.default for field in dataclasses.fields(part)] if dataclasses.is_dataclass(part) else []
@@ -597,7 +607,8 @@ def _parameter_type(hint: Any, parameter: inspect.Parameter, label: str) -> Any:
             or (needs_pydantic(part) and (not isinstance(part, type) or dataclasses.is_dataclass(part)))
         ):
             raise TypeError(
-                f"{label}: pydantic cannot validate {part} inside a dataclass or Struct; make that class a BaseModel"
+                f"{label}: pydantic cannot validate {part} inside a dataclass or Struct, a TypedDict or a type alias; "
+                "make that class a BaseModel"
             )
     for outer in [part for part in DeclaredType(hint).walk() if needs_pydantic(annotate(part.hint, part.metadata))]:
         if any(map(msgspec_constraints, outer.walk())):
@@ -682,7 +693,11 @@ def walk_types(hints: Iterable[Any], into_models: bool = True) -> Iterator[Any]:
         yield hint
         stack += get_args(hint)
         origin = get_origin(hint) or hint
-        if isinstance(origin, type) and _has_fields(origin) and (into_models or not is_model(origin)):
+        if (aliased := aliased_type(origin)) is not None:
+            stack.append(aliased)
+        elif (hasattr(origin, "__required_keys__") and not into_models) or (
+            isinstance(origin, type) and _has_fields(origin) and (into_models or not is_model(origin))
+        ):
             stack += resolve_hints(origin, origin.__qualname__).values()
 
 
@@ -705,6 +720,8 @@ def _value_kinds(hint: Any) -> set[ValueKind | None]:
 def _is_plain(declared: DeclaredType) -> bool:
     cls = declared.cls
     omits_defaults = issubclass(cls, msgspec.Struct) and cls.__struct_config__.omit_defaults
+    if dataclasses.is_dataclass(cls):  # msgspec omits a default that an instance only inherits from its class
+        omits_defaults = any(field.default is not dataclasses.MISSING for field in dataclasses.fields(cls))
     return not (omits_defaults or issubclass(cls, datetime | Set) or needs_pydantic(cls))
 
 

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import enum
 import json
-from collections.abc import Callable, Mapping, Set
-from datetime import datetime, time, timedelta
+from collections.abc import Callable, Iterator, Mapping, Set
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
 from functools import lru_cache
 from math import isfinite
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from uuid import UUID
 
 import msgspec
+from msgspec import UNSET
 
 from quorate.common.serialization.constraints import check_union_member
 from quorate.common.serialization.declared_types import (
@@ -29,7 +32,7 @@ from quorate.common.serialization.zoned_times import format_zoned, is_zoned
 from quorate.crdt.datatypes import CRDT
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import ObjectBase
-from quorate.objects.model.pydantic_json import needs_pydantic
+from quorate.objects.model.pydantic_json import is_pydantic_class
 
 if TYPE_CHECKING:
     JsonValue: TypeAlias = "dict[str, JsonValue] | list[JsonValue] | str | int | float | bool | None"
@@ -48,10 +51,9 @@ Form: TypeAlias = Literal["input", "result", "state"]
 
 EXACT_TYPES: Final = frozenset({NoneType, bool, int, str})
 _JSON_TYPES: Final = frozenset({*EXACT_TYPES, float, list, dict})
+_VERBATIM_TYPES: Final = (NoneType, Decimal, UUID, timedelta, enum.Enum)
+"""msgspec encodes every value of these classes exactly."""
 _ARRAY_TYPES: Final = (list, tuple, set, frozenset)
-
-
-_is_pydantic_class: Final[Callable[[Any], bool]] = lru_cache(maxsize=4096)(needs_pydantic)
 
 
 class JsonEncoder:
@@ -73,22 +75,26 @@ class JsonEncoder:
         cls: Any = type(value)
         if declared.has_hidden_parts:
             self._check_stays_hidden(value, declared)
-        if cls in EXACT_TYPES:
+        if cls in EXACT_TYPES or value is UNSET:
             return value
         declared = declared.resolve(value)
         if isinstance(value, CRDT):
             return self._to_plain(value.to_plain(), UNDECLARED)
         _check_scalar(value, declared)
-        if is_record(cls) or _is_pydantic_class(cls):
-            return self._record_to_plain(value, declared)
+        if is_record(cls) or is_pydantic_class(cls):
+            return self._records_to_plain([value], declared)[0]
         if isinstance(value, dict):
-            return {
-                format_zoned(key) if is_zoned(key) else key: self._to_plain(item, declared.value_type(key))
-                for key, item in value.items()
-            }
+            keys = [format_zoned(key) if is_zoned(key) else key for key in value]
+            if declared.fields:
+                items = [self._to_plain(item, declared.value_type(key)) for key, item in value.items()]
+            else:
+                items = self._column_to_plain([*value.values()], declared.value_type(None))
+            return dict(zip(keys, items, strict=True))
         if isinstance(value, _ARRAY_TYPES) and not isinstance(value, enum.Enum):
-            is_exact = not declared.has_hidden_parts and EXACT_TYPES.issuperset(map(type, value))
-            items = value if is_exact else [*map(self._to_plain, value, declared.item_types())]
+            if issubclass(declared.cls, tuple):
+                items = [*map(self._to_plain, value, declared.item_types())]
+            else:
+                items = self._column_to_plain([*value], next(iter(declared.item_types())))
             return sorted_items(items, msgspec.json.encode) if isinstance(value, set | frozenset) else items
         if isinstance(value, ObjectBase):
             if issubclass(declared.cls, ObjectBase) and cls is not declared.cls:
@@ -100,26 +106,45 @@ class JsonEncoder:
             raise TypeError(pydantic_json.NOT_FINITE)
         return format_zoned(value) if is_zoned(value) else value
 
-    def _record_to_plain(self, value: Any, declared: DeclaredType) -> Any:
-        cls: Any = type(value)
-        is_subclass = declared.is_subclass_instance(value)
+    def _column_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
+        """Convert values of one declared type. Deciding once for all of them is several times as fast."""
+        classes: set[Any] = {*map(type, values)}
+        if classes <= EXACT_TYPES and not declared.has_hidden_parts:
+            return values
+        if classes == {declared.cls} and declared.is_record:
+            return self._records_to_plain(values, declared)
+        if classes <= {declared.cls, *(arg.cls for arg in declared.args if declared.is_union)} and (
+            all(cls is date or issubclass(cls, _VERBATIM_TYPES) for cls in classes)
+            or (classes == {float} and all(map(isfinite, values)))
+            or (classes <= {datetime, NoneType} and all(not each or each.tzinfo in (UTC, None) for each in values))
+        ):
+            return values
+        return [self._to_plain(value, declared) for value in values]
+
+    def _records_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
+        """Convert one or more records of the same class, field by field."""
+        cls: Any = type(values[0])
+        is_subclass = declared.is_subclass_instance(values[0])
         if is_subclass and self._form != "state":
             raise changed_class_error(cls, declared.cls)
         plain: dict[str, Any] = {CLASS_MEMBER: cls.__qualname__} if is_subclass else {}
-        if _is_pydantic_class(cls):
-            encoded = self._encode_pydantic(value)
-            return plain | json.loads(bytes(encoded)) if is_subclass else encoded
+        if is_pydantic_class(cls):
+            encoded = [*map(self._encode_pydantic, values)]
+            return [plain | json.loads(bytes(each)) for each in encoded] if is_subclass else encoded
         config = getattr(cls, "__struct_config__", None)
         if config is not None and config.tag is not None:
             plain[config.tag_field] = config.tag
-        names = encoded_names(cls)
+        names, is_array = encoded_names(cls), config is not None and config.array_like
+        rows = [plain.copy() for _ in values]
         # `omit_defaults` does not apply, because the receiver's release may have other defaults.
-        for name, part, part_type in declared.parts(value):
+        for name, part_type in declared.fields_for(cls).items():
             if part_type.is_excluded and self._form != "input":
                 raise TypeError(f"{cls.__name__}.{name}: Field(exclude=...) hides a value only in a pydantic BaseModel")
-            if part is not msgspec.UNSET or (config is not None and config.array_like):
-                plain[names.get(name, name)] = self._to_plain(part, part_type)
-        return [*plain.values()] if config is not None and config.array_like else plain
+            key, column = names.get(name, name), [getattr(value, name, UNSET) for value in values]
+            for row, part in zip(rows, self._column_to_plain(column, part_type), strict=True):
+                if part is not UNSET or is_array:
+                    row[key] = part
+        return [[*row.values()] for row in rows] if is_array else rows
 
     def _encode_pydantic(self, value: Any) -> msgspec.Raw:
         if self._form == "state":  # It was checked when it was stored.
@@ -140,14 +165,16 @@ class JsonEncoder:
         for _, part, part_type in declared.parts(value):
             if part_type.has_hidden_parts and not part_type.is_excluded:
                 self._check_stays_hidden(part, part_type)
-            if type(part) not in EXACT_TYPES and (self._form == "input" or not part_type.is_excluded):
+            is_exact = type(part) in EXACT_TYPES and not (part_type.is_union and type(part) is str)
+            if not is_exact and (self._form == "input" or not part_type.is_excluded):
                 resolved = part_type.resolve(part)
                 if resolved.is_subclass_instance(part):
                     raise changed_class_error(type(part), resolved.cls)
                 _check_scalar(part, resolved)
                 if part_type.is_union and self._form == "result":
                     check_union_member(part_type, part)
-                self._check_parts(part, resolved)
+                if not isinstance(part, _VERBATIM_TYPES):
+                    self._check_parts(part, resolved)
 
 
 def _check_scalar(value: Any, declared: DeclaredType) -> None:
@@ -179,13 +206,9 @@ def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
         for name, part, declared in UNDECLARED.parts(sent):
             if not declared.is_excluded and (not is_model(cls) or name in received.model_fields_set):
                 check_unchanged(part, getattr(received, name, None), True)
-    elif isinstance(sent, dict) and isinstance(received, dict):
-        if len(received) < len(sent):
-            raise ValueError("a dict would lose some of its keys")
-        for (key, item), position in zip(sent.items(), received, strict=False):
-            if key not in received and isinstance(position, str) and not isinstance(key, str):
-                raise ValueError(f"a dict key of type {type(key).__name__} would arrive as a string")
-            check_unchanged(item, received[key if key in received else position], in_record)
+    elif isinstance(sent, dict) and (isinstance(received, dict) or is_record(received.__class__)):
+        for pair in _paired_members(sent, received):
+            check_unchanged(*pair, in_record)
     elif isinstance(sent, _ARRAY_TYPES) and isinstance(received, _ARRAY_TYPES):
         if in_record and len(sent) != len(received):
             raise ValueError(_CHANGED_FIELD)
@@ -200,6 +223,25 @@ def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
             raise ValueError(_CHANGED_FIELD)
     elif cls not in _JSON_TYPES and not isinstance(sent, dict | tuple):
         raise ValueError(f"a {cls.__name__} would arrive as a {type(received).__name__}: declare its type")
+
+
+def _paired_members(sent: dict[Any, Any], received: Any) -> Iterator[tuple[Any, Any]]:
+    """Pair the values of a dict with those of the dict or record that it became. Raises `ValueError` if one is lost."""
+    cls: Any = type(received)
+    if isinstance(received, dict):
+        if len(received) < len(sent):
+            raise ValueError("a dict would lose some of its keys")
+        for (key, item), position in zip(sent.items(), received, strict=False):
+            if key not in received and not isinstance(key, str):
+                raise ValueError(f"a dict key of type {type(key).__name__} would arrive as a {type(position).__name__}")
+            yield item, received[key if key in received else position]
+    elif not is_pydantic_class(cls):  # `pydantic_json` knows the aliases of those
+        fields = {encoded_names(cls).get(name, name): part for name, part, _ in UNDECLARED.parts(received)}
+        for key, item in sent.items():
+            if key in fields:
+                yield item, fields[key]
+            elif key != getattr(getattr(cls, "__struct_config__", None), "tag_field", None):
+                raise ValueError(f"{cls.__name__} has no field `{key}`")
 
 
 _CHANGED_FIELD: Final = (

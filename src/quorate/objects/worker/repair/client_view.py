@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.common.serialization.declared_types import SECRETS, UNDECLARED, DeclaredType, generic_origin, is_record
-from quorate.common.serialization.models import derives_from
+from quorate.common.serialization.models import derives_from, is_model
 from quorate.common.serialization.pydantic_schemas import has_serializer
 from quorate.objects.model.json_values.decoder import OutputDecoder
 from quorate.objects.model.pydantic_json import encode_output, json_type
@@ -108,6 +108,8 @@ def _merge_record(new: Any, old: Any, path: str) -> Any:
     if _has_serializers(cls):
         raise _hidden_error(path, "has custom serializers, which may hide values")
     merged = copy.copy(new)
+    if is_model(cls):  # It gets its excluded values below, so it must lose the mark of a client's copy.
+        object.__setattr__(merged, "__pydantic_fields_set__", {*new.model_fields_set})
     for name, declared in DeclaredType(cls).fields.items():
         if not _is_excluded(new, name, declared):
             value = _merge(getattr(new, name), getattr(old, name, _ABSENT), f"{path}.{name}")
