@@ -316,7 +316,7 @@ class Invoice(quorate.Object):
 def test_invalid_argument_of_a_task_fails_the_call_that_schedules_it() -> None:
     with quorate.Server(objects=[Invoice]) as server, quorate.Objects(server.objects) as client:
         for mistake in "day", "count":
-            with pytest.raises(quorate.CallFailed):
+            with pytest.raises(quorate.CallFailed, match="remind has invalid arguments"):
                 client.call(Invoice.plan, "a", mistake)
         client.call(Invoice.plan, "a", "")
         assert client.get(Invoice, "a").reminders == 1
@@ -444,3 +444,20 @@ def test_one_time_zone_among_many_records_is_kept() -> None:
     line: Any = make_dataclass("Line", [("at", datetime | None)])
     lines = [line(NOON.astimezone(UTC)), line(None), line(NOON)]
     assert repr(read(list[line], lines)) == repr(lines)
+
+
+@pydantic.dataclasses.dataclass
+class Refund:
+    currency: str = Field("USD", alias="currencyCode")
+
+
+class NamedPayment(Payment, populate_by_name=True): ...
+
+
+def test_name_in_place_of_an_alias_is_refused_unless_the_model_allows_it() -> None:
+    data = b'{"value":{"currency":"JPY"}}'
+    assert echo(NamedPayment).decode_arguments(data)[0][0].currency == "JPY"
+    assert vars(echo(Payment).decode_arguments(b'{"value":{}}')[0][0]) == {"currency": "USD"}
+    for hint in Payment, Refund:
+        with pytest.raises(msgspec.ValidationError, match=r"value\.currency"):
+            echo(hint).decode_arguments(data)

@@ -130,11 +130,29 @@ def _forbid_unknown_fields(node: _Node) -> _Node:
     node["config"] = {**node.get("config", {}), "extra_fields_behavior": "forbid"}
     aliases = [info.validation_alias or name for name, info in getattr(cls, "__pydantic_fields__", {}).items()]
     paths = [getattr(choice, "path", [choice]) for alias in aliases for choice in getattr(alias, "choices", [alias])]
+    if node["type"] == "model" and not node.get("root_model") and not node["config"].get("validate_by_name"):
+        _forbid_names(node, cls.__pydantic_fields__.keys() - {path[0] for path in paths})
     if any(len(path) > 1 for path in paths):
         node["schema"] = core_schema.no_info_before_validator_function(
             partial(_check_alias_paths, paths), node["schema"]
         )
     return node
+
+
+def _forbid_names(node: _Node, names: set[str]) -> None:
+    """Refuse the members that have a field's name in place of its alias, which pydantic 2.13 and 2.14.0 would drop."""
+    from pydantic_core import PydanticKnownError, PydanticOmit, core_schema
+
+    def refuse(value: Any) -> None:
+        raise PydanticOmit() if value is ... else PydanticKnownError("extra_forbidden")
+
+    while "schema" in node:  # Model validators wrap the fields.
+        node = node["schema"]
+    absent = core_schema.with_default_schema(
+        core_schema.no_info_plain_validator_function(refuse), default=..., validate_default=True
+    )
+    for name in sorted(names):
+        node["fields"][f"${name}"] = core_schema.model_field(absent, validation_alias=name)
 
 
 def _check_alias_paths(paths: list[list[Any]], value: Any) -> Any:

@@ -125,6 +125,14 @@ def encode_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> by
         raise InvalidCommand(f"{function.__qualname__}: {error}") from error
 
 
+def check_task_arguments(function: Callable[..., Any], body: bytes) -> None:
+    """Raise `UnsupportedOperation` for invalid arguments, with which a task could only become a dead letter."""
+    try:
+        _cached_remote_function(function, function.__name__).decode_arguments(body)
+    except msgspec.DecodeError as error:  # Its message may contain values, which callers must not see.
+        raise UnsupportedOperation(f"the task for {function.__qualname__} has invalid arguments") from error
+
+
 def bind_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
     """Return a caller's arguments by parameter name, without `self` or the `Transaction`. Raises `TypeError`."""
     if not kwargs and (names := _positional_names(function, len(args))) is not None:
@@ -345,11 +353,6 @@ class TaskBuilder:
             )
         for text in (url, self._name, *(part for header in headers for part in header)):
             text.encode()  # raise on invalid Unicode here, so that the traceback points to the user's code
-        if function is not None:
-            try:  # Otherwise, the change would commit, and its task could only become a dead letter.
-                _cached_remote_function(function, function.__name__).decode_arguments(body)
-            except msgspec.DecodeError as error:
-                raise InvalidCommand(f"{function.__qualname__}: {error}") from error
         spec = TaskSpec(
             0, url, body, headers, self._name, is_timer=self._is_timer, cron=self._cron, timezone=self._timezone
         )

@@ -47,6 +47,7 @@ from quorate.objects.model.base import (
     UnsupportedOperation,
     take_pending_tasks,
 )
+from quorate.objects.model.deferred_calls import check_task_arguments
 from quorate.objects.model.errors import (
     SEE_LOG,
     invalid_arguments,
@@ -542,6 +543,8 @@ class UserCodeExecutor:
                     )
             elif task.function is not None and spec.url:
                 self._check_served(getattr(task.function, OWNER_ATTR, task.function))
+            if task.function is not None:
+                check_task_arguments(task.function, spec.body)
             specs.append(self._history.mark_task(msgspec.structs.replace(spec, due_ms=due_ms)))
         return tuple(specs)
 

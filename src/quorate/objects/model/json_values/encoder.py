@@ -27,6 +27,7 @@ from quorate.common.serialization.declared_types import (
 )
 from quorate.common.serialization.models import derives_from, is_model
 from quorate.common.serialization.object_codecs import check_json_value
+from quorate.common.serialization.pydantic_schemas import check_pydantic
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import format_zoned, is_zoned
 from quorate.crdt.datatypes import CRDT
@@ -149,6 +150,7 @@ class JsonEncoder:
     def _encode_pydantic(self, value: Any) -> msgspec.Raw:
         if self._form == "state":  # It was checked when it was stored.
             return pydantic_json.encode_output(value)
+        check_pydantic()
         self._check_parts(value, UNDECLARED)
         encode = pydantic_json.encode_input if self._form == "input" else pydantic_json.encode_result
         return msgspec.Raw(pydantic_json.encode_finite(encode(value), None, may_have_dataclasses=False))
