@@ -20,9 +20,10 @@ from tests.support.fixtures.process_cluster import MakeCluster
 pytestmark = pytest.mark.processes
 
 FIRST = """
-import os, quorate, quorate.crdt
+import decimal, os, quorate, quorate.crdt
 class Vault(quorate.Object, allow_read=False):
     gold: int = 0
+    rate: decimal.Decimal = decimal.Decimal(0)
 class Likes(quorate.EventualObject):
     names: quorate.crdt.Set[str]
     def add(self) -> None: self.names.add("ann")
@@ -91,6 +92,11 @@ def test_operator_imports_edits_and_repairs_a_migration(
     shown = run("object show Vault 1")
     run("object edit Vault 1 --file -", 0, shown.replace('"gold": 0', '"gold": 1'))
     assert "expected revision" in run("object edit Vault 1 --file -", 1, shown)
+    digits = "1.123456789012345678"
+    run(f"object edit Vault 1 --set rate={digits}")
+    run("import -", 0, line("Vault", 2, rate="@").replace('"@"', digits))
+    assert all(digits in run(f"object show Vault {key}") for key in (1, 2))
+    run("object delete Vault 2")
     request_json(f"{url}/likes/1/add", {})
     assert "ann" in run("object show Likes 1")
     for name in ("Vault", "Likes"):

@@ -43,10 +43,20 @@ class ObjectRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     @staticmethod
     def from_line(data: bytes) -> ObjectRecord:
         """Parse the result of `to_line`. Raises `msgspec.DecodeError`."""
-        members = msgspec.json.decode(data, type=dict[str, Any])
+        members = decode_exactly(data, dict[str, Any])
         if not isinstance(name := members.pop("class", None), str):
             raise msgspec.ValidationError("Object missing required string `class`")
         return msgspec.convert({**members, "class_name": name}, ObjectRecord)
+
+
+def decode_exactly(data: bytes | str, hint: Any = Any) -> Any:
+    """Decode JSON. An untyped number that a float would change stays `msgspec.Raw`, because it may be a `Decimal`."""
+
+    def parse(text: str) -> object:
+        number = msgspec.json.decode(text, type=float)
+        return number if msgspec.json.encode(number).decode() == text else msgspec.Raw(text)
+
+    return msgspec.json.Decoder(hint, float_hook=parse).decode(data)
 
 
 def state_checksum(state: object) -> str:

@@ -93,7 +93,7 @@ _JSON: Final = st.recursive(
 _FEATURES: Final = {
     "dataclass": ("frozen", "subclass", "transform"),
     "struct": ("frozen", "subclass", "transform", "alias", "union", "omit_defaults", "array_like"),
-    "model": ("frozen", "subclass", "transform", "alias", "union", "exclude", "extra", "serializer"),
+    "model": ("frozen", "subclass", "transform", "alias", "union", "exclude", "extra", "serializer", "unset"),
     "pydantic_dataclass": ("frozen", "alias"),
 }
 
@@ -114,6 +114,8 @@ def record(kind: str, inner: Case, *features: str) -> Case:
         lines.append("pin: str = Field('', exclude=True)")
         arguments, members = f"pin={HIDDEN!r}, {arguments}", {**members, "pin": HIDDEN}
     lines.append("if RELEASE > 1: added: str = 'USD'")
+    if "unset" in features:
+        lines += ["tags: list[int] = Field(default_factory=lambda: [1])", "level: int = DEFAULT"]
     if "serializer" in features:
         lines.append("write = field_serializer('count')(lambda self, count: str(count))")
     if "transform" in features and kind == "model":

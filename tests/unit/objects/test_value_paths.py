@@ -146,9 +146,13 @@ class Journey:
     def check(self, path: str, receive: Callable[[], Any], omitted: tuple[str, ...] = (), sender: Any = None) -> None:
         """Check that a value arrives equal. A path with its own `sender` may always refuse the value."""
         with self.refusable(path, sender is not None):
-            sent, received = describe((sender or self.old).value(), omitted), describe(receive(), omitted)
+            sent, received = describe((sender or self.old).value(), omitted), describe(value := receive(), omitted)
             if received != sent:
                 self.failures.append((f"{path} changes the value", f"{sent} became {received}"))
+            # Output and state have every field, so only arguments tell which ones were set.
+            assigned = {"tags", "level"} & getattr(value, "model_fields_set", set())
+            if assigned and not omitted and "state" not in path:
+                self.failures.append((f"{path} sets a field", repr(assigned)))
 
     def check_hidden(self, path: str, text: str) -> None:
         if HIDDEN in text:
@@ -292,6 +296,7 @@ def failures_of(case: Case) -> list[tuple[str, str]]:
 @example(record("model", Case("list[int] | set[int]", "{1}", may_be_refused=True)))
 @example(record("pydantic_dataclass", record("dataclass", SECRET), "alias"))
 @example(record("model", SECRET, "serializer", "transform"))
+@example(record("model", REPEATED_HOUR, "unset", "union"))
 @example(record("struct", constrained("Meta"), "omit_defaults"))
 @example(record("dataclass", record("model", REPEATED_HOUR)))
 @example(record("dataclass", Case("int", "1", 1), "subclass", "transform"))

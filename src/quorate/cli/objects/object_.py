@@ -18,7 +18,14 @@ from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.endpoints import endpoint_option
 from quorate.cli.common.errors import CliError
 from quorate.cli.objects.session import RepairSession, parse_record, printable, unknown_outcome
-from quorate.objects.repair_messages import DeleteRequest, ObjectRecord, ShowRequest, WriteRequest, WriteResponse
+from quorate.objects.repair_messages import (
+    DeleteRequest,
+    ObjectRecord,
+    ShowRequest,
+    WriteRequest,
+    WriteResponse,
+    decode_exactly,
+)
 
 EPILOG = """\b
 Examples:
@@ -143,7 +150,7 @@ def _parse(data: bytes, class_name: str, key: str) -> ObjectRecord:
 def _parse_assignment(text: str) -> tuple[str, object]:
     name, _, value = text.partition("=")
     try:
-        return name, msgspec.json.decode(value)
+        return name, decode_exactly(value)
     except msgspec.DecodeError as error:
         advice = f"""expected FIELD=JSON; a string needs quotes, as in '{name}="{value}"'"""
         raise click.BadParameter(advice, param_hint="--set") from error

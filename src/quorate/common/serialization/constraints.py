@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterator, Mapping
-from functools import cache, partial, reduce
+from functools import cache, partial, reduce, wraps
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
@@ -206,6 +206,12 @@ def _build_checks(declared: DeclaredType, config: _Config) -> Iterator[Callable[
         import pydantic
 
         settings: Any = dict(config or ())
+        constraints = [
+            pydantic.AfterValidator(_refusing_changes(item.func))
+            if derives_from(type(item), "AfterValidator")
+            else item
+            for item in constraints
+        ]
         yield pydantic.TypeAdapter(
             annotate(_outer_type(declared), constraints), config=settings
         ).validator.validate_python
@@ -215,6 +221,16 @@ def _build_checks(declared: DeclaredType, config: _Config) -> Iterator[Callable[
         yield partial(_check_class, declared)
     if _is_pydantic_union(declared, config):
         yield partial(check_union_member, declared)
+
+
+def _refusing_changes(function: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(function)  # pydantic reads the signature.
+    def check(value: Any, *info: Any) -> Any:
+        if function(value, *info) != value:
+            raise ValueError("its AfterValidator would change the value: convert it first")
+        return value
+
+    return check
 
 
 def _outer_type(declared: DeclaredType) -> Any:

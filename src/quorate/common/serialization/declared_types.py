@@ -114,12 +114,12 @@ class DeclaredType:
             return False
         return generic_origin(type(value)) is not self.cls
 
-    def walk(self, *, into_subclasses: bool = False) -> Iterator[DeclaredType]:
+    def walk(self, *, into_subclasses: bool = False, into_models: bool = True) -> Iterator[DeclaredType]:
         """Yield this type and all types that it contains."""
         stack, expanded = [self], []
         while stack:
             yield (declared := stack.pop())
-            if declared.hint not in expanded:
+            if declared.hint not in expanded and (into_models or not hasattr(declared.cls, "__pydantic_validator__")):
                 expanded.append(declared.hint)
                 stack += [*declared.args, *declared.fields.values()]
                 if into_subclasses and declared.is_record:

@@ -17,11 +17,15 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.serialization.models import DEFAULTED_MEMBER
+
 UNION: Final = "|"
 LITERAL: Final = "Literal"
 ROOT: Final = ""
 """The name of a layout's outermost record."""
 
+_ARRAY_NAMES: Final = ("list", "tuple", "set", "deque", "sequence", "collection", "iterable")
+_MAP_NAMES: Final = ("dict", "mapping", "counter")
 _LOWER_BOUNDS: Final = ("gt", "ge", "min_length", "str_min_length")
 _UPPER_BOUNDS: Final = ("lt", "le", "max_length", "str_max_length", "max_digits", "decimal_places")
 
@@ -157,7 +161,7 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
     def _may_hold(self, member: Type, value: dict[Any, Any] | list[Any]) -> bool:
         record = self.records.get(member.name)
         if record is None:
-            return isinstance(value, dict) == member.name.lower().endswith(("dict", "mapping", "counter"))
+            return isinstance(value, dict) == member.name.lower().endswith(_MAP_NAMES)
         if record.members or record.is_array != isinstance(value, list):
             return False
         if isinstance(value, list):
@@ -168,6 +172,7 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
         return all(
             key in types and (types[key].name != LITERAL or Type(repr(item)) in types[key].args)
             for key, item in value.items()
+            if key != DEFAULTED_MEMBER
         )
 
 
@@ -321,7 +326,9 @@ class Comparison:
     def _may_capture(self, rival: Type, member: Type) -> bool:
         """Return whether a class that comes first in the new union could take the values of an old member."""
         old, new = self._old.records.get(member.name), self._new.records.get(rival.name)
-        if old is None or new is None or old.members or new.members or old.tag != new.tag:
+        if old is None or new is None or old.members or new.members:
+            return not self._plain_types(member, old).isdisjoint(self._plain_types(rival, new))
+        if old.tag != new.tag:
             return False
         types = {field.key: field.type for field in old.fields.values()}
 
@@ -332,6 +339,17 @@ class Comparison:
             return not stored.name == LITERAL == field.type.name or not {*stored.args}.isdisjoint(field.type.args)
 
         return not self._is_json or all(map(accepts, new.fields.values()))
+
+    def _plain_types(self, type_: Type, record: Record | None) -> set[type]:
+        """Return the classes of a type's encoded values, if another type could give them a different meaning."""
+        name = type_.name.lower()
+        if record is not None:
+            return {type(json.loads(value)) for value in record.members.values()} or {list if record.is_array else dict}
+        if name in ("none", "bool", "literal") or (name == "bytes" and not self._is_json):
+            return set()
+        if name in ("int", "float"):
+            return {int} if name == "int" else {float}
+        return {dict if name.endswith(_MAP_NAMES) else list if name.endswith(_ARRAY_NAMES) else str}
 
 
 def _wider_name(type_: Type) -> str:

@@ -10,13 +10,16 @@ from __future__ import annotations
 import dataclasses
 import enum
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import date, datetime
 from functools import partial, reduce
 from types import MappingProxyType, UnionType
 from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
 
 _PACKAGES: Final = frozenset({"pydantic", "pydantic_core", "annotated_types"})
+
+DEFAULTED_MEMBER: Final = "$defaulted"
+"""In the JSON of a model argument, the space-separated names of the fields that have a value but were never set."""
 
 _STORED_AS: Final[Mapping[str, type]] = MappingProxyType(
     {
@@ -130,6 +133,11 @@ def input_path(model: Any, name: str) -> list[str | int]:
     return [*getattr(alias, "path", [alias])]
 
 
+def add_defaulted(members: dict[str, Any], name: str) -> None:
+    """Record in the JSON object of a model that a field was never set."""
+    members[DEFAULTED_MEMBER] = " ".join([*members.get(DEFAULTED_MEMBER, "").split(), name])
+
+
 def dataclass_fields(cls: Any) -> list[Any]:
     """Return the fields of a dataclass. A default that is pydantic's `Field(...)` is replaced by the one it holds."""
     return [
@@ -167,10 +175,10 @@ def check_storable(model: Any) -> None:
         )
 
 
-def blank_model(model: Any) -> Any:
+def blank_model(model: Any, unset: Collection[str] = ()) -> Any:
     """Return an instance without field values. None of the model's code runs."""
     instance = object.__new__(model)
-    object.__setattr__(instance, "__pydantic_fields_set__", {*model.__pydantic_fields__})
+    object.__setattr__(instance, "__pydantic_fields_set__", model.__pydantic_fields__.keys() - unset)
     if not model.__pydantic_root_model__:
         object.__setattr__(instance, "__pydantic_extra__", None)
         object.__setattr__(instance, "__pydantic_private__", None)

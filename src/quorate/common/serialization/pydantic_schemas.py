@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import copy
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
 from typing import Any, Final, Literal, cast, get_args
 
-from quorate.common.serialization.declared_types import DeclaredType
-from quorate.common.serialization.models import Delegated, annotate, derives_from, is_model
+from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, is_record
+from quorate.common.serialization.models import DEFAULTED_MEMBER, Delegated, annotate, derives_from, is_model
 from quorate.common.serialization.schema import CONSTRAINT_NAMES
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import format_zoned, is_zoned, parse_zoned
@@ -82,7 +82,7 @@ def adapter(hint: Any) -> Any:
 
 
 @cache
-def validator(hint: Any, rules: Rules, has_zones: bool) -> Any:
+def validator(hint: Any, rules: Rules, has_zones: bool, has_defaulted: bool = False) -> Any:
     """Return the `SchemaValidator` for the JSON of an annotation or a `Delegated` class."""
     from pydantic_core import SchemaValidator
 
@@ -91,6 +91,8 @@ def validator(hint: Any, rules: Rules, has_zones: bool) -> Any:
         schema = _edit(schema, _forbid_unknown_fields)
     elif rules != "stored":
         schema = _edit(schema, partial(_accept_output, skipped_validators(hint, rules)))
+    if has_defaulted:
+        schema = _edit(schema, _read_defaulted)
     if has_zones:
         schema = _edit(schema, _read_zones)
     return SchemaValidator(schema, _use_prebuilt=False)  # The prebuilt validators are those of the unedited classes.
@@ -266,6 +268,51 @@ def _accept_output(skipped: list[Any], node: _Node) -> _Node:
     if "config" in node:
         node["config"] = {name: value for name, value in node["config"].items() if not name.startswith("str_")}
     return {key: item for key, item in node.items() if key not in _CONSTRAINT_KEYS}
+
+
+def _read_defaulted(node: _Node) -> _Node:
+    """Let a model accept `DEFAULTED_MEMBER`, and remove the fields that it names from `model_fields_set`."""
+    from pydantic_core import core_schema
+
+    def unset(result: Any) -> Any:
+        fields, _, assigned = result
+        assigned.difference_update([DEFAULTED_MEMBER, *fields.pop(DEFAULTED_MEMBER).split()])
+        return result
+
+    def strip(plain: Any) -> Any:
+        if isinstance(plain, dict):
+            return {key: strip(item) for key, item in plain.items() if key != DEFAULTED_MEMBER}
+        return [*map(strip, plain)] if isinstance(plain, list) else plain
+
+    def construct(plain: Any, validate: Callable[[Any], Any]) -> Any:
+        for model, members in paired_models(instance := validate(strip(plain)), plain):
+            model.model_fields_set.difference_update(str(members.get(DEFAULTED_MEMBER, "")).split())
+        return instance
+
+    if node.get("custom_init"):  # `__init__` calls the unedited validator.
+        return {**core_schema.no_info_wrap_validator_function(construct, node, ref=node.pop("ref", None))}
+    if node["type"] != "model-fields":
+        return node
+    names = core_schema.no_info_plain_validator_function(str)  # The model's settings for strings must not apply.
+    node["fields"][DEFAULTED_MEMBER] = core_schema.model_field(core_schema.with_default_schema(names, default=""))
+    return {**core_schema.no_info_after_validator_function(unset, node)}
+
+
+def paired_models(value: Any, plain: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """Yield the models in a value, innermost first, each with its object in the value's parsed JSON."""
+    cls: Any = type(value)
+    if getattr(cls, "__pydantic_root_model__", False):
+        yield from paired_models(value.root, plain)
+    elif isinstance(plain, dict | list) and not isinstance(value, set | frozenset):
+        items = dict(enumerate(plain.values() if isinstance(plain, dict) else plain))
+        for position, (name, part, _) in enumerate(UNDECLARED.parts(value)):
+            item = items.get(position)
+            if isinstance(plain, dict) and (is_record(cls) or name in plain):
+                info = getattr(cls, "__pydantic_fields__", {}).get(name)
+                item = plain.get((info and info.serialization_alias) or name)
+            yield from paired_models(part, item)
+        if is_model(cls) and isinstance(plain, dict):
+            yield value, plain
 
 
 def _read_zones(node: _Node) -> _Node:

@@ -206,6 +206,10 @@ class CodecBuilder:
             return type_codecs.WrapperCodec(
                 declared_type, plain_type, methodcaller("get_secret_value"), self._subclass_codec
             )
+        if derives_from(declared_type, "Secret"):
+            raise TypeError(
+                "pydantic.Secret cannot be stored; use SecretStr, SecretBytes, or Field(exclude=True) in a model"
+            )
         if derives_from(declared_type, "AnyUrl"):
             return type_codecs.WrapperCodec(declared_type, str, str, self._subclass_codec)
         raise TypeError(f"{declared_type.__qualname__} cannot be serialized; use a dataclass")

@@ -233,6 +233,9 @@ class RecordCodec(TypeCodec):
             elif field.default not in (dataclasses.MISSING, msgspec.NODEFAULT):
                 self._defaults[field.name] = partial(lambda value: value, field.default)
         self._fields = FieldCodecs(codecs, encoded_names, additions, annotation)
+        if self._fields.omitted and is_model(self._record_type):
+            # A task that carries the model can then keep to the earlier layout too.
+            self._new_instance = partial(blank_model, self._record_type, tuple(self._fields.omitted))
         self._is_added = additions is not None and annotation in additions.classes
         if (
             self._is_added

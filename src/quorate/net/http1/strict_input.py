@@ -6,7 +6,7 @@ this module, because they follow the rules of the systems that they emulate.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl
 
@@ -47,12 +47,12 @@ def _describe_route(request: Request, accepted: Sequence[str]) -> str:
     return f"{request.method} {request.path[:200]} takes {parameters}"
 
 
-def read_json_object(request: Request) -> dict[str, Any] | None:
+def read_json_object(request: Request, decode: Callable[[bytes], Any] = msgspec.json.decode) -> dict[str, Any] | None:
     """Return the JSON object in the body, or None if the body is empty."""
     if not request.body.strip():
         return None
     try:
-        content = msgspec.json.decode(request.body)
+        content = decode(request.body)
         reject_repeated_members(request.body)
     except msgspec.ValidationError as error:
         raise BadRequestError(str(error)) from error

@@ -49,7 +49,7 @@ from quorate.node.admin.status_stream import MAX_SUBSCRIBERS
 from quorate.node.monitoring.metrics import CONTENT_TYPE
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer, Caller, Permission
-from quorate.objects.repair_messages import MAX_WRITE_BYTES
+from quorate.objects.repair_messages import MAX_WRITE_BYTES, decode_exactly
 
 HTTP_OPTIONS: Final = HttpOptions(
     max_connections=MAX_SUBSCRIBERS + 64,
@@ -197,7 +197,8 @@ class AdminRouter:
         if handler is None:
             return self._no_route_response(path)
         query = read_query(request, QUERY_PARAMETERS.get((method, path), ()))
-        body = read_json_object(request) if method == "POST" else query or None
+        decode: Callable[[bytes], Any] = decode_exactly if request.path == "/objects/write" else msgspec.json.decode
+        body = read_json_object(request, decode) if method == "POST" else query or None
         reply = handler(body)
         if self._audit is None or not needs_operator:
             return reply

@@ -13,22 +13,25 @@ JSON does not name classes, so `_decode_union` identifies the member of a union 
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import json
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from contextlib import suppress
-from functools import cache, lru_cache, partial
+from functools import cache, cached_property, lru_cache, partial
 from math import isfinite
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from quorate.common.serialization.declared_types import SECRETS, UNDECLARED, DeclaredType
 from quorate.common.serialization.json_members import assign_defaults
 from quorate.common.serialization.models import (
+    DEFAULTED_MEMBER,
     Delegated,
+    add_defaulted,
     aliased_type,
     annotate,
     blank_model,
@@ -45,6 +48,7 @@ from quorate.common.serialization.pydantic_schemas import (
     adapter,
     check_pydantic,
     has_serializer,
+    paired_models,
     run_post_init,
     serializer,
     skipped_validators,
@@ -129,7 +133,9 @@ def decode(hint: Any, value: Any, mode: Mode) -> Any:
     decoded = _validate(_output_type(hint, mode), data, "output")
     for part in _walk(decoded) if mode == "output" and _has_exclusions(hint) else ():
         if is_model(type(part)):
-            object.__setattr__(part, "__pydantic_fields_set__", _VisibleFields(part.model_fields_set))
+            _mark_as_copy(part)
+    for model, members in paired_models(decoded, value) if mode == "output" and _has_computed_fields(hint) else ():
+        _keep_computed_fields(model, members)
     return decoded
 
 
@@ -138,6 +144,77 @@ class _VisibleFields(set[str]):
 
     This mark survives `model_copy` and `pickle`, and does not affect equality.
     """
+
+    computed: Mapping[str, Any]
+    """The server's values of the computed fields that the client cannot reproduce."""
+    fields: Mapping[str, Any]
+    """A copy of the fields that arrived with those values."""
+
+
+def _mark_as_copy(model: Any) -> Any:
+    if not isinstance(model.model_fields_set, _VisibleFields):
+        object.__setattr__(model, "__pydantic_fields_set__", _VisibleFields(model.model_fields_set))
+    return model.model_fields_set
+
+
+@cache
+def _has_computed_fields(hint: Any) -> bool:
+    return any(_computed_from_hidden(part.cls) for part in DeclaredType(hint).walk())
+
+
+@cache
+def _computed_from_hidden(cls: Any) -> dict[str, Any]:
+    """Return the type of each computed field of a model whose output may lack the inputs for them."""
+    from pydantic_core import PydanticUndefined
+
+    types = {}
+    if is_model(cls) and (
+        DeclaredType(cls).has_hidden_parts or cls.__private_attributes__ or _contains_custom_output(cls)
+    ):
+        for name, info in cls.model_computed_fields.items():
+            types[name] = info.return_type
+            if info.return_type is PydanticUndefined:
+                getter = getattr(info.wrapped_property, "fget", None) or info.wrapped_property.func
+                types[name] = get_type_hints(getter, None, {cls.__name__: cls})["return"]
+    return types
+
+
+def _keep_computed_fields(model: Any, members: dict[str, Any]) -> None:
+    """Give a client's copy the server's value of each computed field for which it would compute another."""
+    cls: Any = type(model)
+    for name, hint in _computed_from_hidden(cls).items():
+        info = cls.model_computed_fields[name]
+        if (key := info.alias or name) not in members:
+            continue
+        with suppress(Exception):  # The property may fail without the hidden values.
+            if json.loads(serializer(cls).to_json(model, include={name}, by_alias=True))[key] == members[key]:
+                continue
+        received = decode(hint, members[key], "output")
+        if isinstance(info.wrapped_property, cached_property):
+            vars(model)[name] = received
+        else:
+            _prefer_received(cls, name)
+            mark = _mark_as_copy(model)
+            mark.computed, mark.fields = {**getattr(mark, "computed", {}), name: received}, copy.deepcopy(vars(model))
+
+
+@cache
+def _prefer_received(cls: Any, name: str) -> None:
+    """Wrap a property, because an instance cannot override it. It is unchanged for all but a client's copies."""
+    original = cls.model_computed_fields[name].wrapped_property
+
+    def get(model: Any) -> Any:
+        mark = model.model_fields_set
+        if name in getattr(mark, "computed", ()):
+            if mark.fields.items() <= vars(model).items():
+                return mark.computed[name]
+            raise ValueError(
+                f"{cls.__name__}.{name} depends on hidden values, and this copy has changed since the server computed "
+                f"it: read it again, or create a new {cls.__name__}"
+            )
+        return original.__get__(model)
+
+    setattr(cls, name, original.getter(get))
 
 
 @cache
@@ -235,7 +312,7 @@ def _validate(hint: Any, data: bytes, rules: Rules) -> Any:
 
     try:
         # Unlike `validate_python`, this lets strict models have dates.
-        return validator(hint, rules, may_have_zones(data)).validate_json(data)
+        return validator(hint, rules, may_have_zones(data), DEFAULTED_MEMBER.encode() in data).validate_json(data)
     except pydantic.ValidationError as error:
         raise InvalidFields(
             [
@@ -479,13 +556,21 @@ def encode_input(value: Any, is_argument: bool = True) -> msgspec.Raw:
     dump = partial(
         (serializer(cls) if is_argument else adapter(cls).serializer).to_json, value, by_alias=True, round_trip=True
     )
-    for encode in (partial(pydantic_core.to_json, plain), partial(dump, exclude_unset=is_argument), dump):
+    dump_all = partial(_dump_with_defaulted, value, dump) if is_argument else dump
+    for encode in (partial(pydantic_core.to_json, plain), partial(dump, exclude_unset=is_argument), dump_all):
         try:
             if _validate(cls, data := encode(), "input" if is_argument else "stored") == value:
                 return msgspec.Raw(data)
         except ValueError as error:
             problem = str(error) if encode.func is pydantic_core.to_json else problem
     raise ValueError(f"the {cls.__name__} cannot be sent: {problem}")
+
+
+def _dump_with_defaulted(value: Any, dump: Callable[[], bytes]) -> bytes:
+    for model, members in paired_models(value, plain := json.loads(dump())):
+        if unset := type(model).model_fields.keys() - model.model_fields_set:
+            members[DEFAULTED_MEMBER] = " ".join(sorted(unset))
+    return json.dumps(plain).encode()
 
 
 def _as_input(value: Any, is_argument: bool) -> Any:
@@ -521,8 +606,10 @@ def _input_fields(instance: Any, is_argument: bool) -> dict[str, Any]:
         default = info.default_factory() if info.default_factory in (list, dict, set) else info.default
         # A constant is always sent, because it may be the tag that selects the member of a union.
         is_constant = get_origin(info.annotation) is Literal and len(get_args(info.annotation)) == 1
-        if is_argument and name not in instance.model_fields_set and value == default and not is_constant:
-            continue
+        if is_argument and name not in instance.model_fields_set and not is_constant:
+            if value == default:
+                continue
+            add_defaulted(fields, name)  # The receiver's factory could return another value.
         *parents, key = input_path(type(instance), name)
         target = fields
         for parent in parents:

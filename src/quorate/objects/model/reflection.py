@@ -172,8 +172,15 @@ class RemoteFunction:
         # A result without a type may be anything that has a JSON form, and callers receive that form.
         self._declared_result = UNDECLARED if self.return_type is Any else DeclaredType(self.return_type)
         _check_not_excluded(hints.get("return"), label)
+        result = DeclaredType(hints.get("return"))
+        _check_hooks_run(result, label)
+        options = [item for part in result.walk(into_models=False) for item in part.options]
+        has_validator = any(derives_from(type(item), "AfterValidator") for item in options)
+        self._result_constraints = Constraints({"result": result}) if has_validator else None
         _check_json_form(hints.get("return"), label)
-        self._trusted_return_type = self.return_type if self.return_type in (int, str, bool, type(None)) else None
+        self._trusted_return_type = (
+            self.return_type if self.return_type in (int, str, bool, NoneType) and not has_validator else None
+        )
 
     @cached_property
     def has_hidden_parameters(self) -> bool:
@@ -231,6 +238,8 @@ class RemoteFunction:
                     else self._result_checker.decode(encoded)
                 )
                 check_unchanged(value, received)
+            if self._result_constraints is not None:
+                self._result_constraints.check({"result": value}, dict)
         except ValueError as error:
             raise TypeError(f"the return value does not match the declared return type: {error}") from error
         return encoded
@@ -260,10 +269,12 @@ class ObjectType(Generic[O]):
             if name in user_names and not _is_constant(cls, name, hint)
         }
         """The type of each state field."""
+        _check_no_decorators(cls)
         _check_attributes(cls, hints)
         self._inspect_fields()
         for name in self.hints:
             _check_not_excluded(hints[name], f"{cls.__name__}.{name}")
+            _check_hooks_run(DeclaredType(hints[name]), f"{cls.__name__}.{name}")
         self.field_types = {name: DeclaredType(hints[name]) for name in self.hints}
         self._check_constraints_apply()
         self.indexes = {name: self._define_index(name) for name in cls._quorate_indexes}
@@ -595,6 +606,7 @@ def _parameter_type(hint: Any, parameter: inspect.Parameter, label: str) -> Any:
     if derives_from(type(parameter.default), "FieldInfo"):
         raise TypeError(f"{label}: Field() is not a default value; write `{parameter.name}: Annotated[..., Field()]`")
     decoded_type = json_type(hint)
+    _check_hooks_run(DeclaredType(hint), label, is_parameter=True)
     check_enforceable(DeclaredType(hint), label)
     _check_json_form(hint, label)
     for part in walk_types([decoded_type], into_models=False):
@@ -796,6 +808,37 @@ def _check_json_form(hint: Any, label: str) -> None:
             raise TypeError(f"{label}: all keys of {part.hint} would become strings in JSON; give them a single type")
     if any(map(is_json_alias, walk_types([json_type(stored_type(hint))], into_models=False))):
         raise TypeError(f"{label}: a dataclass or Struct cannot contain pydantic.JsonValue; use quorate.JsonValue")
+
+
+def _check_hooks_run(declared: DeclaredType, label: str, *, is_parameter: bool = False) -> None:
+    """Raise `TypeError` for a serializer, validator or computed field of pydantic that would not take effect."""
+    parsers = () if is_parameter else ("BeforeValidator", "WrapValidator", "PlainValidator")
+    for part in declared.walk(into_models=False):
+        for item in part.options:
+            if derives_from(type(item), "PlainSerializer", "WrapSerializer", *parsers):
+                raise TypeError(
+                    f"{label}: the {type(item).__name__} would be ignored here: move the value into a pydantic "
+                    "BaseModel, or declare its plain type"
+                )
+        if part.is_record and not needs_pydantic(part.cls):
+            _check_no_decorators(part.cls)
+    for part in () if is_parameter else declared.walk():
+        decorators = getattr(part.cls, "__pydantic_decorators__", None)
+        if decorators and decorators.computed_fields and part.has_hidden_parts and not is_model(part.cls):
+            raise TypeError(
+                f"{label}: clients would compute the fields of {part.cls.__name__} without its hidden values: make it "
+                "a pydantic BaseModel"
+            )
+
+
+def _check_no_decorators(cls: type) -> None:
+    for name, attribute in [item for base in cls.__mro__ for item in vars(base).items()]:
+        inner = attribute.__func__ if isinstance(attribute, classmethod | staticmethod) else attribute
+        if derives_from(type(inner), "PydanticDescriptorProxy"):
+            raise TypeError(
+                f"{cls.__name__}.{name}: pydantic's decorator would be ignored here: move it and its fields into a "
+                "pydantic BaseModel"
+            )
 
 
 def _check_not_excluded(hint: Any, label: str) -> None:

@@ -44,7 +44,7 @@ from quorate.objects.model.reflection import (
     object_type_of,
 )
 from quorate.objects.protocol.indexes import Index
-from quorate.objects.protocol.messages import ACTIVITY_SCHEME
+from quorate.objects.protocol.messages import ACTIVITY_SCHEME, SHOW_ARGUMENTS
 from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name, result_part_name
 
 _HASH_CHARS: Final = 32
@@ -159,6 +159,7 @@ def describe_code(
         functions[part] = _describe_json(label, mark_computed_defaults(function.run, parameters))
         results[part] = _describe_json(label, [DeclaredField("result", hints.get("return", Any), "result")])
     disabled = tuple(sorted((name, rule) for name, each in object_types.items() for rule in each.disabled))
+    disabled += tuple((part, SHOW_ARGUMENTS) for part in sorted(labeled) if _hides_arguments(labeled[part][1]))
     structure = (
         # Values in CRDTs are read with the defaults in the code, so a change of one must be checked.
         {
@@ -174,6 +175,13 @@ def describe_code(
     digest = _hash((structure, signatures)) + _hash(structure)
     public = tuple(name for name in transactions if not name.startswith("_"))
     return Schema(digest, classes, functions, results, public, next(_example_calls(object_types), None), disabled)
+
+
+def _hides_arguments(function: RemoteFunction) -> bool:
+    try:
+        return function.has_hidden_parameters
+    except TypeError:
+        return False  # a helper method may use a class that no call could contain
 
 
 def _base_versions(cls: type[ObjectBase]) -> dict[str, int]:

@@ -93,6 +93,8 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A JSON object with additional fields for the error response."""
 
 
+SHOW_ARGUMENTS: Final = "show_arguments"
+"""A release that hides a part of a function's arguments disables this operation, which covers older tasks too."""
 HIDDEN_ARGUMENTS: Final = ("quorate:arguments", "hidden")
 """A header that marks a scheduled call whose arguments contain secrets, so that task lists omit them."""
 
@@ -464,7 +466,8 @@ class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Cat
     disabled: tuple[tuple[str, str], ...] = ()
     """The (class, operation) pairs that callers may not use.
 
-    The operations are "read", "list", "delete" and "change_tasks", which is to cancel or retry a task.
+    The operations are "read", "list", "delete" and "change_tasks", which is to cancel or retry a task. The
+    operation `SHOW_ARGUMENTS` has a function's `SchemaPart.name` in place of the class.
     """
     eventual: tuple[str, ...] = ()
     """The names in `type_names` that belong to eventually consistent classes."""

@@ -22,6 +22,7 @@ import msgspec
 from quorate.common.serialization.codec import AttributesCodec
 from quorate.common.serialization.layout import ROOT, Comparison, Field, Layout, Presence, canonical_json, has_key
 from quorate.common.serialization.layout_builder import LayoutBuilder
+from quorate.common.serialization.models import DEFAULTED_MEMBER, add_defaulted
 from quorate.common.serialization.object_codecs import ObjectCodecBuilder
 from quorate.common.serialization.plain_values import PlainState
 from quorate.common.serialization.struct_codecs import AddedField, Additions
@@ -320,12 +321,14 @@ class _FunctionHistory:
             key, is_present = changed.field.key, _has_field(value, changed)
             if not changed.is_added:
                 if not is_present:
-                    _set_field(value, key, changed.field.default)
+                    self._set_default(name, value, changed, changed.field.default)
             elif not is_present:
                 if changed.field.default != changed.recorded_default:
                     raise NotInLayout
             else:
-                can_omit = has_key(value, key) and not self._own.records[name].tracks_unset
+                can_omit = has_key(value, key) and (
+                    not self._own.records[name].tracks_unset or changed.name in value.get(DEFAULTED_MEMBER, "").split()
+                )
                 if not can_omit or canonical_json(value.pop(key)).encode() != changed.recorded_default:
                     raise NotInLayout
 
@@ -343,8 +346,13 @@ class _FunctionHistory:
                 default = changed.recorded_default
                 is_needed = default != changed.field.default or isinstance(value, list)  # an array has no gaps
                 if default is not None and is_needed and not _has_field(value, changed):
-                    _set_field(value, changed.field.key, default)
+                    self._set_default(name, value, changed, default)
         return msgspec.json.encode(parsed)
+
+    def _set_default(self, record: str, value: Any, changed: _ChangedField, default: bytes | None) -> None:
+        _set_field(value, changed.field.key, default)
+        if self._own.records[record].tracks_unset:
+            add_defaulted(value, changed.name)
 
     def _find_changes(self, number: int) -> _ArgumentChanges:
         old, comparison = self._layouts[number], self._comparisons[number]

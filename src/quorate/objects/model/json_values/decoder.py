@@ -17,11 +17,13 @@ from quorate.common.serialization.declared_types import (
     DeclaredType,
 )
 from quorate.common.serialization.json_members import MemberChecker, parse_extended
-from quorate.common.serialization.models import Delegated, is_model, map_arguments, stored_type
+from quorate.common.serialization.models import Delegated, annotate, is_model, map_arguments, stored_type
 from quorate.common.serialization.struct_codecs import blank_struct, fields_of
 from quorate.common.serialization.type_codecs import find_subclass
 from quorate.common.serialization.zoned_times import may_have_zones, parse_zoned
 from quorate.objects.model import pydantic_json
+from quorate.objects.model.base import ObjectBase
+from quorate.objects.model.json_values.decimals import may_have_decimals, quote_decimals
 from quorate.objects.model.json_values.encoder import CLASS_MEMBER, EXACT_TYPES, encoded_names
 from quorate.objects.model.pydantic_json import json_type, needs_pydantic
 
@@ -38,15 +40,17 @@ class InputDecoder:
         self._hook = dec_hook
         self._decoder = msgspec.json.Decoder(struct_type, dec_hook=dec_hook)
         self._check_members = MemberChecker(struct_type).check
+        self._declared = DeclaredType(struct_type)
 
     def decode(self, data: bytes) -> tuple[Any, ...]:
         """Return the values of the struct's fields. Raises `msgspec.DecodeError`, whose message gives the location."""
+        exact = quote_decimals(data, self._declared) if self._hook_has_decimals else data
         try:
-            struct = self._decoder.decode(data)
+            struct = self._decoder.decode(exact)
         except msgspec.ValidationError as error:
             if not _WHOLE_FLOAT_PATTERN.search(data) and not may_have_zones(data):
                 raise pydantic_json.with_full_path(error) from None
-            struct = self._decode_extended(data)
+            struct = self._decode_extended(exact)
         self._check_members(data)
         return msgspec.structs.astuple(struct)
 
@@ -57,6 +61,16 @@ class InputDecoder:
             return msgspec.convert(plain, self._struct_type, str_keys=True, dec_hook=self._hook)
         except msgspec.ValidationError as error:
             raise pydantic_json.with_full_path(error) from None
+
+    @cached_property
+    def _hook_has_decimals(self) -> bool:
+        """Whether a `Decimal` may be inside a value that msgspec parses without its type, and passes to the hook."""
+        return any(
+            may_have_decimals(part)
+            for part in self._declared.walk()
+            if needs_pydantic(annotate(part.hint, part.metadata))
+            or (issubclass(part.cls, dict | ObjectBase) and part.cls is not dict)
+        )
 
     @cached_property
     def _type_info(self) -> msgspec.inspect.Type:

@@ -17,6 +17,7 @@ import msgspec
 from quorate.common.serialization.declared_types import SECRETS, UNDECLARED, DeclaredType, generic_origin, is_record
 from quorate.common.serialization.models import derives_from, is_model
 from quorate.common.serialization.pydantic_schemas import has_serializer
+from quorate.objects.model.json_values.decimals import quote_decimals
 from quorate.objects.model.json_values.decoder import OutputDecoder
 from quorate.objects.model.pydantic_json import encode_output, json_type
 from quorate.objects.model.reflection import ObjectType, decode_custom_type
@@ -33,7 +34,8 @@ def apply(object_type: ObjectType[Any], key: str, current: Any, state: Mapping[s
     changed = [name for name in state if name not in shown or repr(state[name]) != repr(shown[name])]
     for name in changed:
         try:
-            value = _field_decoder(object_type, name).decode(msgspec.json.encode(state[name]))
+            data = quote_decimals(msgspec.json.encode(state[name]), object_type.field_types[name])
+            value = _field_decoder(object_type, name).decode(data)
         except msgspec.DecodeError as error:
             raise RepairRefused(f"`{name}`: {error}") from error
         fields[name] = _merge(value, fields.get(name, _ABSENT), name)

@@ -21,6 +21,7 @@ from quorate.objects.repair_messages import (
     RepairRefused,
     RepairResult,
     RepairWork,
+    decode_exactly,
     state_checksum,
 )
 from quorate.objects.worker.repair import client_view, stored_view
@@ -30,7 +31,7 @@ def run_repair(object_type: ObjectType[Any], formats: StateFormats, batch: CallB
     """Run a batch whose only call carries `RepairWork`. Raises `NewerSchema`."""
     if batch.revision and batch.state is None:
         return BatchResult(batch.work_id, (), needs_state=True)
-    work = msgspec.json.decode(batch.calls[0].arguments.removeprefix(REPAIR_PREFIX), type=RepairWork)
+    work = decode_exactly(batch.calls[0].arguments.removeprefix(REPAIR_PREFIX), RepairWork)
     target = _RepairedObject(object_type, formats, batch)
     current = target.load(work.stored)
     try:

@@ -46,6 +46,8 @@ def decode(
 
 
 def _merge(plain: PlainState, new: Any, old: Any) -> Any:
+    if isinstance(new, msgspec.Raw):  # A stored decimal is a string, so this number is a float.
+        new = float(bytes(new))
     if isinstance(new, dict):
         if [*new] == [BYTES_MEMBER]:
             return base64.b64decode(new[BYTES_MEMBER], validate=True)

@@ -14,7 +14,7 @@ from quorate.common.backoff import RetryDelays
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import ChangeResponse, RegisteredSchema, SchemaCheck, SchemaStatus
 from quorate.objects.model.schema import Incompatibility, Schema, incompatible_changes, parse_schema
-from quorate.objects.protocol.messages import Catalogue, TaskSpec
+from quorate.objects.protocol.messages import SHOW_ARGUMENTS, Catalogue, TaskSpec
 from quorate.objects.protocol.schema_parts import SchemaPart, called_function
 from quorate.services.common.schema_registry import (
     AccessRule,
@@ -149,7 +149,7 @@ class SchemaRegistrar:
         """Return the rules that await confirmation, unless they make no difference to clients."""
         declared = self._registry.declared_rules()
         # The rule of a class that is gone still applies to the tasks that get the strictest rules of any class.
-        redundant = {"delete", *(operation for _, operation in declared)}
+        redundant = {"delete", SHOW_ARGUMENTS, *(operation for _, operation in declared)}
         return tuple(
             (name, operation)
             for name, operation in sorted({*self._registry.disabled} - declared)

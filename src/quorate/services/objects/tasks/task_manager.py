@@ -20,7 +20,8 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, Catalogue, Problem
+from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, SHOW_ARGUMENTS, Catalogue, Problem
+from quorate.objects.protocol.schema_parts import called_function
 from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskInfo, TaskPage, TaskState, redact_url
 from quorate.services.common.schema_registry import AccessRule
 from quorate.services.objects.execution.result import (
@@ -233,6 +234,7 @@ class TaskManager:
             task = store.tasks.find(key)
             if task is not None and task.role is not TaskRole.MARKER and store.ownership.owns(task_slot(task)):
                 is_shown = len(task.spec.body) <= MAX_BODY_BYTES and HIDDEN_ARGUMENTS not in task.spec.headers
+                is_shown = is_shown and (called_function(task.spec.url), SHOW_ARGUMENTS) not in store.fence.disabled
                 body = task.spec.body if is_shown else b""
                 tasks[key] = replace(task, spec=replace(task.spec, body=body, headers=()))
         return ScannedTasks(

@@ -1,0 +1,92 @@
+"""Keeps the digits of a JSON number that is meant for a `Decimal`, where a parser would first make it a float."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from decimal import Decimal
+from functools import lru_cache
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+
+from quorate.common.serialization.declared_types import DeclaredType
+from quorate.common.serialization.models import derives_from
+from quorate.objects.model.base import ObjectBase
+from quorate.objects.model.json_values.encoder import encoded_names
+
+_FLOAT_PATTERN: Final = re.compile(rb"(?:^|[:,\[])\s*-?\d+[.eE]")
+_PARSER: Final = msgspec.json.Decoder(float_hook=msgspec.Raw)
+_UNKNOWN: Final = DeclaredType(Decimal | float)
+"""The type of a member that a model's validator or alias may move into any field."""
+
+
+@lru_cache(maxsize=4096)
+def may_have_decimals(declared: DeclaredType) -> bool:
+    return any(issubclass(part.cls, Decimal | ObjectBase) for part in declared.walk())
+
+
+def quote_decimals(data: bytes, declared: DeclaredType) -> bytes:
+    """Turn the numbers for decimals into strings.
+
+    Raises:
+        msgspec.DecodeError: The JSON is malformed, or a number would lose digits and may or may not be a decimal.
+    """
+    if not may_have_decimals(declared) or not _FLOAT_PATTERN.search(data):
+        return data
+    return msgspec.json.encode(_quote(_PARSER.decode(data), [declared]))
+
+
+def _quote(plain: Any, candidates: list[DeclaredType]) -> Any:
+    if not isinstance(plain, dict | list | msgspec.Raw) or not any(map(may_have_decimals, candidates)):
+        return plain
+    members = {member for candidate in candidates for member in _members(candidate)}
+    if isinstance(plain, dict | list):
+        container: Any = plain
+        for key in plain if isinstance(plain, dict) else range(len(plain)):
+            container[key] = _quote(container[key], [part for member in members for part in _types_at(member, key)])
+    elif Decimal in (classes := {member.cls for member in members}):
+        text = bytes(plain).decode()
+        if classes.isdisjoint((float, str, Any)):
+            return text
+        if _digits(text) != _digits(repr(float(text))):
+            raise msgspec.ValidationError("a number that may be a Decimal would lose digits: send it as a string")
+    return plain
+
+
+def _digits(number: str) -> str:
+    return number.lower().partition("e")[0].replace(".", "").strip("-0")
+
+
+def _members(declared: DeclaredType) -> list[DeclaredType]:
+    if getattr(declared.cls, "__pydantic_root_model__", False):
+        return _members(declared.fields["root"])
+    if declared.is_union or derives_from(declared.cls, "Secret"):
+        return [member for arg in declared.args for member in _members(arg)]
+    return [declared]
+
+
+def _types_at(declared: DeclaredType, key: str | int) -> Iterator[DeclaredType]:
+    """Yield the types that a member or an element of the JSON for a type may have."""
+    cls = declared.cls
+    if cls is Any:
+        yield declared
+    elif declared in _UNKNOWN.args or issubclass(cls, ObjectBase):
+        yield _UNKNOWN
+    elif declared.is_record:
+        fields = [field for name, field in declared.fields.items() if key in _keys_of(cls, name)]
+        yield from fields or [_UNKNOWN] * may_have_decimals(declared)
+    elif isinstance(key, str):
+        yield declared.value_type(key)
+    else:
+        yield next(islice(declared.item_types(), min(key, len(declared.fields or declared.args)), None))
+
+
+@lru_cache(maxsize=4096)
+def _keys_of(cls: Any, name: str) -> list[Any]:
+    if (info := getattr(cls, "__pydantic_fields__", {}).get(name)) is not None:
+        return [name, info.serialization_alias, *getattr(info.validation_alias, "choices", [info.validation_alias])]
+    if issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like:
+        return [cls.__struct_fields__.index(name) + (cls.__struct_config__.tag is not None)]
+    return [encoded_names(cls).get(name, name)]
