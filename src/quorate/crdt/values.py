@@ -22,6 +22,7 @@ from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get
 
 import msgspec
 
+from quorate.common.serialization.declared_types import has_non_finite_decimal
 from quorate.common.serialization.schema import CONSTRAINT_NAMES, CodecBuilder, describe_hint
 from quorate.common.serialization.type_codecs import MAX_INT, MIN_INT
 
@@ -134,7 +135,10 @@ class ValueCodec:
         if self._json_decoder is None:
             return
         try:
-            if self._json_decoder.decode(msgspec.json.encode(value)) != value:
+            encoded = msgspec.json.encode(value)
+            if (b"Infinity" in encoded or b"NaN" in encoded) and has_non_finite_decimal(value):
+                raise ValueError("a Decimal must not be infinite or NaN")
+            if self._json_decoder.decode(encoded) != value:
                 raise ValueError("the result is another value")
         except ValueError as error:
             raise ValueError(f"it cannot be read back from JSON as {format_type(self.hint)}: {error}") from error

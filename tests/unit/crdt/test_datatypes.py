@@ -159,6 +159,7 @@ def test_values_survive_an_untyped_round_trip(hint: Any, value: Any) -> None:
         (Point, {"x": 1}),
         (tuple[int, ...], [1]),
         (Decimal, Decimal("NaN")),
+        (Decimal, Decimal("Infinity")),
         (Annotated[int, msgspec.Meta(ge=0)], -1),
         (date, datetime(2020, 1, 2, 3, tzinfo=UTC)),
         (int | None, True),

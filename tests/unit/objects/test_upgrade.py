@@ -89,7 +89,7 @@ CASES = [
     (str | Color, Color.RED, "red"),
     (bytes, b"\xff", b"\xff"),
     (list[int] | tuple[int, ...], (1,), [1]),
-    (list[Animal], [Animal([]), DOG, DOG], [{"names": []}, {"names": ["rex"]}, {"names": ["rex"]}]),
+    (list[Animal], [Animal([]), DOG, DOG], [{"names": []}, *[{"names": ["rex"], "$class": "Dog"}] * 2]),
     (
         tuple[Point, Pair, Row, list[int], list[int]],
         (Point(1), Pair([2], 3), Row([4]), NUMBERS, NUMBERS),

@@ -418,7 +418,7 @@ class Rate(enum.Enum):
     REDUCED = Decimal("0.07")
 
 
-@pytest.mark.parametrize(("hint", "value"), [(Rate, Rate.REDUCED), (Decimal, Decimal("inf")), (pydantic.Json, [1])])
+@pytest.mark.parametrize(("hint", "value"), [(Rate, Rate.REDUCED), (pydantic.Json, [1])])
 def test_client_reads_what_pydantic_writes_but_would_not_accept(hint: Any, value: Any) -> None:
     hint = annotate(list[int], [hint()]) if hint is pydantic.Json else hint
     model = pydantic.create_model("Item", value=(hint, ...))

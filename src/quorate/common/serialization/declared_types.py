@@ -7,7 +7,7 @@ import enum
 import typing
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from decimal import Decimal
 from functools import cached_property, lru_cache
 from itertools import chain, count, repeat
 from types import NoneType, UnionType
@@ -76,6 +76,7 @@ class DeclaredType:
                 [arg for arg, declared in classes if declared is cls]
                 or [arg for arg, declared in classes if declared is not object and issubclass(cls, declared)][:1]
                 or [arg for arg, declared in classes if declared is Any or (declared, cls) == (float, int)]
+                or [arg for arg, inner in candidates if inner.fields and hasattr(cls, "_fields")]  # another named tuple
             )
             self._members[cls] = matches[0] if len(matches) == 1 else UNDECLARED
         return self._members[cls]
@@ -150,6 +151,14 @@ def is_record(cls: Any) -> bool:
     return has_fields and not issubclass(cls, enum.Enum)
 
 
+def has_non_finite_decimal(value: Any) -> bool:
+    if isinstance(value, Decimal):
+        return not value.is_finite()
+    return not isinstance(value, str | int | float) and any(
+        has_non_finite_decimal(key) or has_non_finite_decimal(part) for key, part, _ in UNDECLARED.parts(value)
+    )
+
+
 def has_subclasses(cls: type) -> bool:
     subclasses: list[type] = cls.__subclasses__()
     return any(subclass.__name__ != "_Blank" for subclass in subclasses)  # `blank_struct` creates that one
@@ -170,9 +179,10 @@ def generic_origin(cls: Any) -> Any:
 @lru_cache(maxsize=4096)
 def _declared_fields(hint: Any) -> Mapping[str, DeclaredType]:
     cls: Any = get_origin(hint) or hint
-    hints: dict[str, Any] = {}
-    with suppress(TypeError):  # pydantic resolves local names, and a result without an annotation needs no types
+    try:
         hints = field_hints(hint)
+    except TypeError:  # pydantic resolves local names, and a result without an annotation needs no types
+        hints = {}
     if hasattr(cls, "__pydantic_fields__") and (is_model(cls) or "__pydantic_fields__" in vars(cls)):
         hints = {name: annotate(info.annotation, [info]) for name, info in cls.__pydantic_fields__.items()}
     elif is_record(cls):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import abc
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
+from decimal import Decimal
 from typing import Any, Final, get_args, get_origin
 
 import msgspec
@@ -47,6 +48,8 @@ class ObjectCodecBuilder(CodecBuilder):
             return JsonValueCodec()
         if cls is datetime:
             return ZonedDatetimeCodec(cls, self._subclass_codec)
+        if cls is Decimal:
+            return FiniteDecimalCodec(cls, self.codec_for)
         is_set = cls in (set, frozenset, abc.Set, abc.MutableSet)
         if not type_args and (is_set or cls in (object, list, dict)):
             raise TypeError(
@@ -90,6 +93,15 @@ class ZonedDatetimeCodec(TextCodec):
 
     def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         return super()._decode(parse_zoned(plain), decoded)
+
+
+class FiniteDecimalCodec(TextCodec):
+    """Refuses infinity and NaN, which would spread through every later sum, and which an index cannot order."""
+
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        if not value.is_finite():
+            raise SerializationError("a Decimal must not be infinite or NaN: use None")
+        return super()._encode(value, seen)
 
 
 class SetCodec(TypeCodec):

@@ -2,7 +2,7 @@
 
 The values that a migration sees are None, bool, int, float, str, bytes, list and dict. Unlike `Plain` values, they
 contain no markers and share no containers. The markers are stored separately, so a value that the migration keeps or
-moves gets its class back.
+moves gets its class back. The dict of a record also names its class in `CLASS_MEMBER`, so that a copy keeps it.
 
 A `same` marker counts only mutable objects, and the bytes do not distinguish a list from a tuple, or a frozen dataclass
 from a mutable one. `shared_positions` therefore records, during encoding, which container each marker refers to.
@@ -36,8 +36,12 @@ from quorate.common.serialization.type_codecs import (
     sorted_items,
 )
 
+CLASS_MEMBER: Final = "$class"
+"""Names the class of a stored record, if the declared type does not determine it."""
+
 _SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
 _DICT_CLASSES: Final = (Counter, OrderedDict, defaultdict)
+_DICT_NAMES: Final = frozenset(cls.__name__ for cls in (dict, *_DICT_CLASSES))
 
 _Markers: TypeAlias = tuple[tuple[Any, ...], ...]
 """The markers around a value, outermost first. Each is a name and its arguments, without the value."""
@@ -115,6 +119,7 @@ class PlainState:
         """Maps the ID of an original to the first member of its group that was decoded, and the result."""
         self._converting: dict[int, int] = {}
         """Maps the ID of a value that is being converted to the index of its result in `decoded`."""
+        self._stored_classes: set[str] = set()
         self.fields: dict[str, Any] = {}
         self._fill(self.fields, msgspec.msgpack.decode(data).items())
 
@@ -158,6 +163,9 @@ class PlainState:
             copy = self._copy(self._containers[next(self._shared)])
             return copy, self._markers_of(copy, None)
         value, markers = self._resolve(args[-1])
+        if marker == "class" and isinstance(value, dict) and args[0] not in _DICT_NAMES:
+            value[OptionalKey(CLASS_MEMBER)] = args[0]
+            self._stored_classes.add(args[0])
         return value, ((marker, *args[:-1]), *markers)
 
     def _fill_container(self, container: Any, plain_keys: Sequence[Plain] | None, items: Sequence[Plain]) -> Any:
@@ -213,6 +221,7 @@ class PlainState:
             return {
                 self._wrap_untyped(key, (parent, key, "key")): self._wrap_untyped(item, (parent, key))
                 for key, item in value.items()
+                if not _is_class_key(key)
             }
         if isinstance(value, list | tuple):
             return [self._wrap_untyped(item, (parent, index)) for index, item in enumerate(value)]
@@ -229,6 +238,8 @@ class PlainState:
             first, shared = self._restored[group]
             if first == value and _is_encodable(shared, codec):
                 return shared
+        if isinstance(value, dict) and CLASS_MEMBER in value:
+            markers = self._named_class(value, codec) or markers
         self._converting[object_id(value)] = len(decoded)
         result = self._convert(value, markers, codec, decoded)
         self._converting.pop(object_id(value), None)
@@ -238,6 +249,17 @@ class PlainState:
             if shared is not result and first == value and type(shared) is type(result) and shared == result:
                 return shared
         return result
+
+    def _named_class(self, record: dict[Any, Any], codec: TypeCodec) -> _Markers:
+        """Return the marker for a dict's `CLASS_MEMBER`, unless that is an ordinary key of the application."""
+        if not any(map(_is_class_key, record)):
+            if any(issubclass(cls, dict) for cls in codec.classes):
+                return ()
+            record[OptionalKey(CLASS_MEMBER)] = record.pop(CLASS_MEMBER)
+        name = record[CLASS_MEMBER]
+        if name not in self._stored_classes and find_subclass(codec.classes, name) is None:
+            raise SerializationError(f"Expected `{codec}` or a subclass in `{CLASS_MEMBER}`, got `{name}`")
+        return (("class", name),)
 
     def _convert(self, value: Any, markers: _Markers, codec: TypeCodec, decoded: DecodedObjects) -> Any:
         if type(value) not in _SCALAR_TYPES and type(value) not in (list, dict):
@@ -256,6 +278,10 @@ class PlainState:
             for marker in [value_type.__name__ for value_type in _DICT_CLASSES if value_type.__name__ in codec.markers]:
                 return codec.decode_marked(marker, [FACTORY_FALLBACK_PREFIX, plain], decoded)
         return codec.decode(plain, decoded)
+
+
+def _is_class_key(key: object) -> bool:
+    return type(key) is OptionalKey and key == CLASS_MEMBER
 
 
 def _is_encodable(value: Any, codec: TypeCodec) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import decimal
 import hashlib
 import importlib.abc
 import inspect
@@ -47,6 +48,8 @@ class UserCode:
         Raises:
             TypeError: A definition is invalid. The message explains how to fix it.
         """
+        self.decimal_context = decimal.getcontext().copy()
+        """The precision and rounding that importing the code has set. Each call gets its own copy."""
         self.object_types: dict[str, ObjectType[Any]] = {}
         self.transactions: dict[str, RemoteFunction] = {}
         self.activities: dict[str, RemoteFunction] = {}

@@ -21,7 +21,7 @@ from quorate.objects.model.base import (
     init_metadata,
     public_base,
 )
-from quorate.objects.model.deferred_calls import TaskBuilder
+from quorate.objects.model.deferred_calls import TaskBuilder, require_use
 from quorate.objects.model.read_only import check_writable
 from quorate.objects.model.reflection import check_synchronous, object_type_of
 
@@ -175,7 +175,7 @@ class Object(KeyedBase):
 
         Raises:
             ValueError: `delay`, `at`, `cron` or `timezone` is invalid, or both `delay` and `at` are given.
-            TypeError: `name` is not a string.
+            TypeError: `name` is not a string, or the statement discards the builder.
 
         Example:
             ```python
@@ -183,7 +183,7 @@ class Object(KeyedBase):
             ```
         """
         check_writable(self)
-        return TaskBuilder(self._quorate_tasks, delay, name, cron, timezone, self, at)
+        return require_use(TaskBuilder(self._quorate_tasks, delay, name, cron, timezone, self, at))
 
     @classmethod
     def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
@@ -195,7 +195,8 @@ class Object(KeyedBase):
         Args:
             state: The stored fields as plain values, as in JSON. Dataclasses and all kinds of dict are dicts, tuples
                 are lists, and dates, decimals and UUIDs are strings. Bytes and the keys of dicts are not converted to
-                strings. New values may be plain or have the declared types.
+                strings. New values may be plain or have the declared types. The dict of a subclass instance names its
+                class under the key `$class`.
             version: The version of the class that wrote the object.
 
         Example:
@@ -255,7 +256,14 @@ def prepare_subclass(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> 
                 "a CRDT always starts empty" if cls._quorate_is_eventual else "give the fields default values instead"
             )
             raise TypeError(f"{cls.__name__}.{name} would never be called: {advice}")
+    for base in cls.__mro__[1:]:
+        if "__dataclass_fields__" in vars(base) or "__post_init__" in vars(base):
+            raise TypeError(
+                f"{cls.__name__} would never run the default factories or `__post_init__` of {base.__name__}: make "
+                "that a plain class without @dataclass, with defaults such as `= []`, or use it as the type of a field"
+            )
     _check_migration_hook(cls)
+    _check_migration_chain(cls)
     cls._quorate_disabled = _disabled_operations(cls, allowed)
     _replace_built_ins(cls)
     _mark_methods(cls)
@@ -341,6 +349,19 @@ def _check_migration_hook(cls: type[ObjectBase]) -> None:
                 "@classmethod, or choose another name if it is not a migration"
             )
         check_synchronous(hook.__func__, label)
+
+
+def _check_migration_chain(cls: type[ObjectBase]) -> None:
+    """Raise `TypeError` if the migration of one base class hides that of an unrelated one."""
+    owners = [base for base in cls.__mro__ if "__upgrade__" in vars(base) and base is not public_base(cls)]
+    for index, owner in enumerate(owners[:-1]):
+        if "super" not in inspect.unwrap(vars(owner)["__upgrade__"].__func__).__code__.co_names:
+            if hidden := [base for base in owners[index + 1 :] if base not in owner.__mro__]:
+                raise TypeError(
+                    f"{hidden[0].__name__}.__upgrade__ would never run for {cls.__name__}: call "
+                    f"`super().__upgrade__(state, version)` in {owner.__name__}.__upgrade__"
+                )
+            return
 
 
 def _resembles_migration(attribute: object, version: int) -> bool:

@@ -784,6 +784,11 @@ def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
     """Raise `TypeError` for class attributes that Python accepts, but that would cause lost or stale state."""
     for name in [name for name in dir(cls) if not name.startswith("_")]:
         attribute, label = inspect.getattr_static(cls, name), f"{cls.__name__}.{name}"
+        if _is_ignored_option(cls, name, attribute) and (name not in hints or _is_constant(cls, name, hints[name])):
+            raise TypeError(
+                f"{label} has no effect as an attribute: write `class {cls.__name__}(..., {name}={attribute!r})`, or "
+                f"name it `{name.upper()}` if it is your own constant"
+            )
         if name in hints:
             if inspect.ismemberdescriptor(attribute):
                 raise TypeError(f"{label} is in `__slots__`, which objects do not support: remove `__slots__`")
@@ -795,6 +800,15 @@ def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
                 f"{label} has no type annotation, so it would not be stored: write `{name}: "
                 f"{field}`, or `{name}: ClassVar = ...` for a class constant"
             )
+
+
+def _is_ignored_option(cls: type[ObjectBase], name: str, value: object) -> bool:
+    """Return whether a class constant has the name and the type of a keyword of the class statement."""
+    if name == "version":
+        return type(value) is int and value != cls._quorate_version
+    if name == "indexes":
+        return isinstance(value, str | list | tuple | Set) and all(isinstance(item, str) for item in value)
+    return name in ("allow_read", "allow_list", "allow_delete") and isinstance(value, bool)
 
 
 def _check_json_form(hint: Any, label: str) -> None:

@@ -19,7 +19,7 @@ from quorate.objects.model.base import (
     UnsupportedOperation,
     take_pending_tasks,
 )
-from quorate.objects.model.deferred_calls import TaskBuilder, validate_key
+from quorate.objects.model.deferred_calls import TaskBuilder, require_use, validate_key
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import NewerSchema, ObjectType, StateFormats, object_type_of
 from quorate.objects.protocol.messages import ObjectName, ObjectState, ObjectWrite
@@ -244,14 +244,14 @@ class Transaction:
 
         Raises:
             ValueError: `delay`, `at`, `cron` or `timezone` is invalid, or both `delay` and `at` are given.
-            TypeError: `name` is not a string.
+            TypeError: `name` is not a string, or the statement discards the builder.
 
         Example:
             ```python
             t.later(86_400, name=f"remind-{customer}").run(send_reminder, customer)
             ```
         """
-        return TaskBuilder(self._pending_tasks, delay, name, cron, timezone, at=at)
+        return require_use(TaskBuilder(self._pending_tasks, delay, name, cron, timezone, at=at))
 
     if not TYPE_CHECKING:
 

@@ -22,6 +22,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
+from decimal import getcontext, setcontext
 from functools import partial
 from typing import Any, Final
 
@@ -102,6 +103,7 @@ from quorate.objects.worker.outbound import OutboundResponse
 from quorate.objects.worker.repair.records import run_repair
 from quorate.objects.worker.threads import ActivityThreads
 from quorate.objects.worker.tracing import Respond, trace_call, trace_work
+from quorate.objects.worker.unawaited import AwaitChecker
 
 _log = logging.getLogger(__name__)
 
@@ -189,9 +191,12 @@ class UserCodeExecutor:
         """Process a message from the node. Responses go to the `send` callback, either immediately or later."""
         previous_clock = WORKER_CLOCK.set(self._environment.now_ms)  # The asyncio task of a transaction inherits it.
         previous_flag = IN_OBJECT_CODE.set(not isinstance(message, ActivityWork))
+        previous_context = getcontext()
+        setcontext(self._code.decimal_context.copy())
         try:
             self._dispatch(message)
         finally:
+            setcontext(previous_context)
             IN_OBJECT_CODE.reset(previous_flag)
             WORKER_CLOCK.reset(previous_clock)
 
@@ -311,6 +316,8 @@ class UserCodeExecutor:
             if call.task_name and call.task_name in replaced_tasks:
                 break
             self._environment.on_progress(batch.work_id, index)  # restarts the time limit for each call
+            if index:
+                setcontext(self._code.decimal_context.copy())
             if call.trace is None:
                 result = self._run_call(object_type, batch.target, cached, call, revision)
             else:
@@ -433,6 +440,8 @@ class UserCodeExecutor:
         results: list[CallResult] = []
         for index, call in enumerate(batch.calls):
             environment.on_progress(batch.work_id, index)
+            if index:
+                setcontext(self._code.decimal_context.copy())
             reference_count = sys.getrefcount(store) if self._can_count_references else None
             if call.trace is None:
                 result = self._run_eventual_call(object_type, batch.target.key, store, call)
@@ -593,7 +602,8 @@ class UserCodeExecutor:
             self._served_formats,
         )
         try:
-            value = function.encode_result(await function.run(transaction, *args, **kwargs), request.has_callback)
+            returned = await AwaitChecker(transaction).run(function.run, args, kwargs)
+            value = function.encode_result(returned, request.has_callback)
             result = TransactionResult(
                 request.work_id,
                 value,

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
+from decimal import Decimal
 from functools import cached_property, lru_cache
 from typing import Any, Final, cast
 
@@ -15,16 +16,18 @@ import msgspec
 
 from quorate.common.serialization.declared_types import (
     DeclaredType,
+    has_non_finite_decimal,
 )
 from quorate.common.serialization.json_members import MemberChecker, parse_extended
 from quorate.common.serialization.models import Delegated, annotate, is_model, map_arguments, stored_type
+from quorate.common.serialization.plain_values import CLASS_MEMBER
 from quorate.common.serialization.struct_codecs import blank_struct, fields_of
 from quorate.common.serialization.type_codecs import find_subclass
 from quorate.common.serialization.zoned_times import may_have_zones, parse_zoned
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import ObjectBase
 from quorate.objects.model.json_values.decimals import may_have_decimals, quote_decimals
-from quorate.objects.model.json_values.encoder import CLASS_MEMBER, EXACT_TYPES, encoded_names
+from quorate.objects.model.json_values.encoder import EXACT_TYPES, encoded_names
 from quorate.objects.model.pydantic_json import json_type, needs_pydantic
 
 _CLASS_MEMBER_JSON: Final = msgspec.json.encode(CLASS_MEMBER)
@@ -41,6 +44,8 @@ class InputDecoder:
         self._decoder = msgspec.json.Decoder(struct_type, dec_hook=dec_hook)
         self._check_members = MemberChecker(struct_type).check
         self._declared = DeclaredType(struct_type)
+        fields = self._declared.fields
+        self._decimal_fields = [name for name in fields if any(part.cls is Decimal for part in fields[name].walk())]
 
     def decode(self, data: bytes) -> tuple[Any, ...]:
         """Return the values of the struct's fields. Raises `msgspec.DecodeError`, whose message gives the location."""
@@ -52,6 +57,9 @@ class InputDecoder:
                 raise pydantic_json.with_full_path(error) from None
             struct = self._decode_extended(exact)
         self._check_members(data)
+        for name in self._decimal_fields:
+            if has_non_finite_decimal(getattr(struct, name)) and name in msgspec.json.decode(data):  # not a default
+                raise msgspec.ValidationError(f"Expected a finite decimal, got infinity or NaN - at `$.{name}`")
         return msgspec.structs.astuple(struct)
 
     def _decode_extended(self, data: bytes) -> Any:
@@ -81,7 +89,10 @@ class OutputDecoder:
     """Decodes the results or states of one type without applying constraints, which are for new values only."""
 
     def __init__(self, hint: Any, dec_hook: Callable[[Any, Any], Any], *, detects_renames: bool = False) -> None:
-        """With `detects_renames`, a record must not both lack a field and have an unknown one."""
+        """With `detects_renames`, a record must not both lack a field and have an unknown one.
+
+        A record that is an array must then have exactly its fields, because nothing tells which one was added.
+        """
         self._detects_renames = detects_renames
         self._declared = DeclaredType(hint)
         self._hook = dec_hook
@@ -89,6 +100,7 @@ class OutputDecoder:
         self._needs_conversion = any(
             hasattr(part.cls, "__post_init__")
             or (dataclasses.is_dataclass(part.cls) and needs_pydantic(part.cls))
+            or (detects_renames and _array_length(part.cls) is not None)
             or (
                 detects_renames
                 and part.is_record
@@ -112,6 +124,10 @@ class OutputDecoder:
         cls = declared.cls
         if cls is Any or (type(plain) is cls and cls in EXACT_TYPES):
             return plain
+        if self._detects_renames and isinstance(plain, list) and _array_length(cls) not in (None, len(plain)):
+            raise msgspec.ValidationError(
+                f"Expected {_array_length(cls)} values for {cls.__name__}, got {len(plain)} - at `{path}`"
+            )
         if declared.is_record and isinstance(plain, dict) and CLASS_MEMBER in plain:
             if (subclass := find_subclass([cls], plain[CLASS_MEMBER])) is None:
                 raise msgspec.ValidationError(f"{cls.__name__} has no subclass `{plain[CLASS_MEMBER]}` - at `{path}`")
@@ -204,6 +220,13 @@ _NO_DEFAULT: Final = (dataclasses.MISSING, msgspec.NODEFAULT)
 _blank_struct: Final = lru_cache(maxsize=1024)(blank_struct)
 _declared_class: Final = lru_cache(maxsize=1024)(DeclaredType)
 _fields_of: Final = lru_cache(maxsize=1024)(fields_of)
+
+
+def _array_length(cls: Any) -> int | None:
+    """Return the length of the JSON array for a named tuple or an `array_like` Struct, and None for other classes."""
+    if (config := getattr(cls, "__struct_config__", None)) is not None and config.array_like:
+        return len(cls.__struct_fields__) + (config.tag is not None)
+    return len(cls._fields) if issubclass(cls, tuple) and hasattr(cls, "_fields") else None
 
 
 def _has_default(field: Any) -> bool:

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Set
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from math import isfinite
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
@@ -27,6 +27,7 @@ from quorate.common.serialization.declared_types import (
 )
 from quorate.common.serialization.models import derives_from, is_model
 from quorate.common.serialization.object_codecs import check_json_value
+from quorate.common.serialization.plain_values import CLASS_MEMBER
 from quorate.common.serialization.pydantic_schemas import check_pydantic
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import format_zoned, is_zoned
@@ -41,8 +42,6 @@ if TYPE_CHECKING:
 else:
     JsonValue = Any
 
-CLASS_MEMBER: Final = "$class"
-"""Names the class of a stored record, if that is a subclass of the declared one."""
 KEY_MEMBER: Final = "$key"
 VERSION_MEMBER: Final = "$version"
 """These accompany the fields of an object inside an argument or a result. Version 1 is omitted."""
@@ -182,6 +181,11 @@ class JsonEncoder:
 def _check_scalar(value: Any, declared: DeclaredType) -> None:
     if declared.cls is Any:
         check_json_value(value)
+    elif isinstance(value, Decimal) and not value.is_finite():
+        raise TypeError(pydantic_json.NOT_FINITE)
+    elif isinstance(value, tuple) and declared.fields and hasattr(value, "_fields"):
+        if value._fields != tuple(declared.fields):  # JSON has only their positions
+            raise changed_class_error(type(value), declared.cls)
     elif isinstance(value, datetime | time) and value.tzinfo is not None and not is_zoned(value):
         offset = value.utcoffset()
         if offset is None or offset % timedelta(minutes=1):
@@ -199,7 +203,7 @@ def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
     A sender may pass a value in its JSON form, such as a dict for a dataclass, or one kind of collection for another.
     A parameter's own validator may change a value, but not that of a record, which has already run once.
     """
-    if sent == received or received is pydantic_json.UNCHECKED:
+    if received is pydantic_json.UNCHECKED or (not _may_hide_changes(sent) and sent == received):
         return
     cls: Any = type(sent)
     if is_record(cls):
@@ -208,6 +212,8 @@ def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
         for name, part, declared in UNDECLARED.parts(sent):
             if not declared.is_excluded and (not is_model(cls) or name in received.model_fields_set):
                 check_unchanged(part, getattr(received, name, None), True)
+        if not is_model(cls):
+            _check_extra_attributes(sent, received)
     elif isinstance(sent, dict) and (isinstance(received, dict) or is_record(received.__class__)):
         for pair in _paired_members(sent, received):
             check_unchanged(*pair, in_record)
@@ -221,7 +227,7 @@ def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
     elif isinstance(sent, ObjectBase | CRDT | msgspec.Raw) or (derives_from(cls, *SECRETS) and type(received) is cls):
         return
     elif type(received) is cls or sent is None:
-        if in_record and repr(sent) != repr(received):  # `Decimal("NaN")` does not equal itself.
+        if in_record and repr(sent) != repr(received):
             raise ValueError(_CHANGED_FIELD)
     elif cls not in _JSON_TYPES and not isinstance(sent, dict | tuple):
         raise ValueError(f"a {cls.__name__} would arrive as a {type(received).__name__}: declare its type")
@@ -244,6 +250,26 @@ def _paired_members(sent: dict[Any, Any], received: Any) -> Iterator[tuple[Any, 
                 yield item, fields[key]
             elif key != getattr(getattr(cls, "__struct_config__", None), "tag_field", None):
                 raise ValueError(f"{cls.__name__} has no field `{key}`")
+
+
+def _may_hide_changes(value: Any) -> bool:
+    """Return whether a value may be or contain a record, whose `==` can skip fields and other attributes."""
+    if isinstance(value, list | tuple | dict) and not isinstance(value, enum.Enum):
+        return not EXACT_TYPES.issuperset(map(type, value.values() if isinstance(value, dict) else value))
+    cls: Any = type(value)
+    return is_record(cls)
+
+
+def _check_extra_attributes(sent: Any, received: Any) -> None:
+    """Raise `ValueError` if a record has an attribute besides its fields that the receiver does not derive again."""
+    cls = type(sent)
+    for name in sorted(getattr(sent, "__dict__", {}).keys() - getattr(cls, "__dataclass_fields__", {}).keys()):
+        if name.startswith("__") or isinstance(getattr(cls, name, None), cached_property):
+            continue
+        value, derived = getattr(sent, name), getattr(received, name, msgspec.UNSET)
+        is_comparable = isinstance(value, enum.Enum) or value.__class__.__eq__ is not object.__eq__  # a lock is not
+        if value != derived if is_comparable else type(value) is not type(derived):
+            raise ValueError(f"{cls.__name__}.{name} is not a field, so it would be lost: give it a type annotation")
 
 
 _CHANGED_FIELD: Final = (

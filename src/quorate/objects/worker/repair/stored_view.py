@@ -1,6 +1,6 @@
 """Converts the plain values that a migration sees to JSON, and applies an edited copy of that JSON to them.
 
-`PlainState` remembers the classes of values by their identity, so an edit changes the containers in place.
+Only dicts name their classes. `PlainState` remembers the others by identity, so an edit changes containers in place.
 """
 
 from __future__ import annotations
@@ -62,7 +62,8 @@ def _merge(plain: PlainState, new: Any, old: Any) -> Any:
     if isinstance(new, list):
         items = old if isinstance(old, list) else []
         positions = match_items([*map(repr, new)], [repr(to_json(item)) for item in items])
-        if None in positions and any(plain.class_of(items[index]) for index in {*range(len(items))} - {*positions}):
+        replaced = [items[index] for index in {*range(len(items))} - {*positions}]
+        if None in positions and any(plain.class_of(item) for item in replaced if not isinstance(item, dict)):
             raise RepairRefused("the items of a list would lose their classes: change one at a time, without moving it")
         items[:] = [
             _merge(plain, item, None if at is None else items[at]) for item, at in zip(new, positions, strict=True)

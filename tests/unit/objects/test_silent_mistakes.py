@@ -1,0 +1,235 @@
+"""Tests that plausible mistakes in object code are refused, and that values are not changed without an error."""
+
+import asyncio
+import copy
+import decimal
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+from typing import Any, ClassVar, NamedTuple
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+
+import quorate
+from quorate.client.shared.values import encode_value, from_json_value
+from quorate.objects.model.reflection import SchemaMismatchError, object_type_of, result_decoder
+
+
+@dataclass
+class Item:
+    weight: int
+    is_wet = False
+
+
+@dataclass
+class Fragile(Item):
+    pass
+
+
+@dataclass
+class Scan:
+    tries: int = field(init=False, compare=False)
+
+    def __post_init__(self) -> None:
+        self.tries = 0
+        self.label = "derived"
+
+
+class Size(NamedTuple):
+    width: int
+    height: int = 0
+
+
+class Turned(NamedTuple):
+    height: int
+    width: int
+
+
+class Row(msgspec.Struct, array_like=True):
+    width: int
+    height: int = 0
+
+
+class Receipt(quorate.Object):
+    number: int
+
+
+class Depot(quorate.Object):
+    total: Decimal = Decimal(0)
+
+    def add(self, amounts: list[Decimal], limit: Decimal = Decimal("Infinity")) -> None:
+        self.total = min(limit, self.total + sum(amounts))
+
+    def take(self, size: Size | None = None, scans: list[Scan] | None = None, item: Item | None = None) -> None:
+        pass
+
+    def third(self) -> Decimal:
+        result = Decimal(1) / 3
+        decimal.getcontext().prec = 2
+        return result
+
+    def attempt(self, mistake: str) -> Decimal:
+        self.total += Decimal("NaN" if mistake == "state" else 1)
+        later: Any = self.later(5)
+        if mistake == "call":
+            later.call(Depot.add, self.key, "x")
+        elif mistake == "run":
+            later.run(ship, 1)
+        elif mistake == "builder":
+            self.later(5, "add")
+        return Decimal("Infinity" if mistake == "result" else 0)
+
+
+async def write_receipt(t: quorate.Transaction) -> None:
+    await t.create(Receipt, number=1)
+
+
+async def empty(depots: list[Depot]) -> None:
+    depots[0].total = Decimal(0)
+
+
+@quorate.transaction
+async def ship(t: quorate.Transaction, mistake: str) -> None:
+    depot = await t.get(Depot, mistake)
+    depot.total += 1
+    with suppress(quorate.ObjectNotFound):
+        await asyncio.gather(t.get(Receipt, "missing"), t.get(Depot, "other"))
+    steps: dict[str, Any] = {
+        "create": lambda: t.create(Receipt, number=1),
+        "helper": lambda: write_receipt(t),
+        "object": lambda: empty([depot]),
+        "nested": lambda: ship(t, "unrelated"),
+        "gather": lambda: asyncio.gather(write_receipt(t), return_exceptions=True),
+        "unrelated": lambda: empty([]),
+    }
+    _kept = steps[mistake]()
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[quorate.Objects]:
+    with decimal.localcontext(prec=5):
+        server = quorate.Server(objects=[Depot, Receipt, ship])
+    with server, quorate.Objects(server.objects) as objects:
+        yield objects
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_forgotten_await_commits_nothing(client: quorate.Objects) -> None:
+    for mistake in ("create", "helper", "object", "nested", "gather"):
+        with pytest.raises(quorate.CallFailed, match="was not awaited"):
+            client.run(ship, mistake)
+        assert client.get(Depot, mistake).total == 0
+    client.run(ship, "unrelated")
+
+
+@pytest.mark.parametrize("mistake", ["call", "run", "builder", "state", "result"])
+def test_useless_task_or_non_finite_decimal_fails_the_method(client: quorate.Objects, mistake: str) -> None:
+    client.call(Depot.attempt, mistake, "")
+    with pytest.raises(quorate.CallFailed):
+        client.call(Depot.attempt, mistake, mistake)
+    assert client.get(Depot, mistake).total == 1
+
+
+@pytest.mark.parametrize("amount", ["NaN", "-inf", Decimal("sNaN")], ids=str)
+def test_non_finite_decimal_argument_is_invalid(client: quorate.Objects, amount: Any) -> None:
+    client.call(Depot.add, "a", [Decimal(1)])
+    with pytest.raises(quorate.InvalidCommand, match="infinity or NaN"):
+        client.call(Depot.add, "a", [amount])
+
+
+def test_each_call_starts_with_the_decimal_context_of_the_import(client: quorate.Objects) -> None:
+    assert [client.call(Depot.third, key) for key in "aab"] == [Decimal("0.33333")] * 3
+
+
+def test_argument_that_would_change_is_refused_although_it_compares_equal(client: quorate.Objects) -> None:
+    scan, item = Scan(), Item(1)
+    client.call(Depot.take, "a", Size(1, 2), [scan], item)
+    scan.tries, item.is_wet = 4, True
+    changed: list[Any] = [{"size": Turned(1, 2)}, {"scans": [scan]}, {"item": item}]
+    for arguments in changed:
+        with pytest.raises(quorate.InvalidCommand):
+            client.call(Depot.take, "a", **arguments)
+
+
+@pytest.mark.parametrize("cls", [Size, Row])
+def test_positional_result_needs_exactly_its_fields(cls: Any) -> None:
+    decoder = result_decoder(list[cls])
+    assert decoder.decode(b"[[1,2]]") == [cls(1, 2)]
+    for data in (b"[[1,9,2]]", b"[[2]]"):
+        with pytest.raises(msgspec.ValidationError, match="Expected 2 values"):
+            decoder.decode(data)
+
+
+def test_migration_keeps_the_class_of_a_copied_record() -> None:
+    class Box(quorate.Object):
+        items: list[Item]
+        notes: dict[str, str]
+
+    def migrate(convert: Any) -> list[Item]:
+        class NewBox(Box, version=2):
+            @classmethod
+            def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
+                state["items"] = [*map(convert, state["items"])]
+
+        old = Box(items=[Fragile(1), Item(2)], notes={"$class": "Fragile"})
+        new = object_type_of(NewBox).decode_state("", 1, object_type_of(Box).encode_state(old))
+        assert new.notes == old.notes
+        return new.items
+
+    for convert in (dict, copy.deepcopy, lambda item: json.loads(json.dumps(item))):
+        assert migrate(convert) == [Fragile(1), Item(2)]
+    assert migrate(lambda item: item | {"$class": "Fragile"}) == [Fragile(1), Fragile(2)]
+    with pytest.raises(SchemaMismatchError, match="Typo"):
+        migrate(lambda item: item | {"$class": "Typo"})
+
+
+def test_migration_of_one_base_cannot_hide_that_of_another() -> None:
+    class Weighed(quorate.Object):
+        @classmethod
+        def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
+            pass
+
+    class Priced(quorate.Object):
+        @classmethod
+        def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
+            super().__upgrade__(state, version)
+
+    type("Parcel", (Priced, Weighed), {})
+    with pytest.raises(TypeError, match=r"Priced\.__upgrade__ would never run"):
+        type("Parcel", (Weighed, Priced), {})
+
+
+@pytest.mark.parametrize(("name", "value"), [("allow_read", False), ("version", 2), ("indexes", ["pin"])])
+def test_option_cannot_be_a_class_constant(name: str, value: Any) -> None:
+    def define(hints: dict[str, Any]) -> None:
+        object_type_of(type("Account", (quorate.Object,), {name: value, "__annotations__": hints}))
+
+    define({name: Any})
+    for hints in ({}, {name: ClassVar}):
+        with pytest.raises(TypeError, match="has no effect as an attribute"):
+            define(hints)
+
+
+def test_dataclass_cannot_be_a_mixin() -> None:
+    with pytest.raises(TypeError, match="without @dataclass"):
+        type("Parcel", (Item, quorate.Object), {})
+
+
+def test_keys_and_jobs_keep_time_zones() -> None:
+    class Model(pydantic.BaseModel):
+        due: datetime
+
+    @dataclass
+    class Record:
+        due: datetime
+
+    due = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+    for value in (Model(due=due), {"due": due, "unknown": 1}):
+        for cls in (Model, Record):
+            assert repr(from_json_value(json.loads(encode_value(value)), cls).due) == repr(due)
