@@ -23,7 +23,7 @@ from quorate.objects.model.reflection import object_type_of, result_decoder
 from quorate.objects.model.schema import StateSchema, describe_state, state_differences
 from quorate.objects.repair_messages import decode_exactly
 from quorate.objects.worker.repair import client_view
-from tests.unit.objects.test_values import echo, holder
+from tests.support.objects.typed_fields import echo, holder
 
 DIGITS = "1.1234567890123456780"
 

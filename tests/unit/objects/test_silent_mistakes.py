@@ -7,17 +7,13 @@ import json
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime
 from decimal import Decimal
 from typing import Any, ClassVar, NamedTuple
-from zoneinfo import ZoneInfo
 
 import msgspec
-import pydantic
 import pytest
 
 import quorate
-from quorate.client.shared.values import encode_value, from_json_value
 from quorate.objects.model.reflection import SchemaMismatchError, object_type_of, result_decoder
 
 
@@ -81,17 +77,7 @@ class Depot(quorate.Object):
             later.call(Depot.add, self.key, "x")
         elif mistake == "run":
             later.run(ship, 1)
-        elif mistake == "builder":
-            self.later(5, "add")
         return Decimal("Infinity" if mistake == "result" else 0)
-
-
-async def write_receipt(t: quorate.Transaction) -> None:
-    await t.create(Receipt, number=1)
-
-
-async def empty(depots: list[Depot]) -> None:
-    depots[0].total = Decimal(0)
 
 
 @quorate.transaction
@@ -102,13 +88,10 @@ async def ship(t: quorate.Transaction, mistake: str) -> None:
         await asyncio.gather(t.get(Receipt, "missing"), t.get(Depot, "other"))
     steps: dict[str, Any] = {
         "create": lambda: t.create(Receipt, number=1),
-        "helper": lambda: write_receipt(t),
-        "object": lambda: empty([depot]),
-        "nested": lambda: ship(t, "unrelated"),
-        "gather": lambda: asyncio.gather(write_receipt(t), return_exceptions=True),
-        "unrelated": lambda: empty([]),
+        "gather": lambda: asyncio.gather(t.create(Receipt, number=1), return_exceptions=True),
+        "none": lambda: None,
     }
-    _kept = steps[mistake]()
+    steps[mistake]()
 
 
 @pytest.fixture(scope="module")
@@ -121,15 +104,15 @@ def client() -> Iterator[quorate.Objects]:
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 def test_forgotten_await_commits_nothing(client: quorate.Objects) -> None:
-    for mistake in ("create", "helper", "object", "nested", "gather"):
+    for mistake in ("create", "gather"):
         with pytest.raises(quorate.CallFailed, match="was not awaited"):
             client.run(ship, mistake)
         assert client.get(Depot, mistake).total == 0
-    client.run(ship, "unrelated")
+    client.run(ship, "none")
 
 
-@pytest.mark.parametrize("mistake", ["call", "run", "builder", "state", "result"])
-def test_useless_task_or_non_finite_decimal_fails_the_method(client: quorate.Objects, mistake: str) -> None:
+@pytest.mark.parametrize("mistake", ["call", "run", "state", "result"])
+def test_invalid_task_or_non_finite_decimal_fails_the_method(client: quorate.Objects, mistake: str) -> None:
     client.call(Depot.attempt, mistake, "")
     with pytest.raises(quorate.CallFailed):
         client.call(Depot.attempt, mistake, mistake)
@@ -219,17 +202,3 @@ def test_option_cannot_be_a_class_constant(name: str, value: Any) -> None:
 def test_dataclass_cannot_be_a_mixin() -> None:
     with pytest.raises(TypeError, match="without @dataclass"):
         type("Parcel", (Item, quorate.Object), {})
-
-
-def test_keys_and_jobs_keep_time_zones() -> None:
-    class Model(pydantic.BaseModel):
-        due: datetime
-
-    @dataclass
-    class Record:
-        due: datetime
-
-    due = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
-    for value in (Model(due=due), {"due": due, "unknown": 1}):
-        for cls in (Model, Record):
-            assert repr(from_json_value(json.loads(encode_value(value)), cls).due) == repr(due)

@@ -26,20 +26,10 @@ from quorate.common.serialization.object_codecs import MAX_JSON_DEPTH
 from quorate.common.serialization.pydantic_schemas import check_pydantic
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.loader import UserCode
-from quorate.objects.model.reflection import RemoteFunction, object_type_of, result_decoder
+from quorate.objects.model.reflection import object_type_of, result_decoder
+from tests.support.objects.typed_fields import echo, holder
 
 NOON = datetime(2027, 3, 27, 12, tzinfo=ZoneInfo("Europe/Berlin"))
-
-
-def holder(hint: Any, **options: Any) -> Any:
-    return object_type_of(type("Holder", (quorate.Object,), {"__annotations__": {"value": hint}}, **options))
-
-
-def echo(hint: Any) -> RemoteFunction:
-    def function(self: Any, value: Any) -> Any: ...
-
-    function.__annotations__ = {"value": hint, "return": hint}
-    return RemoteFunction(function, "echo")
 
 
 def stored(hint: Any, value: Any) -> Any:

@@ -50,8 +50,7 @@ def to_json_value(value: object) -> Any:
 
     Dates, times and durations become ISO 8601 strings, and UUIDs and decimals their usual text. They carry no type
     marker, so programs in other languages can read them, and stored data never chooses a class. A pydantic model
-    becomes the JSON that validates to an equal model, which includes its secrets and excluded fields. A datetime with
-    a `ZoneInfo` is followed by the name of the zone, as in RFC 9557.
+    becomes the JSON that validates to an equal model, which includes its secrets and excluded fields.
 
     Raises:
         TypeError: The type is not supported.
@@ -64,10 +63,6 @@ def to_json_value(value: object) -> Any:
 
     import msgspec
 
-    from quorate.common.serialization.zoned_times import format_zoned, is_zoned
-
-    if is_zoned(value):
-        return format_zoned(value)
     if isinstance(value, date | time | timedelta | UUID | Decimal):
         try:
             return msgspec.to_builtins(value)
@@ -86,8 +81,6 @@ def from_json_value(value: Any, as_type: Any) -> Any:
     """Convert a decoded JSON value to `as_type`. Raises `ValueError` if it does not match the type."""
     import msgspec
 
-    from quorate.common.serialization.json_members import parse_extended
-    from quorate.common.serialization.zoned_times import may_have_zones
     from quorate.objects.model import pydantic_json
 
     def validate(hint: Any, item: Any) -> Any:
@@ -95,15 +88,8 @@ def from_json_value(value: Any, as_type: Any) -> Any:
             raise TypeError(f"{hint!r} is not a supported type")
         return pydantic_json.decode_stored(hint, item)
 
-    hint = pydantic_json.json_type(as_type)
     try:
-        try:
-            return msgspec.convert(value, hint, str_keys=True, dec_hook=validate)
-        except msgspec.ValidationError:
-            if not may_have_zones(data := json.dumps(value).encode()):
-                raise
-        value = parse_extended(data, msgspec.inspect.type_info(hint), ignores_unknown=True)
-        return msgspec.convert(value, hint, str_keys=True, dec_hook=validate)
+        return msgspec.convert(value, pydantic_json.json_type(as_type), str_keys=True, dec_hook=validate)
     except msgspec.ValidationError as error:
         raise ValueError(f"the value does not match {as_type!r}: {pydantic_json.with_full_path(error)}") from error
 

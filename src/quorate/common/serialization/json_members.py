@@ -63,7 +63,7 @@ class MemberChecker:
         return [field for field in info.fields if _has_records(field.type)]
 
 
-def parse_extended(data: bytes, info: inspect.Type, *, ignores_unknown: bool = False) -> Any:
+def parse_extended(data: bytes, info: inspect.Type) -> Any:
     """Parse JSON for `msgspec.convert`, and convert the times with zones and the whole floats that it would refuse."""
     texts: dict[int, str] = {}
 
@@ -76,7 +76,7 @@ def parse_extended(data: bytes, info: inspect.Type, *, ignores_unknown: bool = F
         options = [*_options(info)]
         if isinstance(value, dict | list):
             container: Any = value
-            for key, child, child_info in [*_children(value, info, path, ignores_unknown)]:
+            for key, child, child_info in [*_children(value, info, path)]:
                 container[key] = convert(child, child_info, _child_path(path, key))
             for option in options:
                 if isinstance(option, inspect.DictType) and isinstance(value, dict):
@@ -129,16 +129,14 @@ def _reject_unknown(value: Any, info: inspect.Type, path: str) -> None:
                 _reject_unknown(child, child_info, _child_path(path, key))
 
 
-def _children(
-    value: Any, info: inspect.Type, path: str, ignores_unknown: bool = False
-) -> Iterator[tuple[str | int, Any, inspect.Type]]:
+def _children(value: Any, info: inspect.Type, path: str) -> Iterator[tuple[str | int, Any, inspect.Type]]:
     """Yield the key, the value and the type of each member or element, if `value` was decoded as this type."""
     match info, value:
         case inspect.Metadata(type=inner), _:
-            yield from _children(value, inner, path, ignores_unknown)
+            yield from _children(value, inner, path)
         case inspect.UnionType(types=options), _:  # msgspec allows only unions in which a value has one type.
             for option in options:
-                yield from _children(value, option, path, ignores_unknown)
+                yield from _children(value, option, path)
         case inspect.DictType(value_type=value_type), dict():
             yield from ((key, child, value_type) for key, child in value.items())
         case inspect.CollectionType(item_type=item_type), list():
@@ -151,7 +149,7 @@ def _children(
             start = int(array_tag is not None)
             if start and [*map(str, value[:1])] != [str(array_tag)]:
                 return
-            if len(value) > (limit := start + len(fields)) and not ignores_unknown:
+            if len(value) > (limit := start + len(fields)):
                 raise msgspec.ValidationError(f"Expected `array` of at most length {limit} - at `{path}`")
             yield from zip(range(start, limit), value[start:], (field.type for field in fields), strict=False)
         case _, dict() if isinstance(info, _RECORD_TYPES) and not getattr(info, "array_like", False):
@@ -162,7 +160,7 @@ def _children(
             for name, child in value.items():
                 if name in known:
                     yield name, child, known[name]
-                elif name != tag_field and not ignores_unknown:
+                elif name != tag_field:
                     problem = f"Object contains unknown field `{name[:100]}` (it takes {', '.join(known) or 'none'})"
                     raise msgspec.ValidationError(f"{problem} - at `{path}`")
 

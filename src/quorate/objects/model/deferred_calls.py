@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dis
 import inspect
 import re
 import sys
@@ -20,7 +19,6 @@ from quorate.common.duration import Duration, to_seconds
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import (
     ACTIVITY_NAME_ATTR,
-    IN_OBJECT_CODE,
     OWNER_ATTR,
     InvalidSchedule,
     ObjectBase,
@@ -360,18 +358,6 @@ class TaskBuilder:
         )
         self._tasks.append(task := PendingTask(self._delay_s, spec, function, self._at))
         return TaskHandle(task, self._origin)
-
-
-def require_use(builder: TaskBuilder) -> TaskBuilder:
-    """Return the result of `later`, or raise `UnsupportedOperation` if the caller's next instruction discards it.
-
-    A builder in a variable may remain unused, for example before a loop over an empty list.
-    """
-    caller = sys._getframe(2)
-    following = caller.f_code.co_code[caller.f_lasti + 2 :: 2].lstrip(b"\0")  # The zeros are inline caches.
-    if following[0] == dis.opmap["POP_TOP"] and IN_OBJECT_CODE.get(False):
-        raise UnsupportedOperation("later() alone schedules nothing: add .call(), .run(), .post() or .cancel()")
-    return builder
 
 
 def _own_method(cls: type, method: Callable[..., Any]) -> Callable[..., Any] | None:

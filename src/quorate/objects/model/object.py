@@ -21,7 +21,7 @@ from quorate.objects.model.base import (
     init_metadata,
     public_base,
 )
-from quorate.objects.model.deferred_calls import TaskBuilder, require_use
+from quorate.objects.model.deferred_calls import TaskBuilder
 from quorate.objects.model.read_only import check_writable
 from quorate.objects.model.reflection import check_synchronous, object_type_of
 
@@ -175,7 +175,7 @@ class Object(KeyedBase):
 
         Raises:
             ValueError: `delay`, `at`, `cron` or `timezone` is invalid, or both `delay` and `at` are given.
-            TypeError: `name` is not a string, or the statement discards the builder.
+            TypeError: `name` is not a string.
 
         Example:
             ```python
@@ -183,7 +183,7 @@ class Object(KeyedBase):
             ```
         """
         check_writable(self)
-        return require_use(TaskBuilder(self._quorate_tasks, delay, name, cron, timezone, self, at))
+        return TaskBuilder(self._quorate_tasks, delay, name, cron, timezone, self, at)
 
     @classmethod
     def __upgrade__(cls, state: dict[str, Any], version: int) -> None:

@@ -539,7 +539,7 @@ def encode_input(value: Any, is_argument: bool = True) -> msgspec.Raw:
     """Encode an argument so that validation restores it. This is an `enc_hook` for msgspec.
 
     In an argument, a field that was left at its default remains unset, which a partial update relies on. A key or a job
-    has every field, because any program may read it.
+    has every field, and only the offsets of its times, because any program may read it.
 
     Raises:
         TypeError: The value does not belong to pydantic.
@@ -553,7 +553,9 @@ def encode_input(value: Any, is_argument: bool = True) -> msgspec.Raw:
     plain = _as_input(value, is_argument)
     problem = "validating it again gives a different value; its validators must accept their own results unchanged"
     # The other forms suit a model whose validators accept only what its serializers produce.
-    dump = partial(serializer(cls).to_json, value, by_alias=True, round_trip=True)
+    dump = partial(
+        (serializer(cls) if is_argument else adapter(cls).serializer).to_json, value, by_alias=True, round_trip=True
+    )
     dump_all = partial(_dump_with_defaulted, value, dump) if is_argument else dump
     for encode in (partial(pydantic_core.to_json, plain), partial(dump, exclude_unset=is_argument), dump_all):
         try:
@@ -592,7 +594,7 @@ def _as_input(value: Any, is_argument: bool) -> Any:
         aliases = {name: info.validation_alias for name, info in getattr(value, "__pydantic_fields__", {}).items()}
         names = {name: alias for name, alias in aliases.items() if isinstance(alias, str)}
         return {names.get(name, name): convert(part) for name, part, _ in UNDECLARED.parts(value)}
-    return format_zoned(value) if is_zoned(value) else value
+    return format_zoned(value) if is_argument and is_zoned(value) else value
 
 
 def _input_fields(instance: Any, is_argument: bool) -> dict[str, Any]:

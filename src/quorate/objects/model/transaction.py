@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
@@ -19,7 +19,7 @@ from quorate.objects.model.base import (
     UnsupportedOperation,
     take_pending_tasks,
 )
-from quorate.objects.model.deferred_calls import TaskBuilder, require_use, validate_key
+from quorate.objects.model.deferred_calls import TaskBuilder, validate_key
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import NewerSchema, ObjectType, StateFormats, object_type_of
 from quorate.objects.protocol.messages import ObjectName, ObjectState, ObjectWrite
@@ -106,6 +106,7 @@ class Transaction:
         self._new_key = new_key
         self._tracked: dict[ObjectName, _TrackedObject] = {}
         self._pending_tasks: list[PendingTask] = []
+        self._creations: list[Coroutine[Any, Any, Object]] = []
 
     @property
     def caller(self) -> str | None:
@@ -147,8 +148,8 @@ class Transaction:
                 raise
         return cast("O", tracked.instance)
 
-    async def create(self, cls: type[O], key: str | None = None, /, **fields: Any) -> O:
-        """Create an object and return it.
+    def create(self, cls: type[O], key: str | None = None, /, **fields: Any) -> Coroutine[Any, Any, O]:
+        """Create an object and return it. The transaction fails if this call is not awaited.
 
         Args:
             cls: A subclass of `quorate.Object`.
@@ -169,6 +170,16 @@ class Transaction:
             order = await t.create(Order, item="apples", count=3)
             ```
         """
+        self._creations.append(creation := self._create(cls, key, fields))
+        return creation
+
+    def _check_awaited(self) -> None:
+        """Raise `UnsupportedOperation` if a `create` is unfinished, because the commit would lack its object."""
+        if any(inspect.getcoroutinestate(creation) != inspect.CORO_CLOSED for creation in self._creations):
+            self._creations.clear()  # Lets Python issue its warning now, and not during a later garbage collection.
+            raise UnsupportedOperation("t.create() was not awaited, so nothing was committed: add `await`")
+
+    async def _create(self, cls: type[O], key: str | None, fields: dict[str, Any]) -> O:
         if key is None and "key" in fields:
             if "key" in object_type_of(cls).hints:
                 raise UnsupportedOperation(
@@ -244,14 +255,14 @@ class Transaction:
 
         Raises:
             ValueError: `delay`, `at`, `cron` or `timezone` is invalid, or both `delay` and `at` are given.
-            TypeError: `name` is not a string, or the statement discards the builder.
+            TypeError: `name` is not a string.
 
         Example:
             ```python
             t.later(86_400, name=f"remind-{customer}").run(send_reminder, customer)
             ```
         """
-        return require_use(TaskBuilder(self._pending_tasks, delay, name, cron, timezone, at=at))
+        return TaskBuilder(self._pending_tasks, delay, name, cron, timezone, at=at)
 
     if not TYPE_CHECKING:
 

@@ -103,7 +103,6 @@ from quorate.objects.worker.outbound import OutboundResponse
 from quorate.objects.worker.repair.records import run_repair
 from quorate.objects.worker.threads import ActivityThreads
 from quorate.objects.worker.tracing import Respond, trace_call, trace_work
-from quorate.objects.worker.unawaited import AwaitChecker
 
 _log = logging.getLogger(__name__)
 
@@ -602,7 +601,8 @@ class UserCodeExecutor:
             self._served_formats,
         )
         try:
-            returned = await AwaitChecker(transaction).run(function.run, args, kwargs)
+            returned = await function.run(transaction, *args, **kwargs)
+            transaction._check_awaited()
             value = function.encode_result(returned, request.has_callback)
             result = TransactionResult(
                 request.work_id,
