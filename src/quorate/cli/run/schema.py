@@ -106,6 +106,8 @@ def rollback(endpoints: Endpoints, number: int | None) -> None:
 
     Restart one node with the older code, run this command, and then restart the others. NUMBER defaults to the schema
     of that node, or else to the release before the newest. It is refused if stored data needs the newer code.
+
+    To deploy a schema again after rolling it back, for example with a fix, you must pass its NUMBER.
     """
     number = number or _rollback_target(fetch_cluster_view(endpoints))
     is_changed = asyncio.run(_change(endpoints, "/schemas/rollback", {"number": number}))

@@ -207,6 +207,8 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether this run of a cron task has failed or was cancelled, so that it no longer continues the schedule."""
     cron_start_ms: int = 0
     """The delay or future time that was declared with `cron`. It only serves to recognize an unchanged declaration."""
+    schedule: str = ""
+    """If this task is the callback of a cron run, the name of that schedule, which limits its dead letters."""
 
     def argument_bytes(self) -> int:
         """Return the size of the user's data in this task and its callbacks."""

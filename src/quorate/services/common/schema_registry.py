@@ -110,6 +110,8 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
     """The access rules in force. They grow with each registration, and shrink when all members run the last schema."""
     held: tuple[AccessRule, ...] = ()
     """The rules that stay in force even then, until an operator confirms that they may be dropped."""
+    rollback_number: int = 0
+    """The number that an operator's last rollback has registered, or 0."""
 
     @property
     def stranded(self) -> tuple[SchemaPart, ...]:
@@ -128,6 +130,10 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
         """Return whether a schema was first registered before the last one was, so that deploying it is a rollback."""
         digests = [record.digest for record in self.records]
         return digest in digests and digests.index(digest) < digests.index(digests[-1])
+
+    def is_withdrawn(self, digest: str) -> bool:
+        """Return whether an operator has chosen another schema since this one was last registered."""
+        return 0 < self.number_of(digest) < self.rollback_number
 
     def has_successor(self, digest: str, node: int) -> bool:
         """Return whether a member other than `node` runs a later schema, or an operator has ordered that one will."""
@@ -177,6 +183,7 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
         held = {*(self.disabled if is_rollback else self.held)} - rules
         return replace(
             changed,
+            rollback_number=len(records) if change.node is None else self.rollback_number,
             is_code_awaited=change.digest not in running,
             disabled=tuple(sorted(rules.union(held if running == {change.digest} else self.disabled))),
             held=tuple(sorted(held)),

@@ -50,8 +50,9 @@ CODE_SUPERSEDED: Final = ConditionType(
     "code_superseded",
     Severity.WARNING,
     (),
-    "The node has started with older object code than the cluster runs, so other nodes run its requests.",
-    "restart the node with the current code, or run `quorate schema rollback`",
+    "The node has started with a schema that is outdated or was rolled back, so other nodes run its requests.",
+    "restart the node with the current code; to run its schema instead, as for a fix of a release that was rolled "
+    "back, run `quorate schema rollback NUMBER`",
 )
 ROLLBACK_INCOMPLETE: Final = ConditionType(
     "rollback_incomplete",

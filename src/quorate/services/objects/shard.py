@@ -125,7 +125,7 @@ class ShardFrontend:
         """Whether the replica has applied everything that was committed before it started."""
         self._transfer_at_ms = 0
         """The time at which this node transfers its leadership if it still cannot run the waiting work."""
-        self._forwarded: dict[str, QueuedCall] = {}
+        self._forwarded: dict[object, QueuedCall] = {}
         """The transactions and deletions that were forwarded to this replica, by request id."""
         self._tasks: Final = BackgroundTasks()
         self._forwarded_count = 0
@@ -223,10 +223,10 @@ class ShardFrontend:
     def _execute_admitted(self, queued: QueuedCall) -> None:
         if queued.target.type_name and not is_deletion(queued.call):
             self.call_queues.submit(queued)
-        elif (existing := self._forwarded.get(queued.call.request_id)) is not None:
+        elif (existing := self._forwarded.get(queued.join_key)) is not None:
             existing.join(queued)
         else:
-            self._forwarded[queued.call.request_id] = queued
+            self._forwarded[queued.join_key] = queued
             self.spawn(self._run_forwarded(queued))
 
     def _remaining_s(self, queued: QueuedCall) -> float:
@@ -240,7 +240,7 @@ class ShardFrontend:
                 is_retry, timeout_s = queued.is_retry, self._remaining_s(queued)
                 result = await self.run(target, call, is_retry=is_retry, timeout_s=timeout_s, local_only=True)
         finally:
-            del self._forwarded[call.request_id]
+            del self._forwarded[queued.join_key]
         if result.problem is None or result.problem.code not in (WRONG_SHARD, "too_old"):
             self._forwarded_count += 1
         elif result.problem.code == WRONG_SHARD and is_retry:

@@ -44,6 +44,12 @@ class Job(quorate.Object):
         for _ in range(count):
             self.later(delay, name="cron" if cron else "", cron=cron).run(work, how, takes_s).then(Job.record)
 
+    def repeat(self, number: int) -> None:
+        self.later(name="cron", cron=EVERY_SECOND).call(Job.receive, "b", number).then(Job.fail, on_error=Job.fail)
+
+    def fail(self) -> None:
+        raise quorate.ObjectError
+
     def cancel(self) -> None:
         self.later(name="cron").cancel()
 
@@ -182,6 +188,18 @@ def test_failed_runs_are_bounded_and_a_retry_leaves_the_schedule_alone() -> None
     cluster.sleep(3)
     assert len(cluster.log(0)) >= 1 + MAX_FAILED_RUNS + 2
     assert [task.state for task in list_tasks(cluster)] == ["pending"]
+
+
+@pytest.mark.parametrize("number", [1, -1], ids=["on_result", "on_error"])
+def test_failed_callbacks_count_as_dead_letters_of_their_schedule(number: int) -> None:
+    cluster = Jobs(node_count=1)
+    cluster.call("repeat", number=number)
+    cluster.sleep(MAX_FAILED_RUNS + 4)
+    assert change(cluster, "retry", list_tasks(cluster, state="failed")[-1]) is None
+    cluster.sleep(1)
+    assert len(list_tasks(cluster, state="failed")) == MAX_FAILED_RUNS
+    cluster.call("cancel")
+    assert not list_tasks(cluster)
 
 
 @pytest.mark.parametrize("how", ["crash", "hang"])

@@ -95,6 +95,7 @@ class QueuedCall:
         "deadline_ms",
         "in_doubt",
         "is_retry",
+        "join_key",
         "on_result",
         "other_callers",
         "result_key",
@@ -133,6 +134,10 @@ class QueuedCall:
         self.other_callers: dict[object, Callable[[RequestResult], None]] | None = None
         """The callbacks of other callers that sent the same request."""
         self.task_id = task_id
+        self.join_key: object = (call.request_id, caller) if result_key >= OPAQUE_PREFIX else call.request_id
+        """Pending requests with equal keys share one execution. Two senders of an idempotency key do not, because the
+        first one's failure may have been superseded before the second was sent.
+        """
 
     def join(self, other: QueuedCall) -> None:
         """Merge a duplicate into this pending request, or reject it if it uses the same id for a different call."""
@@ -263,7 +268,7 @@ class CallQueues:
         self._queues: dict[ObjectName, _ObjectQueue] = {}
         self._batch_sizes: dict[str, int] = {}
         """The current batch size limit for each class."""
-        self._by_request_id: dict[str, QueuedCall] = {}
+        self._by_join_key: dict[object, QueuedCall] = {}
         self._early_calls: list[QueuedCall] = []
         """Calls from nodes that learned of this node's leadership before it was ready."""
         self._ready: list[_ObjectQueue] = []
@@ -285,7 +290,7 @@ class CallQueues:
             self._term = term
             for queue in self._queues.values():
                 queue.active = None
-            self._queues, self._by_request_id = {}, {}
+            self._queues, self._by_join_key = {}, {}
             self._ready, self._delayed = [], []
             for queue in [*self._blocked]:
                 self._stop_waiting(queue)
@@ -300,7 +305,7 @@ class CallQueues:
         return self._term is not None
 
     def pending_count(self) -> int:
-        return len(self._by_request_id)
+        return len(self._by_join_key)
 
     def tick(self) -> None:
         """Retry the delayed queues, fail the expired calls of blocked ones, and release expired transaction locks."""
@@ -319,11 +324,11 @@ class CallQueues:
             if len(self._early_calls) < MAX_EARLY_CALLS:
                 self._early_calls.append(queued)
             return
-        existing = self._by_request_id.get(queued.call.request_id)
+        existing = self._by_join_key.get(queued.join_key)
         if existing is not None:
             existing.join(queued)
             return
-        self._by_request_id[queued.call.request_id] = queued
+        self._by_join_key[queued.join_key] = queued
         self._enqueue(queued, queued.target)
 
     def _enqueue(self, entry: QueuedCall | TransactionLock, target: ObjectName) -> None:
@@ -463,7 +468,7 @@ class CallQueues:
                 break
             if queued.result_key.startswith(OPAQUE_PREFIX):
                 if calls and queued.result_key in opaque_keys:
-                    break  # Another generation of the same key must see this batch's result first.
+                    break  # Another request with the same key must see this batch's result first.
                 opaque_keys.add(queued.result_key)
             queue.waiting.popleft()
             if queue.unbatched_count:
@@ -486,7 +491,7 @@ class CallQueues:
             return False
         replay = self._replay(queued)
         if replay is not None and is_replayed_failure(replay):
-            del self._by_request_id[queued.call.request_id]  # A later duplicate needs a later read index.
+            del self._by_join_key[queued.join_key]
             self._group.read_index(partial(self._replay_after_read_index, queued))
         elif replay is not None:
             self._respond(queued, replay)
@@ -526,6 +531,8 @@ class CallQueues:
                 return
             if response.problem is not None and response.problem.code == "unavailable":
                 failure = not_run(response.problem, batch.calls[0].is_retry)
+                if batch.calls[0].task_id:
+                    self._refuse_waiting_tasks(batch.queue, refused())
             if not batch.calls[0].is_retry or batch.calls[0].task_id or not _is_call_failure(failure):
                 self._respond(batch.calls[0], failure)
                 self._finish_batch(batch)
@@ -691,7 +698,7 @@ class CallQueues:
             del self._queues[queue.target]
 
     def _respond(self, queued: QueuedCall, result: RequestResult) -> None:
-        del self._by_request_id[queued.call.request_id]
+        del self._by_join_key[queued.join_key]
         queued.respond(result)
 
 

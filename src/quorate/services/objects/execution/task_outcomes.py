@@ -93,7 +93,8 @@ def _successors(
         call = TaskSpec(
             min(spec.due_ms, now_ms), callback.path, body, headers, schema=callback.schema, trace=spec.trace
         )
-        successors.append(Task(replace(call, callback_of=redact_url(spec.url)), task.origin, predecessor=key))
+        call = replace(call, callback_of=redact_url(spec.url), schedule=spec.name if spec.cron else "")
+        successors.append(Task(call, task.origin, predecessor=key))
     if spec.cron and not spec.is_detached:
         next_run = replace(spec, due_ms=_next_run_ms(spec, now_ms), trace=spec.trace and spec.trace.as_link())
         successors.append(Task(next_run, task.origin, 0, task.slot, task.role, predecessor=key))

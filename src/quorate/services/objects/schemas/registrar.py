@@ -281,10 +281,11 @@ class SchemaRegistrar:
     def _is_superseded(self, schema: Schema) -> bool:
         """Return whether this node must not start to run its schema, because the cluster has moved on from it.
 
-        Once the rollback of a release is complete, deploying that release again is an ordinary rollout.
+        A newer release that has only lost its last member, without an operator's rollback, may be deployed again.
         """
-        is_old = self._registry.is_older(schema.digest) or self._is_vetted(schema)
-        return is_old and self._registry.has_successor(schema.digest, self._host.node_id)
+        registry = self._registry
+        is_old = registry.is_older(schema.digest) or registry.is_withdrawn(schema.digest) or self._is_vetted(schema)
+        return is_old and registry.has_successor(schema.digest, self._host.node_id)
 
     def _is_rollback_due(self, schema: Schema) -> bool:
         """Return whether this node's schema must take over, because no member runs a later one any more."""

@@ -185,7 +185,7 @@ class StoredTask(Task, frozen=True, array_like=True, gc=False):
     needs_isolation: bool = False
     """Whether an attempt was in a process that crashed or got stuck. The task may be the cause or a victim."""
     kept_position_ms: int | None = None
-    """The `position_ms` of a task that was postponed without an error."""
+    """The `position_ms` of a task that was postponed, and for which later calls must wait."""
     is_cancelled: bool = False
     """Whether the row remains only until its running attempt ends (see `task_table`)."""
 
@@ -296,6 +296,8 @@ class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     slot: Slot | None = None
     """The task's slot, if the sender must be able to tell a task that has moved from one that is gone."""
     needs_isolation: bool = False
+    keeps_position: bool = False
+    """Whether the later calls to the same object wait for this one, although it shows a `failure`."""
 
 
 class StartAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):

@@ -53,6 +53,7 @@ def postpone(store: State, command: Postpone) -> ApplyResult:
         store.revision += 1
         store.tasks.remove(key)
         return store.revision
+    keeps_position = command.keeps_position or not (command.is_failure or command.failure)
     postponed = msgspec.structs.replace(
         task,
         spec=msgspec.structs.replace(task.spec, due_ms=command.due_ms),
@@ -61,7 +62,7 @@ def postpone(store: State, command: Postpone) -> ApplyResult:
         attempt_id=0,
         outcome_unknown=task.outcome_unknown or command.outcome_unknown,
         needs_isolation=task.needs_isolation or command.needs_isolation,
-        kept_position_ms=None if command.is_failure or command.failure else position_ms(task),
+        kept_position_ms=position_ms(task) if keeps_position else None,
     )
     result = (
         _replace_failed_task(store, postponed, command) if command.successors else _update_task(store, key, postponed)

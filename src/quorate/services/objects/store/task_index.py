@@ -76,7 +76,7 @@ class TaskIndex:
         self._by_sequence = SortedKeys()
         """The pending calls, by `sequence_of` and then in the order in which they must start."""
         self._detached: dict[bytes, list[bytes]] = {}
-        """Maps a `name_key` to the ids of the detached runs of that cron task, oldest first."""
+        """Maps a `name_key` to the ids of the detached runs and failed callbacks of that cron task, oldest first."""
         self._outbound_queues = SortedKeys()
         """For each outbound queue, its earliest due time followed by its name."""
         self.outbound_count = 0
@@ -102,8 +102,8 @@ class TaskIndex:
             self.dormant_marker_count += _has_failed_permanently(task)
         if owner := owner_of(task):
             self._by_owner.add(_owned_key(owner, creation_revision(key)) + key)
-        if task.spec.is_detached:
-            insort(self._detached.setdefault(name_key(task), []), key, key=creation_revision)
+        if _is_detached(task):
+            insort(self._detached.setdefault(name_key(task), []), key, key=lambda run: _ordered_key(0, run))
         elif task.spec.name:
             self._by_name[name_key(task)] = key
 
@@ -118,7 +118,7 @@ class TaskIndex:
             self.dormant_marker_count -= _has_failed_permanently(task)
         if owner := owner_of(task):
             self._by_owner.remove(_owned_key(owner, creation_revision(key)) + key)
-        if task.spec.is_detached:
+        if _is_detached(task):
             self._detached[name := name_key(task)].remove(key)
             if not self._detached[name]:
                 del self._detached[name]
@@ -154,8 +154,8 @@ class TaskIndex:
         return self._by_name.get(name_key(task))
 
     def detached_runs(self, task: Task) -> list[bytes]:
-        """Return the ids of the detached runs that have the origin and the name of `task`, oldest first."""
-        return [*self._detached.get(name_key(task), ())] if self._detached and task.spec.name else []
+        """Return the ids of the detached runs and failed callbacks of a task's schedule, oldest first."""
+        return [*self._detached.get(name_key(task), ())] if self._detached else []
 
     def in_sequence(self, sequence: bytes, until_ms: int, limit: int) -> list[bytes]:
         """Return the ids of the first `limit` calls of a sequence whose positions are at most `until_ms`."""
@@ -213,6 +213,11 @@ def is_dead_letter(task: Task) -> bool:
     return task.role is not TaskRole.MARKER and _has_failed_permanently(task)
 
 
+def _is_detached(task: Task) -> bool:
+    """Return whether a task is a detached run, or a run's failed callback. An orphan has outlived its schedule."""
+    return task.spec.is_detached or (bool(task.spec.schedule) and not task.spec.is_orphan and is_dead_letter(task))
+
+
 def _has_failed_permanently(task: Task) -> bool:
     return isinstance(task, StoredTask) and task.failure is not None and task.failure.is_permanent
 
@@ -246,7 +251,8 @@ def after_deletion(task: StoredTask) -> StoredTask | None:
 
 def name_key(task: Task) -> bytes:
     """Return the key that a named task shares with the tasks that it replaces. Markers have their own namespace."""
-    return task.origin + (b"\xfe" if task.role >= TaskRole.MARKER else b"\xff") + task.spec.name.encode()
+    name = task.spec.name or task.spec.schedule
+    return task.origin + (b"\xfe" if task.role >= TaskRole.MARKER else b"\xff") + name.encode()
 
 
 def task_slot(task: Task) -> int:

@@ -36,7 +36,7 @@ from quorate.services.objects.store.task_index import (
 )
 
 MAX_FAILED_RUNS: Final = 10
-"""The number of dead letters that one cron schedule keeps. A further one replaces the oldest."""
+"""The number of dead letters that one cron schedule keeps, including callbacks. A further one replaces the oldest."""
 _LOST_ATTEMPT_ID: Final = -1
 """Marks an attempt that a restore or recovery has interrupted, so that it counts when its lease expires. Its runner
 must not report a failure, because it knows nothing of later attempts in the lost history.
@@ -130,7 +130,9 @@ class TaskTable:
             if task.spec.cron and self._keep_schedule(replaced, task.spec, revision):
                 return
             self.cancel(replaced)
-        if not (task.spec.cron and task.spec.url):  # The schedule ends, so its failed runs are obsolete.
+        if task.spec.name and not (
+            task.spec.cron and task.spec.url
+        ):  # The schedule ends, so its failed runs are obsolete.
             for run in self.index.detached_runs(task):
                 self.cancel(run)
         if not task.spec.url:

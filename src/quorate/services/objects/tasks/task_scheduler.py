@@ -431,14 +431,14 @@ class TaskScheduler:
         """Move a task to the end of its queue, without counting the attempt."""
         self._submit(key, Postpone(key.decode(), self._group.wall_ms() + max(delay_ms, RETRY_DELAY_MS), False))
 
-    def _wait_with_reason(self, key: bytes, reason: str) -> None:
+    def _wait_with_reason(self, key: bytes, reason: str, *, keeps_position: bool = False) -> None:
         """Postpone a task for half as long as it has waited so far, without counting the attempt."""
         now_ms, task = self._group.wall_ms(), self._store.tasks.get_pending(key)
         failure = AttemptFailure(reason[:MAX_ERROR_CHARS], now_ms)
         if task is not None and task.failure is not None and task.failure.error == failure.error:
             failure = task.failure
         delay_ms = min(max((now_ms - failure.time_ms) // 2, MIN_DEFERRAL_MS), MAX_DEFERRAL_MS)
-        self._submit(key, Postpone(key.decode(), now_ms + delay_ms, False, failure))
+        self._submit(key, Postpone(key.decode(), now_ms + delay_ms, False, failure, keeps_position=keeps_position))
 
     def _on_call_result(self, reset_count: int, key: bytes, task: StoredTask, result: RequestResult) -> None:
         """Handle the result of a scheduled call or transaction. If it succeeded, its commit has removed the task."""
@@ -452,7 +452,7 @@ class TaskScheduler:
                 self._fail(key, task, problem, None)
                 return
             if problem.code == "unavailable" and problem.name == NEEDS_NEWER_CODE:
-                self._wait_with_reason(key, problem.message)
+                self._wait_with_reason(key, problem.message, keeps_position=True)
                 return
             if is_retryable(problem):
                 is_mismatch = problem.code == "invalid" or problem.name == UNKNOWN_TARGET

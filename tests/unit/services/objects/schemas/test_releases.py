@@ -314,3 +314,44 @@ def test_removed_canary_strands_only_its_own_data(remedy: str) -> None:
         assert cluster.http("DELETE", "/stock/apples")[0] == cluster.http("DELETE", f"/-/tasks/{task.id}")[0] == 200
     cluster.wait_until(lambda: not cluster.status(0).stranded and not len(cluster.shard(0).store.tasks.rows))
     cluster.sleep(0.1)
+
+
+@pytest.mark.parametrize("ending", ["command", "last member"])
+def test_withdrawn_release_is_superseded(ending: str) -> None:
+    cluster = Deployment(source=OLD)
+    cluster.deploy(NEW_DEFAULT, 1, 2)
+    assert cluster.run(0, cluster.frontend(0).roll_back_schema(1)).changed
+    cluster.deploy(OLD, 1, 2)
+    assert cluster.deploy(NEW_DEFAULT, 0) == [None] and conditions(cluster) == ["code_superseded"]
+    assert cluster.http("POST", "/order", {"price": {}})[1] == "old USD"
+    if ending == "command":
+        assert cluster.run(0, cluster.frontend(0).roll_back_schema(2)).changed
+    else:
+        cluster.deploy(NEW_DEFAULT, 1, 2)
+    cluster.wait_for_schema(0, 4)
+    assert cluster.http("POST", "/order", {"price": {}})[1] == "new JPY"
+
+
+@pytest.mark.parametrize("shard_count", [1, 3])
+def test_later_calls_wait_for_one_that_needs_newer_code(shard_count: int) -> None:
+    source = """
+class Stock(quorate.Object):
+    log: list[str] = []
+    def plan(self) -> None:
+        for key in "abcd":
+            self.later(6).call(Stock.pay, key)
+            self.later(6).call(Stock.ship, key)
+    def pay(self, currency: str = "USD") -> None: self.log.append("pay")
+    def ship(self) -> None: self.log.append("ship")
+"""
+    cluster = Deployment(source=source)
+    if shard_count > 1:
+        cluster.reshard(shard_count)
+    cluster.call(0, "plan", "a")
+    cluster.deploy(source.replace("USD", "JPY"), 2)
+    cluster.nodes.kill(2)
+    cluster.sleep(8)
+    assert [task.attempts for task in tasks(cluster, 0)] == [0] * 8
+    cluster.boot(2)
+    cluster.sleep(8)
+    assert [cluster.call(0, "", key)["log"] for key in "abcd"] == [["pay", "ship"]] * 4

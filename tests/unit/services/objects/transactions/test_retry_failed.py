@@ -62,6 +62,15 @@ def test_replica_without_a_quorum_replays_no_failure(keys: list[str]) -> None:
     assert bank.failure(withdraw(bank, keys, 0, leader))[0] == "unknown"
 
 
+@pytest.mark.parametrize("shards", [[2], [2, 1]])
+def test_concurrent_duplicates_get_a_failure_only_as_a_replay(shards: list[int]) -> None:
+    """Only a replay has a read index of its own, which proves that no new leader has superseded the failure."""
+    bank = Bank()
+    keys, node = [*map(bank.key, shards)], (bank.leader_of(2) + 1) % 3
+    requests = [withdraw(bank, keys, 0, node) for _ in range(4)]
+    assert [failure_number(bank.result(request)) for request in requests].count(1) == 3
+
+
 def record(result: CachedResult) -> Commit:
     return Commit((), results=((make_result_key(id_of_key("job")), msgspec.msgpack.encode(result)),))
 

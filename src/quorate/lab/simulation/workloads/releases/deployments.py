@@ -186,7 +186,28 @@ class Deployments:
         yield from self._deploy(first, guarantees.stable)
         yield from self._announce(first, guarantees.withdrawn_s, release[-1])
         guarantees.withdrawn_s.clear()
+        guarantees.newest = guarantees.stable
+        yield from self._deploy_everywhere()
+        yield from self._start_withdrawn_member(release)
         yield from self._abandon(release)
+
+    def _start_withdrawn_member(self, release: Release) -> Steps:
+        """Restart a member with a release whose rollback is complete. That must not register the release again."""
+        guarantees, digest = self._guarantees, shop.load_shop(release).schema.digest
+        node, loss_count = self._random_member(), guarantees.lost_holder_count
+        if guarantees.router(node) is None or len(self._members()) == 1:
+            return
+        registry = self._cluster.nodes[node].members.schemas
+        if not registry.is_withdrawn(digest):
+            return  # Faults have rolled the release back before the command did.
+        self._restart(node, release)
+        self._world.coverage["members with a withdrawn release"] += 1
+        for step in self._observe():
+            router = guarantees.router(node) if guarantees.lost_holder_count == loss_count else None
+            if router is not None and router.schemas.number > len(registry.records):
+                text = f"node {node} has undone the rollback of {describe(release)}"
+                self._world.on_violation(Violation("releases", text))
+            yield step
 
     def _abandon(self, release: Release) -> Steps:
         """Return to the stable release. Rules that the abandoned one has tightened last until they are confirmed."""
