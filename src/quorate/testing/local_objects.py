@@ -139,7 +139,7 @@ def _describe(cls: type[Object], task: PendingTask) -> ScheduledTask:
 def _decode_arguments(function: Callable[..., Any], encoded: bytes) -> dict[str, Any]:
     remote = RemoteFunction(function, function.__name__)
     try:
-        args, kwargs = remote.decode_arguments(encoded)
+        args, kwargs = remote.decode_arguments(encoded, is_task=True)
     except ValueError as error:
         raise TypeError(f"the task that calls {function.__qualname__} has invalid arguments: {error}") from error
     values = bind_arguments(function, args, kwargs)

@@ -326,7 +326,7 @@ def test_copy_without_its_excluded_values_cannot_be_sent_back(model: Any) -> Non
     function, copy = echo(list[model]), read(model, model(risk=9))
     [result] = result_decoder(list[model]).decode(function.encode_result([model(risk=9)]))
     assert copy == result == model()
-    copy.name = "ann"
+    copy.name = result.name = "ann"
     for each in copy, result, copy.model_copy(), copy.model_copy(deep=True), pickle.loads(pickle.dumps(copy)):
         with pytest.raises(ValueError, match=r"Profile\.risk is excluded"):
             function.encode_arguments({"value": [each]})

@@ -16,15 +16,20 @@ from typing import Any, Final
 import msgspec
 
 from quorate.objects.model import pydantic_json
+from quorate.objects.model.json_values.copies import mark_other_release
 
 _MISSING: Final = object()
 _SCALARS: Final = frozenset({type(None), bool, int, float, str})
 
 
 def check_complete(result: object, data: bytes) -> None:
-    """Raise `msgspec.ValidationError` if a decoded result has a field that its JSON lacks."""
-    if type(result) not in _SCALARS and (path := _find_missing(result, msgspec.json.decode(data))) is not None:
+    """Raise `msgspec.ValidationError` if a decoded result has a field that its JSON lacks, and mark ignored ones."""
+    if type(result) in _SCALARS:
+        return
+    plain = msgspec.json.decode(data)
+    if (path := _find_missing(result, plain)) is not None:
         raise msgspec.ValidationError(f"the field `${path}` is missing, so it was renamed, removed or not yet added")
+    mark_other_release(result, plain)
 
 
 def _find_missing(value: Any, received: Any) -> str | None:

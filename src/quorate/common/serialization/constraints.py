@@ -35,6 +35,14 @@ class Violation(NamedTuple):
     """It has no list positions, because removing an item does not change those that follow."""
     message: str
     value: Any
+    record: Any = None
+    """The innermost record that contains the value."""
+
+    def continues(self, old: Violation) -> bool:
+        """Return whether this is an old violation that has stayed in place, or has moved with its unchanged record."""
+        return (self.message, self.value) == (old.message, old.value) and (
+            self.path == old.path or (self.record is not None and self.record == old.record)
+        )
 
 
 class Constraints:
@@ -51,9 +59,10 @@ class Constraints:
         if violations := self._violations(values):
             previous = self._violations(load_previous())
             for violation in violations:
-                if violation not in previous:
+                position = next((index for index, old in enumerate(previous) if violation.continues(old)), None)
+                if position is None:
                     raise SerializationError(violation.message).prepend_path(violation.path)
-                previous.remove(violation)
+                del previous[position]
 
     def _violations(self, values: Mapping[str, Any]) -> list[Violation]:
         present = [name for name in self.fields if name in values]
@@ -85,7 +94,8 @@ class Constraints:
             for name, field, default in fields:
                 # pydantic does not validate defaults either.
                 if (part := getattr(value, name, default)) != default:
-                    yield from self._find(part, field, f"{path}.{name}", config, (*parents, id(value)))
+                    for found in self._find(part, field, f"{path}.{name}", config, (*parents, id(value))):
+                        yield found._replace(record=value) if found.record is None else found
         elif declared.args or declared.fields:
             parents, is_mapping = (*parents, id(value)), isinstance(value, dict)
             for key, part, part_type in declared.parts(value):
@@ -115,7 +125,13 @@ def pydantic_constraints(declared: DeclaredType, *, with_validators: bool = True
         if is_from_pydantic(type(item))
         if derives_from(type(item), "Predicate", "Not", *(["AfterValidator"] if with_validators else []))
         or any(getattr(item, name, None) is not None for name in _PYDANTIC_CONSTRAINTS)
+        or (with_validators and transforms_text(item))
     ]
+
+
+def transforms_text(item: Any) -> bool:
+    """Return whether an item of metadata is a `StringConstraints` that changes values."""
+    return derives_from(type(item), "StringConstraints") and any((item.to_upper, item.to_lower, item.strip_whitespace))
 
 
 def msgspec_constraints(declared: DeclaredType) -> list[Any]:
@@ -207,14 +223,16 @@ def _build_checks(declared: DeclaredType, config: _Config) -> Iterator[Callable[
 
         settings: Any = dict(config or ())
         constraints = [
-            pydantic.AfterValidator(_refusing_changes(item.func))
+            pydantic.AfterValidator(_refusing_changes(item.func, "AfterValidator"))
             if derives_from(type(item), "AfterValidator")
             else item
             for item in constraints
         ]
-        yield pydantic.TypeAdapter(
+        validate = pydantic.TypeAdapter(
             annotate(_outer_type(declared), constraints), config=settings
         ).validator.validate_python
+        is_transformed = config is None and any(map(transforms_text, constraints))
+        yield _refusing_changes(validate, "StringConstraints") if is_transformed else validate
     if config is None and _is_model_with_bytes(declared):
         yield _check_bytes
     if _needs_exact_class(declared, config):
@@ -223,11 +241,11 @@ def _build_checks(declared: DeclaredType, config: _Config) -> Iterator[Callable[
         yield partial(check_union_member, declared)
 
 
-def _refusing_changes(function: Callable[..., Any]) -> Callable[..., Any]:
+def _refusing_changes(function: Callable[..., Any], name: str) -> Callable[..., Any]:
     @wraps(function)  # pydantic reads the signature.
     def check(value: Any, *info: Any) -> Any:
         if function(value, *info) != value:
-            raise ValueError("its AfterValidator would change the value: convert it first")
+            raise ValueError(f"its {name} would change the value: convert it first")
         return value
 
     return check

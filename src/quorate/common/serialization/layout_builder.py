@@ -39,6 +39,7 @@ from quorate.common.serialization.models import (
 from quorate.common.serialization.object_codecs import ObjectCodecBuilder
 from quorate.common.serialization.schema import CONSTRAINT_NAMES, field_hints
 from quorate.common.serialization.struct_codecs import RecordCodec, fields_of
+from quorate.common.serialization.type_codecs import literal_value
 
 _VARYING_CALLS: Final = frozenset(
     {
@@ -206,7 +207,7 @@ class LayoutBuilder:
         if isinstance(hint, typing.NewType):
             return self._describe(hint.__supertype__)
         if origin is Literal:
-            return Type(LITERAL, tuple(map(Type, sorted(map(repr, args)))))
+            return Type(LITERAL, tuple(map(Type, sorted(repr(literal_value(arg)) for arg in args))))
         if origin in (Union, UnionType):
             members = [member for arg in args for member in self._describe(arg).members]
             return Type(UNION, tuple(sorted(members, key=_union_order)))

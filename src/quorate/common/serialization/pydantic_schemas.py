@@ -19,10 +19,11 @@ from quorate.common.serialization.schema import CONSTRAINT_NAMES
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import format_zoned, is_zoned, parse_zoned
 
-Rules = Literal["input", "stored", "output", "parsers", "types"]
+Rules = Literal["input", "task", "stored", "output", "parsers", "types"]
 """How JSON is validated.
 
 - `input`: Unknown fields are refused.
+- `task`: Like `input`, but times are not compared with the clock again.
 - `stored`: A key or a job follows the rules of its model.
 - `output`: Constraints do not apply, and only those validators run that may reverse a serializer.
 - `parsers`: Like `output`, but without the validators that run after a value has its type.
@@ -89,6 +90,8 @@ def validator(hint: Any, rules: Rules, has_zones: bool, has_defaulted: bool = Fa
     schema = adapter(hint).core_schema
     if rules == "input":
         schema = _edit(schema, _forbid_unknown_fields)
+    elif rules == "task":
+        schema = _edit(_edit(schema, _forbid_unknown_fields), _ignore_clock)
     elif rules != "stored":
         schema = _edit(schema, partial(_accept_output, skipped_validators(hint, rules)))
     if has_defaulted:
@@ -116,6 +119,11 @@ def _edit(schema: Any, edit_node: Callable[[_Node], _Node]) -> Any:
     if not isinstance(schema.get("type"), str):  # fields by name, or the members of a union by tag
         return {key: _edit(item, edit_node) for key, item in schema.items()}
     return edit_node({key: item if key in _OPAQUE_KEYS else _edit(item, edit_node) for key, item in schema.items()})
+
+
+def _ignore_clock(node: _Node) -> _Node:
+    node.pop("now_op", None)
+    return node
 
 
 def _forbid_unknown_fields(node: _Node) -> _Node:

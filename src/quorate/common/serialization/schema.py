@@ -233,8 +233,10 @@ class CodecBuilder:
         return self._record_codecs[annotation]
 
     def _literal_codec(self, values: Sequence[Any]) -> TypeCodec:
-        if not {*map(type, values)} <= {type(None), bool, int, str, bytes}:
-            raise TypeError("a Literal may contain only None, booleans, integers, strings and bytes")
+        if not {type(type_codecs.literal_value(value)) for value in values} <= {type(None), bool, int, str, bytes}:
+            raise TypeError(
+                "a Literal may contain only None, booleans, integers, strings and bytes, or StrEnum and IntEnum members"
+            )
         return type_codecs.LiteralCodec(values, self._subclass_codec)
 
     def _union_codec(self, type_args: Sequence[Any]) -> TypeCodec:

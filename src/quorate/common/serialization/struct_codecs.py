@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import repeat
 from operator import itemgetter
 from typing import Any, Final
@@ -303,8 +303,10 @@ class RecordCodec(TypeCodec):
         if (*values,) != self._field_names:
             undeclared = values.keys() - {*self._field_names}
             if undeclared:
+                is_cache = isinstance(getattr(type(value), min(undeclared), None), cached_property)
+                advice = ": replace @cached_property, which could become stale, with @property" if is_cache else ""
                 raise SerializationError(
-                    f"`{self}` has an attribute `{min(undeclared)}` that is not a field, so it would be lost"
+                    f"`{self}` has an attribute `{min(undeclared)}` that is not a field, so it would be lost{advice}"
                 )
             values = {name: getattr(value, name) for name in self._field_names if hasattr(value, name)}
         plain = self._fields.encode(values, seen)

@@ -323,26 +323,33 @@ class ScalarCodec(TypeCodec):
         return next(value_type.__name__ for value_type in (float, int, *self.classes) if value_type in self.classes)
 
 
+def literal_value(value: Any) -> Any:
+    """Return the string or integer that an enum member equals, and any other value unchanged."""
+    return value.value if isinstance(value, enum.Enum) and value == value.value else value
+
+
 class LiteralCodec(TypeCodec):
     """Encodes a `Literal[...]` type, allowing only the listed values."""
 
     is_immutable = True
 
     def __init__(self, values: Sequence[Any], build_codec: Callable[[type], TypeCodec]) -> None:
-        value_types = dict.fromkeys(map(type, values))
-        super().__init__(tuple(value_types), value_types, build_codec)
-        self._values = values
+        self._values = [*map(literal_value, values)]
+        self._members = {value.value: value for value in values if isinstance(value, enum.Enum)}
+        value_types = dict.fromkeys(map(type, [*values, *self._values]))
+        super().__init__(tuple(value_types), {*map(type, self._values)}, build_codec)
 
     def accepts(self, plain: Plain) -> bool:
         return any(type(plain) is type(value) and plain == value for value in self._values)
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        value = literal_value(value)
         if not self.accepts(value):
             raise SerializationError(f"Expected one of {', '.join(map(repr, self._values))}, got {value!r}")
         return value
 
     def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
-        return plain
+        return self._members.get(plain, plain)
 
 
 class TextCodec(TypeCodec):

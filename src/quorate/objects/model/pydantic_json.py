@@ -17,7 +17,7 @@ import copy
 import dataclasses
 import json
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Set
 from contextlib import suppress
 from functools import cache, cached_property, lru_cache, partial
 from math import isfinite
@@ -57,8 +57,9 @@ from quorate.common.serialization.pydantic_schemas import (
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import ZONED_PATTERN, format_zoned, is_zoned, may_have_zones
 from quorate.objects.model.base import ObjectBase
+from quorate.objects.model.json_values import copies
 
-Mode = Literal["input", "stored", "output", "check"]
+Mode = Literal["input", "task", "stored", "output", "check"]
 """How JSON is decoded: by one of the `Rules`, or to `check` on the server that a result has the declared type."""
 
 MAX_REPORTED_ERRORS: Final = 10
@@ -125,36 +126,17 @@ def _has_bytes(declared: DeclaredType, parents: tuple[Any, ...] = ()) -> bool:
 def decode(hint: Any, value: Any, mode: Mode) -> Any:
     """Convert parsed JSON to an annotation or a `Delegated` class. Raises `InvalidFields`."""
     data = json.dumps(value).encode()  # A key or a job may contain infinity, which msgspec would turn into null.
-    if mode == "input" or mode == "stored":
+    if mode == "input" or mode == "task" or mode == "stored":
         decoded = _validate(hint, data, mode)
-        if mode == "input" and _SECRET_MASK.encode() in data and any(map(_is_masked, _walk(decoded))):
+        if mode != "stored" and _SECRET_MASK.encode() in data and any(map(_is_masked, copies.walk(decoded))):
             raise InvalidFields([("", _MASKED)])
         return decoded
     decoded = _validate(_output_type(hint, mode), data, "output")
-    for part in _walk(decoded) if mode == "output" and _has_exclusions(hint) else ():
-        if is_model(type(part)):
-            _mark_as_copy(part)
+    if mode == "output":
+        copies.mark_hidden_fields(decoded, hint)
     for model, members in paired_models(decoded, value) if mode == "output" and _has_computed_fields(hint) else ():
         _keep_computed_fields(model, members)
     return decoded
-
-
-class _VisibleFields(set[str]):
-    """The `model_fields_set` of a model that was read from output, and so lacks the values of its excluded fields.
-
-    This mark survives `model_copy` and `pickle`, and does not affect equality.
-    """
-
-    computed: Mapping[str, Any]
-    """The server's values of the computed fields that the client cannot reproduce."""
-    fields: Mapping[str, Any]
-    """A copy of the fields that arrived with those values."""
-
-
-def _mark_as_copy(model: Any) -> Any:
-    if not isinstance(model.model_fields_set, _VisibleFields):
-        object.__setattr__(model, "__pydantic_fields_set__", _VisibleFields(model.model_fields_set))
-    return model.model_fields_set
 
 
 @cache
@@ -194,7 +176,7 @@ def _keep_computed_fields(model: Any, members: dict[str, Any]) -> None:
             vars(model)[name] = received
         else:
             _prefer_received(cls, name)
-            mark = _mark_as_copy(model)
+            mark = copies.mark_of(model)
             mark.computed, mark.fields = {**getattr(mark, "computed", {}), name: received}, copy.deepcopy(vars(model))
 
 
@@ -217,32 +199,8 @@ def _prefer_received(cls: Any, name: str) -> None:
     setattr(cls, name, original.getter(get))
 
 
-@cache
-def _has_exclusions(hint: Any) -> bool:
-    return any(part.is_excluded for part in DeclaredType(hint).walk())
-
-
-def _walk(value: Any) -> Iterator[Any]:
-    yield value
-    for _, part, _ in UNDECLARED.parts(value):
-        yield from _walk(part)
-
-
 def _is_masked(value: Any) -> bool:
     return derives_from(type(value), *SECRETS) and value.get_secret_value() in (_SECRET_MASK, _SECRET_MASK.encode())
-
-
-def _check_complete(model: Any) -> None:
-    """Raise `ValueError` if a model was read from output, and an excluded field has not been assigned since."""
-    for part in _walk(model) if isinstance(model.model_fields_set, _VisibleFields) else ():
-        cls: Any = type(part)
-        for name, field in DeclaredType(cls).fields.items() if part is model or not is_model(cls) else ():
-            if field.is_excluded and name not in getattr(part, "model_fields_set", ()):
-                advice = "assign the field, " if part is model else ""
-                raise ValueError(
-                    f"{cls.__name__}.{name} is excluded from what clients read, so this copy would overwrite the real "
-                    f"value: {advice}create a new {type(model).__name__}, or pass only the fields that change"
-                )
 
 
 def decode_stored(hint: Any, value: Any) -> Any:
@@ -366,7 +324,15 @@ def _decode_custom(model: Any, value: Any) -> Any:
             candidate = _validate(model, data, rules)
             if _agrees(json.loads(serializer(model).to_json(candidate, by_alias=True, warnings=False)), value):
                 return candidate
-    return _validate(model, data, "output")
+    try:
+        return _validate(model, data, "output")
+    except InvalidFields as error:
+        if not copies.serialized_fields(model):
+            raise
+        raise ValueError(
+            f"{error}; if a serializer of {model.__name__} writes this form, add a `before` validator that reverses "
+            "it, or format the value in a @computed_field instead"
+        ) from None
 
 
 def _agrees(first: Any, second: Any) -> bool:
@@ -445,8 +411,8 @@ def _construct(model: Any, mode: Mode, data: Any) -> Any:
         elif info.is_required() and not info.exclude and not info.exclude_if:
             raise ValueError(f"{model.__name__} is missing the field `{key}`")
         elif not info.exclude and not info.exclude_if:
-            check_not_renamed(key, data.keys() - _output_keys(model))
-    if mode == "check" and (unknown := data.keys() - _output_keys(model)):
+            check_not_renamed(key, data.keys() - copies.output_keys(model))
+    if mode == "check" and (unknown := data.keys() - copies.output_keys(model)):
         raise ValueError(f"{model.__name__} has no field `{min(unknown)}`")
     instance = blank_model(model)  # `model_construct` would let `model_post_init` refuse or change the values
     instance.model_fields_set.intersection_update(values)
@@ -462,12 +428,6 @@ def _construct(model: Any, mode: Mode, data: Any) -> Any:
 @cache
 def _is_optional(hint: Any) -> bool:
     return get_origin(hint) in (Union, UnionType) and NoneType in get_args(hint)
-
-
-@cache
-def _output_keys(model: Any) -> set[str]:
-    computed = {info.alias or name for name, info in model.model_computed_fields.items()}
-    return computed | {info.serialization_alias or name for name, info in model.model_fields.items()}
 
 
 @cache
@@ -563,6 +523,8 @@ def encode_input(value: Any, is_argument: bool = True) -> msgspec.Raw:
                 return msgspec.Raw(data)
         except ValueError as error:
             problem = str(error) if encode.func is pydantic_core.to_json else problem
+    if "isoformat" in problem and any(map(is_zoned, copies.walk(value))):
+        problem += "; a time with a ZoneInfo is sent as RFC 9557 text, so leave its parsing to pydantic"
     raise ValueError(f"the {cls.__name__} cannot be sent: {problem}")
 
 
@@ -576,9 +538,9 @@ def _dump_with_defaulted(value: Any, dump: Callable[[], bytes]) -> bytes:
 def _as_input(value: Any, is_argument: bool) -> Any:
     """Replace the models in a value with dicts of all their fields, and the secrets with their contents."""
     convert = partial(_as_input, is_argument=is_argument)
+    if is_argument:
+        copies.check_sendable(value)
     if is_model(type(value)):
-        if is_argument:
-            _check_complete(value)
         return convert(value.root) if value.__pydantic_root_model__ else _input_fields(value, is_argument)
     if derives_from(type(value), *SECRETS):
         if _is_masked(value):
@@ -610,12 +572,23 @@ def _input_fields(instance: Any, is_argument: bool) -> dict[str, Any]:
             if value == default:
                 continue
             add_defaulted(fields, name)  # The receiver's factory could return another value.
-        *parents, key = input_path(type(instance), name)
-        target = fields
-        for parent in parents:
-            target = target.setdefault(parent, {})
-        target[key] = _as_input(value, is_argument)
+        _put_at(fields, input_path(type(instance), name), _as_input(value, is_argument))
     return dict(fields)
+
+
+def _put_at(container: Any, path: list[str | int], value: Any) -> Any:
+    """Return the container, or a new one for None, with a value at the keys and list positions of an `AliasPath`."""
+    if not path:
+        return value
+    key, *rest = path
+    if container is None:
+        container = [] if isinstance(key, int) else {}
+    if isinstance(key, int):
+        container += [None] * (max(key + 1, -key) - len(container))
+    else:
+        container.setdefault(key, None)
+    container[key] = _put_at(container[key], rest, value)
+    return container
 
 
 def has_hidden_values(value: Any) -> bool:

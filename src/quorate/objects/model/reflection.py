@@ -15,7 +15,7 @@ import re
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from datetime import date, datetime
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cached_property, lru_cache, partial
 from math import inf
@@ -26,8 +26,13 @@ from uuid import UUID
 import msgspec
 
 from quorate.common.serialization.codec import AttributesCodec
-from quorate.common.serialization.constraints import Constraints, check_enforceable, msgspec_constraints
-from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, has_subclasses
+from quorate.common.serialization.constraints import (
+    Constraints,
+    check_enforceable,
+    msgspec_constraints,
+    transforms_text,
+)
+from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, convert_integers, has_subclasses
 from quorate.common.serialization.models import (
     aliased_type,
     annotate,
@@ -51,6 +56,7 @@ from quorate.objects.model.base import (
     receiver_count,
     to_url_name,
 )
+from quorate.objects.model.json_values.copies import mark_other_release
 from quorate.objects.model.json_values.decoder import InputDecoder, OutputDecoder
 from quorate.objects.model.json_values.encoder import (
     KEY_MEMBER,
@@ -175,7 +181,7 @@ class RemoteFunction:
         result = DeclaredType(hints.get("return"))
         _check_hooks_run(result, label)
         options = [item for part in result.walk(into_models=False) for item in part.options]
-        has_validator = any(derives_from(type(item), "AfterValidator") for item in options)
+        has_validator = any(derives_from(type(item), "AfterValidator") or transforms_text(item) for item in options)
         self._result_constraints = Constraints({"result": result}) if has_validator else None
         _check_json_form(hints.get("return"), label)
         self._trusted_return_type = (
@@ -204,13 +210,17 @@ class RemoteFunction:
                     check_unchanged(by_name[name], received)
         return encoded
 
-    def decode_arguments(self, arguments: bytes) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Decode a JSON object into positional and keyword arguments.
+    @cached_property
+    def _task_decoder(self) -> InputDecoder:
+        return InputDecoder(self.arguments_struct, partial(decode_custom_type, mode="task"))
+
+    def decode_arguments(self, arguments: bytes, is_task: bool = False) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Decode a JSON object into positional and keyword arguments. Those of a stored task cannot expire.
 
         Raises:
             msgspec.DecodeError: The JSON is malformed or does not match the parameters. The message gives the location.
         """
-        values = self._decoder.decode(arguments or b"{}")
+        values = (self._task_decoder if is_task else self._decoder).decode(arguments or b"{}")
         if len(values) == self._positional_count:
             return values, {}
         return values[: self._positional_count], dict(
@@ -424,6 +434,10 @@ class ObjectType(Generic[O]):
                 state, shared = codec.encode_for_migration(values)
             except NotInLayout:
                 continue
+            except SerializationError:
+                if not convert_integers(values, self.field_types):
+                    raise
+                return self.encode_state(instance, stored, formats)
             raw = msgspec.Raw(state)
             data = msgspec.msgpack.encode(
                 (number, self.version, raw, shared) if shared else (number, self.version, raw)
@@ -552,6 +566,9 @@ class ObjectType(Generic[O]):
     def from_json(self, key: str, data: bytes | msgspec.Raw, revision: int = 0) -> O:
         """Decode an instance from JSON. Raises `msgspec.DecodeError` if the JSON does not match the fields."""
         fields = _decode_as(self.state_struct, bytes(data), "output")
+        # Encoding plain records again is much faster than comparing their fields.
+        if self.has_records and (self._plain_records is None or msgspec.json.encode(fields) != bytes(data)):
+            mark_other_release(fields, msgspec.json.decode(data))
         return self._instantiate(key, revision, msgspec.structs.asdict(fields))
 
     def from_plain(self, value: Any, mode: Mode) -> O:
@@ -563,6 +580,8 @@ class ObjectType(Generic[O]):
         key = msgspec.convert(members.pop(KEY_MEMBER, ""), str)
         self.check_version(members.pop(VERSION_MEMBER, 1))
         fields = _decode_as(self.state_struct, msgspec.json.encode(members), mode)
+        if mode == "output":
+            mark_other_release(fields, members)
         return self._instantiate(key, 0, msgspec.structs.asdict(fields))
 
 
@@ -653,15 +672,15 @@ def decode_custom_type(hint: Any, value: Any, mode: Mode = "output") -> Any:
 
 def _decode_as(hint: Any, data: bytes, mode: Mode) -> Any:
     """Decode JSON as a result of `json_type`. Raises `msgspec.DecodeError`."""
-    if mode == "input":
-        return _input_decoder(hint).decode(b'{"value":%b}' % data)[0]
+    if mode in ("input", "task"):
+        return _input_decoder(hint, mode).decode(b'{"value":%b}' % data)[0]
     return _output_decoder(hint, mode).decode(data)
 
 
 @lru_cache(maxsize=1024)
-def _input_decoder(hint: Any) -> InputDecoder:
+def _input_decoder(hint: Any, mode: Mode) -> InputDecoder:
     struct = msgspec.defstruct("Input", [("value", hint)], forbid_unknown_fields=True)
-    return InputDecoder(struct, partial(decode_custom_type, mode="input"))
+    return InputDecoder(struct, partial(decode_custom_type, mode=mode))
 
 
 @lru_cache(maxsize=1024)
@@ -834,15 +853,44 @@ def _check_hooks_run(declared: DeclaredType, label: str, *, is_parameter: bool =
                     f"{label}: the {type(item).__name__} would be ignored here: move the value into a pydantic "
                     "BaseModel, or declare its plain type"
                 )
+        if (
+            get_origin(part.hint) is Literal
+            and not is_parameter
+            and any(isinstance(arg, enum.Enum) for arg in get_args(part.hint))
+        ):
+            raise TypeError(f"{label}: a Literal may contain enum members only in a pydantic model: declare the enum")
         if part.is_record and not needs_pydantic(part.cls):
             _check_no_decorators(part.cls)
     for part in () if is_parameter else declared.walk():
+        _check_output_is_readable(part, label)
         decorators = getattr(part.cls, "__pydantic_decorators__", None)
         if decorators and decorators.computed_fields and part.has_hidden_parts and not is_model(part.cls):
             raise TypeError(
                 f"{label}: clients would compute the fields of {part.cls.__name__} without its hidden values: make it "
                 "a pydantic BaseModel"
             )
+
+
+def _check_output_is_readable(declared: DeclaredType, label: str) -> None:
+    """Raise `TypeError` if clients would read pydantic's output for a type as another value."""
+    cls = declared.cls
+    has_keys = issubclass(cls, Set | Mapping) and declared.args and not declared.is_typed_dict
+    if has_keys and declared.args[0].has_hidden_parts and not declared.is_excluded:
+        raise TypeError(f"{label}: hiding values would merge the items of {declared.hint} for clients: use a list")
+    config = cls.model_config if is_model(cls) else getattr(cls, "__pydantic_config__", {})
+    visible = [field for field in declared.fields.values() if config and not field.is_excluded]
+    classes = {part.cls for field in visible for part in field.walk(into_models=False)}
+    encoding, unit = config.get("ser_json_bytes", "utf8"), config.get("ser_json_temporal", "iso8601")
+    if bytes in classes and encoding != config.get("val_json_bytes", "utf8"):
+        raise TypeError(
+            f"{label}: clients would misread the bytes of {cls.__name__}: give `ser_json_bytes` and `val_json_bytes` "
+            "the same value"
+        )
+    if (unit != "iso8601" and classes & {datetime, date, time}) or (unit == "milliseconds" and timedelta in classes):
+        raise TypeError(
+            f"{label}: clients would misread the times of {cls.__name__}, because a number has no unit or zone: remove "
+            "`ser_json_temporal`, and provide the number in a @computed_field"
+        )
 
 
 def _check_no_decorators(cls: type) -> None:

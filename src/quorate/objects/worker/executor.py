@@ -94,7 +94,7 @@ from quorate.objects.protocol.messages import (
     TransactionResult,
     activity_name,
 )
-from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name
+from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, function_part_name
 from quorate.objects.protocol.slots import extend_to_slot
 from quorate.objects.repair_messages import REPAIR_PREFIX
 from quorate.objects.worker.activities import ActivityAttempt, send_outbound
@@ -264,7 +264,7 @@ class UserCodeExecutor:
         if activity is None:
             return unknown_target(f"there is no activity {request.activity}", self._code.activities)
         try:
-            args, kwargs = activity.decode_arguments(arguments)
+            args, kwargs = activity.decode_arguments(arguments, is_task=True)
         except BaseException as error:
             return self._argument_problem(error, request.activity, activity)
         function = self._environment.replaced_activities.get(activity.run, activity.run)
@@ -513,7 +513,7 @@ class UserCodeExecutor:
             except TypeError:
                 return unknown_target(f"{object_type.cls.__name__} has no method {call.method}", object_type.methods)
         try:
-            args, kwargs = method.decode_arguments(arguments)
+            args, kwargs = method.decode_arguments(arguments, call.schema != NO_SCHEMA)
         except BaseException as error:
             return self._argument_problem(error, f"{object_type.cls.__name__}.{call.method}", method)
         return method, args, kwargs
@@ -585,7 +585,7 @@ class UserCodeExecutor:
             respond(TransactionResult(request.work_id, problem=problem))
             return
         try:
-            args, kwargs = function.decode_arguments(arguments)
+            args, kwargs = function.decode_arguments(arguments, request.schema != NO_SCHEMA)
         except BaseException as error:
             respond(
                 TransactionResult(request.work_id, problem=self._argument_problem(error, request.transaction, function))

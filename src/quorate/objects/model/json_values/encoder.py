@@ -34,6 +34,7 @@ from quorate.common.serialization.zoned_times import format_zoned, is_zoned
 from quorate.crdt.datatypes import CRDT
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import ObjectBase
+from quorate.objects.model.json_values.copies import check_sendable
 from quorate.objects.model.pydantic_json import is_pydantic_class
 
 if TYPE_CHECKING:
@@ -131,6 +132,8 @@ class JsonEncoder:
         if is_pydantic_class(cls):
             encoded = [*map(self._encode_pydantic, values)]
             return [plain | json.loads(bytes(each)) for each in encoded] if is_subclass else encoded
+        for value in values if self._form == "input" else ():
+            check_sendable(value)
         config = getattr(cls, "__struct_config__", None)
         if config is not None and config.tag is not None:
             plain[config.tag_field] = config.tag

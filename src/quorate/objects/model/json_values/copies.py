@@ -1,0 +1,172 @@
+"""Marks a client's copy of a record that may not be the whole stored value, and refuses to send that copy back."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping, Set
+from functools import cache
+from typing import Any, Final
+
+from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, is_record
+from quorate.common.serialization.models import derives_from, is_model
+from quorate.common.serialization.plain_values import CLASS_MEMBER
+
+_LOSS_ATTR: Final = "__quorate_loss__"
+"""On a dataclass or on the mark of a model, describes a loss of data that no assignment repairs."""
+
+
+class VisibleFields(set[str]):
+    """The `model_fields_set` of a model that was read from output. It names the fields whose real values are known.
+
+    This mark survives `model_copy` and `pickle`, and does not affect equality.
+    """
+
+    computed: Mapping[str, Any]
+    """The server's values of the computed fields that the client cannot reproduce."""
+    fields: Mapping[str, Any]
+    """A copy of the fields that arrived with those values."""
+
+
+def mark_of(model: Any) -> Any:
+    """Return the `VisibleFields` of a model, after adding them if necessary."""
+    if not isinstance(model.model_fields_set, VisibleFields):
+        object.__setattr__(model, "__pydantic_fields_set__", VisibleFields(model.model_fields_set))
+    return model.model_fields_set
+
+
+def mark_hidden_fields(value: Any, hint: Any) -> None:
+    """Mark the records in a decoded value whose own declarations exclude or serialize a field."""
+    for part in walk(value) if _hides_fields(hint) else ():
+        names = serialized_fields(part.__class__)
+        if is_model(type(part)):
+            mark_of(part).difference_update(names)
+        elif names:
+            _record_loss(part, f"`{min(names)}` was written by a serializer")
+
+
+def mark_other_release(value: Any, plain: Any) -> None:
+    """Mark the records in a decoded value whose parsed JSON has other fields than their classes."""
+    cls: Any = type(value)
+    if not isinstance(plain, dict | list):
+        return
+    if getattr(cls, "__pydantic_root_model__", False):
+        mark_other_release(value.root, None if serialized_fields(cls) else plain)
+    elif is_record(cls) and isinstance(plain, dict):
+        _compare_fields(value, plain)
+        for name, key in _verbatim_keys(cls).items():
+            mark_other_release(getattr(value, name, None), plain.get(key))
+    elif isinstance(value, Set):  # The order is lost, but records of one class have the same keys.
+        for item, members in zip(value, plain, strict=False) if len({*map(type, value)}) == 1 else ():
+            if is_record(item.__class__) and isinstance(members, dict):
+                _compare_fields(item, members)
+    else:
+        parts = [*UNDECLARED.parts(value)]
+        items = [*plain.values()] if isinstance(plain, dict) else plain[-len(parts) :]  # An array may start with a tag.
+        for (key, part, _), item in zip(parts, items, strict=False):
+            mark_other_release(part, plain.get(key, item) if isinstance(plain, dict) else item)
+
+
+def _compare_fields(record: Any, members: dict[str, Any]) -> None:
+    cls: Any = type(record)
+    keys, received = _verbatim_keys(cls), members.keys() - {CLASS_MEMBER}
+    if _has_model_serializer(cls) or getattr(cls, "__pydantic_root_model__", False):
+        return
+    unknown: Set[str] = set()
+    if is_model(cls):
+        unknown = received - output_keys(cls) - {*(record.model_extra or ())}
+        for name in keys.keys() - record.model_fields_set:
+            if keys[name] not in members and not UNDECLARED.fields_for(cls)[name].is_excluded:
+                mark_of(record)
+                vars(record).pop(name, None)  # The server may hide a value that differs from the default.
+    elif dataclasses.is_dataclass(cls):
+        computed = getattr(getattr(cls, "__pydantic_decorators__", None), "computed_fields", ())
+        if len(received) > len(keys) + len(computed):  # An enclosing model may rename the fields.
+            unknown = received - {*keys.values(), *computed}
+    if unknown:
+        _record_loss(record, f"this program does not declare its field `{min(unknown)}`")
+
+
+def _record_loss(record: Any, loss: str) -> None:
+    target = mark_of(record) if is_model(type(record)) else record
+    if hasattr(target, "__dict__"):
+        vars(target).setdefault(_LOSS_ATTR, loss)
+
+
+def check_sendable(value: Any) -> None:
+    """Raise `ValueError` if a value is a marked record, and its missing data has not been assigned since."""
+    cls: Any = type(value)
+    mark = getattr(value, "__pydantic_fields_set__", value)
+    if loss := getattr(mark, _LOSS_ATTR, None):
+        raise _refusal(cls, f"the {cls.__name__} was read from the server, and {loss}")
+    if not isinstance(mark, VisibleFields):
+        return
+    for name, field in UNDECLARED.fields_for(cls).items():
+        subject, advice = f"{cls.__name__}.{name}", f"assign the field (`copy.{name} = ...`), "
+        if name not in mark and (field.is_excluded or name not in vars(value)):
+            raise _refusal(cls, f"{subject} is excluded from what clients read", advice)
+        if name not in mark and name in serialized_fields(cls):
+            raise _refusal(cls, f"{subject} was written by a serializer, which may have changed it", advice)
+    for inner in [type(part) for part in walk(value) if not is_model(type(part))]:
+        for name, field in DeclaredType(inner).fields.items():
+            if field.is_excluded:
+                raise _refusal(cls, f"{inner.__name__}.{name} is excluded from what clients read")
+
+
+def _refusal(cls: type, reason: str, advice: str = "") -> ValueError:
+    return ValueError(
+        f"{reason}, so this copy would overwrite the real value: {advice}create a new {cls.__name__}, or pass only the "
+        "fields that change"
+    )
+
+
+@cache
+def serialized_fields(cls: Any) -> Set[str]:
+    """Return the fields of a class whose output comes from a user's function, which may lose information."""
+    if not hasattr(cls, "__pydantic_decorators__"):
+        return set()
+    fields = DeclaredType(cls).fields
+    names = {name for item in cls.__pydantic_decorators__.field_serializers.values() for name in item.info.fields}
+    if "*" in names or _has_model_serializer(cls):
+        return fields.keys()
+    encoders = getattr(cls, "model_config", {}).get("json_encoders") or {}
+    return {
+        name
+        for name, field in fields.items()
+        for part in field.walk(into_models=False)
+        if name in names
+        or not encoders.keys().isdisjoint(part.cls.__mro__)
+        or any(derives_from(type(item), "PlainSerializer", "WrapSerializer") for item in part.options)
+    }
+
+
+def _has_model_serializer(cls: Any) -> bool:
+    return hasattr(cls, "__pydantic_decorators__") and bool(cls.__pydantic_decorators__.model_serializers)
+
+
+@cache
+def _hides_fields(hint: Any) -> bool:
+    return any(part.is_excluded or serialized_fields(part.cls) for part in DeclaredType(hint).walk())
+
+
+@cache
+def _verbatim_keys(cls: Any) -> dict[str, str]:
+    """Return the JSON key of each field of a record that has no serializer."""
+    names, infos = DeclaredType(cls).fields, getattr(cls, "__pydantic_fields__", {})
+    return {
+        name: getattr(infos.get(name), "serialization_alias", None) or key
+        for name, key in zip(names, getattr(cls, "__struct_encode_fields__", names), strict=True)
+        if name not in serialized_fields(cls)
+    }
+
+
+@cache
+def output_keys(model: Any) -> set[str]:
+    computed = {info.alias or name for name, info in model.model_computed_fields.items()}
+    return computed | {info.serialization_alias or name for name, info in model.model_fields.items()}
+
+
+def walk(value: Any) -> Iterator[Any]:
+    """Yield a value and all values that it contains."""
+    yield value
+    for _, part, _ in UNDECLARED.parts(value):
+        yield from walk(part)

@@ -1,0 +1,124 @@
+"""Tests that incomplete copies cannot overwrite data, and that stored values keep their meaning."""
+
+import copy
+import enum
+from dataclasses import make_dataclass
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import Field, create_model
+
+from quorate.common.serialization.type_codecs import SerializationError
+from tests.support.objects.typed_fields import echo, holder
+
+
+def read(hint: Any, plain: Any) -> Any:
+    return holder(hint).from_json("k", msgspec.json.encode({"value": plain})).value
+
+
+def send(value: Any) -> Any:
+    function = echo(type(value))
+    return function.decode_arguments(function.encode_arguments({"value": value}))[0][0]
+
+
+def store(hint: Any, value: Any) -> Any:
+    kind = holder(hint)
+    data = kind.encode_state(instance := kind.create("k", {"value": value}))
+    kind.check_changes(instance, None)
+    return kind.decode_state("k", 1, data).value
+
+
+def test_serialized_field_must_be_assigned() -> None:
+    hint: Any = Annotated[str, pydantic.PlainSerializer(lambda value: "*")]
+    model = create_model("Coupon", code=(hint, ...))
+    coupon = read(model, {"code": "*"})
+    with pytest.raises(ValueError, match="written by a serializer"):
+        send(coupon)
+    assert send(coupon.model_copy(update={"code": "new"})).code == "new"
+
+
+@pytest.mark.parametrize("container", [list, set])
+@pytest.mark.parametrize(
+    "cls",
+    [
+        create_model("User", __config__={"frozen": True}, name=(str, ...)),
+        make_dataclass("User", [("name", str)], frozen=True),
+    ],
+)
+def test_copy_that_ignored_a_field_is_refused(container: Any, cls: Any) -> None:
+    [user] = read(container[cls], [{"name": "ann", "phone": "1"}])
+    assert user == send(read(cls, {"name": "ann"}))
+    with pytest.raises(ValueError, match="does not declare its field `phone`"):
+        send(copy.deepcopy(user))
+
+
+def test_omitted_field_has_no_default() -> None:
+    item = read(create_model("Item", cost=(int, 0)), {})
+    assert not hasattr(item, "cost")
+    with pytest.raises(ValueError, match="would overwrite"):
+        send(item)
+    item.cost = 2
+    assert send(item).cost == 2
+
+
+@pytest.mark.parametrize("define", [echo, holder])
+@pytest.mark.parametrize(
+    ("hint", "config"),
+    [
+        (bytes, {"ser_json_bytes": "hex"}),
+        (timedelta, {"ser_json_temporal": "milliseconds"}),
+        (set[pydantic.SecretStr], {}),
+    ],
+)
+def test_output_that_would_be_misread_is_refused(define: Any, hint: Any, config: Any) -> None:
+    with pytest.raises(TypeError, match=r"misread|use a list"):
+        define(create_model("Ticket", __config__=config, field=(hint, ...)))
+
+
+def test_transforming_constraint_is_enforced() -> None:
+    hint = Annotated[str, pydantic.StringConstraints(to_upper=True)]
+    assert store(hint, "A") == "A"
+    with pytest.raises(SerializationError, match="would change"):
+        store(hint, "a")
+    with pytest.raises(TypeError, match="would change"):
+        echo(hint).encode_result("a")
+
+
+def test_expired_record_reaches_its_task_and_can_move() -> None:
+    model: Any = create_model("Hold", until=(pydantic.FutureDatetime, ...))
+    body = b'{"value": {"until": "2001-01-01T00:00:00Z"}}'
+    with pytest.raises(msgspec.ValidationError, match="future"):
+        echo(model).decode_arguments(body)
+    [hold], _ = echo(model).decode_arguments(body, is_task=True)
+    kind = holder(dict[str, model])
+    previous = kind.encode_state(kind.create("k", {"value": {"open": hold}}))
+    kind.check_changes(moved := kind.create("k", {"value": {"past": hold}}), previous)
+    hold.until = datetime(2002, 1, 1, tzinfo=UTC)
+    with pytest.raises(SerializationError, match="future"):
+        kind.check_changes(moved, previous)
+
+
+class Kind(enum.StrEnum):
+    CARD = "card"
+
+
+def test_literal_may_name_an_enum_member() -> None:
+    hint: Any = Literal[Kind.CARD]
+    model = create_model("Payment", kind=(hint, Kind.CARD))
+    assert store(model, send(model())).kind is read(model, {"kind": "card"}).kind is Kind.CARD
+
+
+def test_integer_becomes_a_decimal() -> None:
+    assert repr(store(list[tuple[Decimal | None, int]], [(0, 0)])) == "[(Decimal('0'), 0)]"
+    for inexact in (0.1, True):
+        with pytest.raises(SerializationError):
+            store(Decimal, inexact)
+
+
+def test_alias_path_may_have_an_index() -> None:
+    model = create_model("Booking", seat=(int, Field(validation_alias=pydantic.AliasPath("seats", 1))))
+    assert send(model(seats=[2, 3])).seat == 3
