@@ -56,7 +56,7 @@ class Refusal(ObjectError):
     """The method failed after changing the board, so its changes must be discarded."""
 
 
-class Board(EventualObject):
+class Board(EventualObject, allow_delete=True):
     """A test object with a field of every type."""
 
     items: crdt.Set[int]

@@ -42,7 +42,7 @@ class FollowUp:
     after_s: float
 
 
-class CellBase(Object):
+class CellBase(Object, allow_delete=True):
     """The methods of `Cell`, which stores the ids of the requests that changed it. `releases` adds the log."""
 
     size: int = 0
