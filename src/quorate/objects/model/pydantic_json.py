@@ -56,8 +56,8 @@ from quorate.common.serialization.pydantic_schemas import (
 )
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import ZONED_PATTERN, format_zoned, is_zoned, may_have_zones
+from quorate.objects.model import copies
 from quorate.objects.model.base import ObjectBase
-from quorate.objects.model.json_values import copies
 
 Mode = Literal["input", "task", "stored", "output", "check"]
 """How JSON is decoded: by one of the `Rules`, or to `check` on the server that a result has the declared type."""

@@ -56,7 +56,7 @@ from quorate.objects.model.base import (
     receiver_count,
     to_url_name,
 )
-from quorate.objects.model.json_values.copies import mark_other_release
+from quorate.objects.model.copies import mark_other_release
 from quorate.objects.model.json_values.decoder import InputDecoder, OutputDecoder
 from quorate.objects.model.json_values.encoder import (
     KEY_MEMBER,
@@ -282,6 +282,8 @@ class ObjectType(Generic[O]):
         _check_no_decorators(cls)
         _check_attributes(cls, hints)
         self._inspect_fields()
+        classes = [get_origin(hint) or hint for hint in walk_types(self.hints.values())]
+        self.has_records = any(isinstance(item, type) and _has_fields(item) for item in classes)
         for name in self.hints:
             _check_not_excluded(hints[name], f"{cls.__name__}.{name}")
             _check_hooks_run(DeclaredType(hints[name]), f"{cls.__name__}.{name}")
@@ -307,8 +309,6 @@ class ObjectType(Generic[O]):
         self.formats = StateFormats(codec)
         self.declaration = " ".join([str(self.version), codec.schema_text, *cls._quorate_indexes])
         self.has_mutable_fields = not codec.is_immutable
-        classes = [get_origin(hint) or hint for hint in walk_types(self.hints.values())]
-        self.has_records = any(isinstance(item, type) and _has_fields(item) for item in classes)
         if invalid_hint := next(filter(_has_non_json_keys, walk_types(self.hints.values())), None):
             raise TypeError(
                 f"{cls.__name__}: dict keys must be strings, numbers or dates, so {invalid_hint} is not supported"

@@ -34,7 +34,7 @@ from quorate.common.serialization.zoned_times import format_zoned, is_zoned
 from quorate.crdt.datatypes import CRDT
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import ObjectBase
-from quorate.objects.model.json_values.copies import check_sendable
+from quorate.objects.model.copies import check_sendable
 from quorate.objects.model.pydantic_json import is_pydantic_class
 
 if TYPE_CHECKING:
