@@ -311,7 +311,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     replication_messages.EventualReport(lag_ms=1, divergent_slots=2, handoff_slots=3, shard_count=4),
     replication_messages.ReplicaEnvelope(sender_replica=1, recipient_replica=2, content=b"b3"),
     event_log.LoadSample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
-    objects_reflection._StoredObject(schema=4, version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
+    objects_reflection.StoredObject(schema=4, version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
     objects_messages.ObjectName(type_name="s1", key="s2"),
     objects_messages.Problem(code="s1", name="s2", message="s3", details=b"b4"),
     objects_messages.TaskSpec(

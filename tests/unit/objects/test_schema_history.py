@@ -132,6 +132,52 @@ def test_upgrade_sees_the_fields_that_were_not_stored() -> None:
     assert releases.call(2) == NEWER_SCHEMA
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(
+    ("field", "step", "expected"),
+    [
+        ("limit: int = 50", "pass", 50),
+        ("limit: int = 5000", "if 'limit' in s: s['limit'] *= 100", 5000),
+        ("limit: int = 5000", "s.setdefault('limit', 7); s['limit'] *= 100", 700),
+        ("cap: int = 0", "s['limit'] = 7; s['cap'] = s.pop('limit')", 7),
+        ("limit: int = 50", "if 'limit' in s: s['limit'] *= 100", "failed"),
+        ("limit: int = 5000", "if version == 2: s['limit'] *= 100", "failed"),
+        ("cap: int = 0", "if 'limit' in s: s['cap'] = s.pop('limit')", "failed"),
+    ],
+)
+def test_default_of_a_skipped_version(field: str, step: str, expected: object, is_nested: bool) -> None:
+    def release(version: int, added: str, *hook: str) -> str:
+        if is_nested:
+            return box("line: Line = Line(1)", *hook, before=line("dataclass", added), version=version)
+        return box(added, *hook, version=version)
+
+    hook = ("@classmethod", "def __upgrade__(cls, state, version):", "    s = state.get('line', state)", f"    {step}")
+    releases = Releases(release(1, ""), release(2, "limit: int = 50"), release(3, field, *hook))
+    releases.call(1, "run", code="self.items = 1")
+    state = releases.call(3)
+    assert (state if state == "failed" else state.get("line", state)[field.partition(":")[0]]) == expected
+
+
+def test_upgrade_needs_a_version_only_in_a_served_class() -> None:
+    base = "class _Base(quorate.Object):\n    @classmethod\n    def __upgrade__(cls, state, version): pass\n"
+    Releases(base + "class Box(_Base, version=2): pass")
+    with pytest.raises(TypeError, match="would never run"):
+        Releases(base + "class Box(_Base): pass")
+
+
+def test_self_and_final_are_supported() -> None:
+    before = "from typing import Final, Self\n" + line("dataclass", "size: Final[int] = 2")
+    base = box("line: Line = Line(1)", "def all(self) -> list[Self]: return [self]", before=before)
+    releases = Releases(base.replace("Box", "_Base") + "class Box(_Base):\n    own: int = 3")
+    releases.call(1, "run", code="self.line = Line(4, 5)")
+    assert releases.call(1, "all") == [{"$key": "a", "items": 0, "line": {"count": 4, "size": 5}, "own": 3}]
+
+
+def test_union_of_dataclasses_is_refused_with_a_remedy() -> None:
+    with pytest.raises(TypeError, match="tag=True"):
+        Releases(box("lines: list[Line | Gift] = []", before=line("dataclass") + "\n@dataclass\nclass Gift: name: str"))
+
+
 def test_upgrade_must_set_a_field_whose_default_varies() -> None:
     varying = line("dataclass", "id: uuid.UUID = field(default_factory=uuid.uuid4)")
     upgrade = ("@classmethod", "def __upgrade__(cls, state, version): pass")

@@ -60,7 +60,7 @@ def import_(endpoints: Endpoints, file: IO[bytes], overwrite: bool) -> None:
     if job.counts["conflict"]:
         raise CliError("some objects have changed since the export. To discard those changes, add --overwrite.")
     if job.counts["invalid"]:
-        raise CliError("some lines were refused. Correct them, and repeat the command.")
+        raise CliError("some lines were refused, and all others were imported. Correct or remove those lines.")
 
 
 class _Import:

@@ -10,7 +10,6 @@ import click
 import msgspec
 
 from quorate.cli.common.admin_client import AdminRequestError, Endpoints, request_schema_check
-from quorate.cli.common.cluster_status import ClusterView
 from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view, find_node, format_command
 from quorate.cli.common.errors import EXIT_FAILURE, CliError, UnavailableError
 from quorate.cli.common.tables import render_table
@@ -104,12 +103,15 @@ def list_(endpoints: Endpoints, as_json: bool) -> None:
 def rollback(endpoints: Endpoints, number: int | None) -> None:
     """Let the nodes run the earlier schema NUMBER again.
 
-    Restart one node with the older code, run this command, and then restart the others. NUMBER defaults to the schema
-    of that node, or else to the release before the newest. It is refused if stored data needs the newer code.
+    Restart one node with the older code, run this command, and then restart the others. NUMBER defaults to the release
+    before the newest, and is required if a node waits with another. It is refused if stored data needs the newer code.
 
     To deploy a schema again after rolling it back, for example with a fix, you must pass its NUMBER.
     """
-    number = number or _rollback_target(fetch_cluster_view(endpoints))
+    if number is None:
+        view = fetch_cluster_view(endpoints)
+        superseded = {router.schemas.superseded or 0 for status in view.statuses() for router in status.routers} - {0}
+        number = rollback_target([each.digest for each in view.registered_schemas()], superseded)
     is_changed = asyncio.run(_change(endpoints, "/schemas/rollback", {"number": number}))
     outcome = f"rolled back to schema {number}" if is_changed else f"schema {number} is already the current one"
     click.echo(f"{outcome}; restart every node that has other code")
@@ -126,18 +128,19 @@ def confirm_access(endpoints: Endpoints) -> None:
     click.echo("only the access rules of the members' code apply now" if is_changed else "there is nothing to confirm")
 
 
-def _rollback_target(view: ClusterView) -> int:
+def rollback_target(digests: list[str], superseded: set[int]) -> int:
     """Return the default schema for a rollback. Repeating the command must not undo it, or go back further."""
-    digests = [each.digest for each in view.registered_schemas()]
     if len(digests) < 2:
         raise CliError(
             "there is no earlier schema; if only the bodies of methods have changed, just deploy the old code"
         )
-    waiting = {router.schemas.superseded or 0 for status in view.statuses() for router in status.routers} - {0}
-    if len(waiting) > 1:
-        raise CliError(f"nodes have the superseded schemas {sorted(waiting)}: name the one to roll back to")
-    number = max(waiting, default=len(digests) - 1)
-    return number if digests.index(digests[number - 1]) < digests.index(digests[-1]) else len(digests)
+    is_rolled_back = digests.index(digests[-1]) < digests.index(digests[-2])
+    if others := sorted(superseded - {len(digests) - 1, len(digests)}):
+        raise CliError(
+            f"the target is unclear, because a node has the superseded schema {others[0]} and the current one is "
+            f"{len(digests)}: run `quorate schema rollback NUMBER` with a number from `quorate schema list`"
+        )
+    return len(digests) if is_rolled_back else len(digests) - 1
 
 
 async def _change(endpoints: Endpoints, path: str, body: dict[str, object]) -> bool:

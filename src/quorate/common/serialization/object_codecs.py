@@ -44,6 +44,8 @@ class ObjectCodecBuilder(CodecBuilder):
     def codec_for(self, annotation: Any) -> TypeCodec:
         annotation = stored_type(annotation)
         cls, type_args = get_origin(annotation) or annotation, get_args(annotation)
+        if cls is Final and type_args:
+            return self.codec_for(type_args[0])
         if cls is Any:
             return JsonValueCodec()
         if cls is datetime:

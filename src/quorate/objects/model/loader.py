@@ -113,6 +113,12 @@ class UserCode:
             )
 
     def _add_type(self, object_type: ObjectType[Any]) -> None:
+        if object_type.has_upgrade and object_type.version == 1:
+            name = object_type.cls.__name__
+            raise TypeError(
+                f"{name}.__upgrade__ would never run, because the class has version 1: write "
+                f"`class {name}(..., version=2)`"
+            )
         existing = self.object_types.setdefault(object_type.name, object_type)
         if existing is not object_type:
             raise TypeError(

@@ -27,6 +27,9 @@ from quorate.objects.protocol.request_id import MAX_GENERATION
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.objects.protocol.watch_events import EVENT_STREAM
 
+_UNION_ADVICE: Final = (
+    "; use a separate field for each member, or make each a tagged Struct, as in `class Card(msgspec.Struct, tag=True)`"
+)
 CLASSES_EXTENSION: Final = "x-quorate-classes"
 _RESPONSE_HEADERS: Final = (
     ("quorate-token", "The session token, which includes that of the request. Send it unchanged with the next request"),
@@ -280,7 +283,8 @@ class _SchemaRegistry:
                     generate([hint])
                 except TypeError as error:
                     label = self._labels.get(id(hint), getattr(hint, "__name__", str(hint)))
-                    raise TypeError(f"{label} cannot be represented in JSON: {error}") from error
+                    advice = _UNION_ADVICE if "union" in str(error) else ""
+                    raise TypeError(f"{label} cannot be represented in JSON: {error}{advice}") from error
             raise
         if pydantic_schemas:  # The first pass has only collected these types.
             inputs = [*walk_types(self._argument_types, into_models=False)]

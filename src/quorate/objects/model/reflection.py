@@ -20,7 +20,7 @@ from decimal import Decimal
 from functools import cached_property, lru_cache, partial
 from math import inf
 from types import FunctionType, NoneType, UnionType
-from typing import Annotated, Any, ClassVar, Final, Generic, Literal, TypeVar, Union, cast, get_args, get_origin
+from typing import Annotated, Any, ClassVar, Final, Generic, Literal, Self, TypeVar, Union, cast, get_args, get_origin
 from uuid import UUID
 
 import msgspec
@@ -39,6 +39,7 @@ from quorate.common.serialization.models import (
     derives_from,
     is_json_alias,
     is_model,
+    map_arguments,
     stored_type,
 )
 from quorate.common.serialization.object_codecs import ObjectCodecBuilder
@@ -70,6 +71,8 @@ from quorate.objects.protocol.indexes import MAX_INDEXES, Index, ValueKind, with
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
+Upgrade = Callable[[PlainState], PlainState]
+"""Runs a class's migration on a state, and returns that state. Raises `SchemaMismatchError`."""
 
 MAX_STATE_BYTES: Final = 1 << 20
 PLAIN_TYPES: Final = (int, float, str, bytes, list, dict, set, tuple)
@@ -123,8 +126,12 @@ class StateFormats:
     def add_omitted_fields(self, number: int, state: PlainState) -> None:
         """Complete a state of an older class version with the fields that this version gained after that schema."""
 
+    def migrate(self, number: int, load: Callable[[], PlainState], upgrade: Upgrade) -> dict[str, Any]:
+        """Return the current fields for a state of an older class version, of which `load` returns a new copy."""
+        return self.reader(number).decode_migrated(upgrade(load()))
 
-class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
+
+class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The stored form of an object: the schema number, the class version and the encoded fields."""
 
     schema: int
@@ -134,9 +141,11 @@ class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     shared: Sequence[int] = ()
     """See `plain_values.shared_positions`. Omitted if nothing is shared, unless index entries follow."""
 
-    def to_plain(self, formats: StateFormats) -> PlainState:
+    def to_plain(self, formats: StateFormats, edit: Callable[[PlainState], None] | None = None) -> PlainState:
         state = PlainState(bytes(self.fields), self.shared)
         formats.add_omitted_fields(self.schema, state)
+        if edit is not None:
+            edit(state)
         return state
 
 
@@ -293,7 +302,7 @@ class ObjectType(Generic[O]):
         self.methods = {
             name: RemoteFunction(method, f"{cls.__name__}.{name}") for name, method in _public_methods(cls).items()
         }
-        self._stored_decoder = msgspec.msgpack.Decoder(_StoredObject)
+        self._stored_decoder = msgspec.msgpack.Decoder(StoredObject)
         self._private_methods: dict[str, RemoteFunction] = {}
 
     def _inspect_fields(self) -> None:
@@ -475,11 +484,11 @@ class ObjectType(Generic[O]):
         revision: int,
         data: bytes,
         formats: StateFormats | None = None,
-        edited: PlainState | None = None,
+        edit: Callable[[PlainState], None] | None = None,
     ) -> O:
         """Decode a stored state into an instance, and upgrade it if an older version of the class wrote it.
 
-        The upgrade starts from `edited` if an operator has corrected the `plain_state`.
+        `edit` applies an operator's corrections to the `plain_state` before the upgrade.
 
         Raises:
             NewerSchema: Newer code has written the state.
@@ -498,9 +507,10 @@ class ObjectType(Generic[O]):
             if version == self.version:
                 fields = codec.decode(bytes(stored.fields))
             else:
-                fields = codec.decode_migrated(self._upgrade_fields(key, stored, formats, edited))
+                load = partial(stored.to_plain, formats, edit)
+                fields = formats.migrate(stored.schema, load, partial(self._upgrade_fields, key, version))
             return self._instantiate(key, revision, self.with_defaults(fields))
-        except (SerializationError, TypeError) as error:
+        except (SerializationError, TypeError, RecursionError) as error:
             advice = f"__upgrade__() from version {version}"
             if version == self.version:
                 advice = f"write `class {name}(quorate.Object, version={version + 1})`, whose __upgrade__()"
@@ -514,14 +524,11 @@ class ObjectType(Generic[O]):
         """Return a stored state as a migration would see it, without running any user code."""
         return self._stored_decoder.decode(data).to_plain(formats)
 
-    def _upgrade_fields(
-        self, key: str, stored: _StoredObject, formats: StateFormats, edited: PlainState | None
-    ) -> PlainState:
+    def _upgrade_fields(self, key: str, version: int, state: PlainState) -> PlainState:
         """Run the class's `__upgrade__` hook on the plain fields of an older version. Raises `SchemaMismatchError`."""
-        summary = f"{self.cls.__name__} {key} could not be upgraded from version {stored.version}"
+        summary = f"{self.cls.__name__} {key} could not be upgraded from version {version}"
         try:
-            state = edited or stored.to_plain(formats)
-            returned = cast(Any, self.cls).__upgrade__(state.fields, stored.version)
+            returned = cast(Any, self.cls).__upgrade__(state.fields, version)
             if isinstance(returned, dict) and returned is not state.fields:
                 raise TypeError("__upgrade__() returned a new dict, which would be ignored: change `state` in place")
         except BaseException as error:  # user code may raise anything
@@ -609,9 +616,14 @@ def function_type_hints(function: Callable[..., Any], label: str) -> dict[str, A
     """Return the type hints of a method or transaction. They may refer to classes nested in the method's class."""
     owner = getattr(function, OWNER_ATTR, None)
     attributes = {name: inspect.getattr_static(owner, name) for name in dir(owner) if not name.startswith("__")}
-    return resolve_hints(
+    hints = resolve_hints(
         function, label, {name: value for name, value in attributes.items() if isinstance(value, type)}
     )
+
+    def resolve_self(hint: Any) -> Any:
+        return owner if hint is Self and owner is not None else map_arguments(hint, resolve_self)
+
+    return {name: resolve_self(hint) for name, hint in hints.items()}
 
 
 def result_type(hints: Mapping[str, Any]) -> Any:

@@ -12,6 +12,7 @@ import inspect
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -25,6 +26,7 @@ from quorate.common.serialization.layout import (
     Field,
     Layout,
     Record,
+    Type,
 )
 from quorate.common.serialization.layout_builder import (
     DeclaredField,
@@ -284,6 +286,39 @@ def incompatible_changes(registered: Sequence[Schema], new: Schema) -> list[Inco
             if can_be_scheduled and (message := _result_incompatibility(name, old, new)):
                 found.append(Incompatibility(SchemaPart(number, result_part_name(name)), message))
     return found
+
+
+def added_fields(old: Layout, new: Layout) -> Iterator[tuple[str, str, Field]]:
+    """Yield the record, the name and the description of each field that only `new` has."""
+    for record_name, record in new.records.items():
+        before = old.records.get(record_name, Record())
+        yield from ((record_name, name, field) for name, field in record.fields.items() if name not in before.fields)
+
+
+def withdrawn_defaults(registered: Sequence[Schema], new: Schema) -> tuple[str, ...]:
+    """Return a refusal for each field that `new` brings back after a rollback, but with another default.
+
+    Stored objects would get the withdrawn default. It must stay, because that release has left it out of the objects
+    that it wrote, and those look like all others.
+    """
+    problems = []
+    for class_name, state in new.classes.items():
+        history = [schema.classes[class_name] for schema in registered if class_name in schema.classes]
+        if not history or state.is_eventual:
+            continue
+        recorded: dict[tuple[str, str, Type], bytes] = {}
+        for before, after in pairwise(history):
+            for record, name, field in added_fields(before.layout, after.layout):
+                if field.default and after.version >= history[-1].version and record in before.layout.records:
+                    recorded.setdefault((record, name, field.type), field.default)
+        for record, name, field in added_fields(history[-1].layout, state.layout):
+            if field.default and recorded.get((record, name, field.type), field.default) != field.default:
+                problems.append(
+                    f"  {state.name if record == ROOT else record}.{name} had another default in a release that was "
+                    "rolled back, and existing objects would get that default.\n"
+                    "  Give the field another name. If they should get it, deploy that default first, then change it."
+                )
+    return tuple(problems)
 
 
 def state_differences(old: StateSchema, new: StateSchema) -> list[Difference]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import enum
 import json
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final
@@ -26,10 +26,11 @@ from quorate.common.serialization.models import DEFAULTED_MEMBER, add_defaulted
 from quorate.common.serialization.object_codecs import ObjectCodecBuilder
 from quorate.common.serialization.plain_values import PlainState
 from quorate.common.serialization.struct_codecs import AddedField, Additions
-from quorate.common.serialization.type_codecs import NotInLayout
-from quorate.objects.model.reflection import NewerSchema, ObjectType, SchemaMismatchError, StateFormats
+from quorate.common.serialization.type_codecs import NotInLayout, SerializationError
+from quorate.objects.model.reflection import NewerSchema, ObjectType, SchemaMismatchError, StateFormats, Upgrade
 from quorate.objects.model.schema import (
     Schema,
+    added_fields,
     argument_differences,
     describe_state,
     state_differences,
@@ -203,6 +204,59 @@ class _StateHistory(StateFormats):
                 if default is not None and not has_key(container, field.key):
                     state.add_field(container, field.key, default)
 
+    def migrate(self, number: int, load: Callable[[], PlainState], upgrade: Upgrade) -> dict[str, Any]:
+        """Migrate a state, unless the result depends on whether a version that it has skipped had stored it.
+
+        Such a version would have stored the defaults of its added fields. They cannot simply be passed to the
+        migration, because they would defeat a step such as `state.setdefault(...)`. So it runs without and with them.
+        """
+        skipped = self._skipped_fields(number)
+        if not skipped:
+            return super().migrate(number, load, upgrade)
+        migrated, with_defaults = upgrade(load()), load()
+        for record, container in self._own.layout.walk(migrated.fields, migrated.class_of):
+            skipped[record] = {
+                key: item for key, item in skipped.get(record, {}).items() if not has_key(container, key)
+            }
+        fields = self._reader_with_current_defaults.decode_migrated(migrated)
+        for record, container in self._states[number].layout.walk(with_defaults.fields, with_defaults.class_of):
+            for key, default in skipped.get(record, {}).items():
+                if _can_add(container, key):
+                    with_defaults.add_field(container, key, default)
+        try:
+            expected = super().migrate(number, lambda: with_defaults, upgrade)
+        except (SchemaMismatchError, SerializationError):
+            return fields  # The steps for this version rule out those fields, as in `Line(**line, unit="kg")`.
+        codec = super().reader(number)
+        if codec.encode(fields) != codec.encode(expected):
+            names = ", ".join(f"`{key}`" for defaults in skipped.values() for key in defaults) or "fields"
+            raise SerializationError(
+                f"the object has skipped the version that added {names}, and would differ from an object that has not: "
+                "assign each added field in the step for its version, as in `if version < 2: state[name] = old_default`"
+            )
+        return fields
+
+    def _skipped_fields(self, number: int) -> dict[str, dict[str | int, bytes]]:
+        """Return the defaults of the fields that the versions between a schema's and the code's added, by record."""
+        skipped: dict[str, dict[str | int, bytes]] = {}
+        if number not in self._states or not self._object_type.has_upgrade:
+            return skipped
+        old = self._states[number]
+        for later, state in self._states.items():
+            if later > number and old.version < state.version < self._object_type.version:
+                for record, _, field in added_fields(old.layout, state.layout):
+                    if field.default is not None:
+                        skipped.setdefault(record, {}).setdefault(field.key, field.default)
+        return skipped
+
+    @cached_property
+    def _reader_with_current_defaults(self) -> AttributesCodec:
+        """The codec that completes a migrated state with the defaults that the code's own version has recorded."""
+        last = max(number for number, state in self._states.items() if state.version < self._object_type.version)
+        return AttributesCodec(
+            self._object_type.hints, "", self._find_additions(last), builder_class=ObjectCodecBuilder
+        )
+
     def _find_additions(self, number: int) -> Additions | None:
         """Return what the code has that this schema lacks, or None if that is nothing."""
         if number not in self._additions:
@@ -240,6 +294,10 @@ class _StateHistory(StateFormats):
                 except (TypeError, ValueError, LookupError):
                     continue  # it belongs to an older version of the class, whose nested classes differ
         return AddedField(codec)
+
+
+def _can_add(record: Any, key: str | int) -> bool:
+    return key == len(record) if isinstance(record, list) else isinstance(key, str) and key not in record
 
 
 def _recorded_defaults(layouts: Sequence[Layout], record: str, name: str, field: Field) -> Iterator[bytes]:

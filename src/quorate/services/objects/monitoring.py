@@ -66,7 +66,8 @@ NEWER_DATA: Final = ConditionType(
     Severity.CRITICAL,
     (),
     "Some objects or tasks need code that was rolled back. Only the requests for them fail.",
-    "deploy the newer code again, or delete those objects and cancel those tasks",
+    "deploy the newer code again, or cancel those tasks and delete those objects, which "
+    "`quorate schema check FILE --migrate` names",
 )
 ACCESS_UNCONFIRMED: Final = ConditionType(
     "access_unconfirmed",

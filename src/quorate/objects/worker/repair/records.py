@@ -121,9 +121,9 @@ class _RepairedObject:
                 f"the state has version {record.version} of the class, and this node has version "
                 f"{object_type.version}: convert the fields, and set `version`"
             )
-        plain = object_type.plain_state(stored, self._formats)
-        stored_view.apply(plain, record.state)
-        return object_type.decode_state(self._key, self._revision, stored, self._formats, plain)
+        return object_type.decode_state(
+            self._key, self._revision, stored, self._formats, lambda plain: stored_view.apply(plain, record.state)
+        )
 
 
 def _run_validators(fields: Mapping[str, Any], old_fields: Mapping[str, Any]) -> None:

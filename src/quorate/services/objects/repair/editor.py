@@ -15,7 +15,10 @@ from typing import Final
 
 import msgspec
 
+from quorate.common.serialization.plain_values import PlainState
+from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.base import to_url_name
+from quorate.objects.model.reflection import StoredObject
 from quorate.objects.protocol.indexes import Query
 from quorate.objects.protocol.messages import BatchResult, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.slots import key_slot
@@ -34,6 +37,7 @@ from quorate.objects.repair_messages import (
     WriteResponse,
     WriteResult,
 )
+from quorate.objects.worker.repair import stored_view
 from quorate.services.common.table import Row
 from quorate.services.objects.eventual.coordinator import Coordinator
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult, Replicas
@@ -75,6 +79,8 @@ class ObjectEditor:
 
     async def show(self, request: ShowRequest) -> ObjectRecord:
         async with _deadline():
+            if request.stored and (stranded := await self._show_stranded(request)) is not None:
+                return stranded
             target, is_eventual = await self._resolve(request.class_name, request.key)
             if is_eventual:
                 record = await self._show_eventual(target, request.class_name)
@@ -139,6 +145,29 @@ class ObjectEditor:
             raise RepairRefused(f"there is no class {class_name[:100]}; available: {', '.join(catalogue.type_names)}")
         return ObjectName(name, key), name in catalogue.eventual
 
+    async def _show_stranded(self, request: ShowRequest) -> ObjectRecord | None:
+        """Return the stored fields of an object whose code was rolled back, or None for any other object."""
+        await self._worker.loaded.wait()
+        target, schemas = ObjectName(name := to_url_name(request.class_name), request.key), self._worker.schemas
+        if schemas is None or not schemas.stranded or (row := (await self.read_rows([target]))[target]) is None:
+            return None
+        stored = msgspec.msgpack.decode(row[1], type=StoredObject)
+        if (stored.schema, name) not in schemas.stranded:
+            return None
+        try:
+            state = stored_view.to_json(PlainState(bytes(stored.fields), stored.shared).fields)
+        except (RecursionError, SerializationError) as error:
+            raise RepairRefused(f"the stored fields have no JSON form: {error}") from error
+        return ObjectRecord(
+            class_name=request.class_name,
+            key=request.key,
+            revision=row[0],
+            version=stored.version,
+            stored=True,
+            error=f"the object needs schema {stored.schema}, which was rolled back",
+            state=state,
+        )
+
     async def _show_eventual(self, target: ObjectName, class_name: str) -> ObjectRecord | None:
         result: EventualResult = await await_result(partial(self._eventual.submit_call, target, READ_FIELDS, _QUORUM))
         _raise_problem(result.problem)
@@ -149,7 +178,10 @@ class ObjectEditor:
     async def _write(self, record: ObjectRecord, mode: WriteMode) -> WriteResult:
         target, is_eventual = await self._resolve(record.class_name, record.key)
         if is_eventual:
-            raise RepairRefused("an eventually consistent object cannot be edited or imported: call its methods")
+            raise RepairRefused(
+                "an eventually consistent object cannot be edited or imported: call its methods, "
+                f"and leave it out of an import with `jq -c 'select(.class != \"{record.class_name}\")'`"
+            )
         while True:
             row = (await self.read_rows([target]))[target]
             revision = 0 if row is None else row[0]

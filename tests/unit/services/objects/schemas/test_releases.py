@@ -10,9 +10,12 @@ import msgspec
 import pytest
 
 import quorate
+from quorate.cli.common.errors import CliError
+from quorate.cli.run.schema import rollback_target
 from quorate.node.admin.health import readyz
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.repair_messages import ShowRequest
 from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.membership.commands import Remove
 from quorate.services.objects.execution.commits import FutureWaiter
@@ -284,6 +287,26 @@ def test_member_that_has_missed_a_whole_rollout_stands_by() -> None:
     assert cluster.status(0).number == 3 and not conditions(cluster)
 
 
+def test_rollback_without_a_number_never_picks_a_stale_schema() -> None:
+    assert rollback_target([*"abc"], set()) == rollback_target([*"abc"], {2}) == 2
+    assert rollback_target([*"abcb"], set()) == rollback_target([*"abcb"], {3}) == 4
+    for digests in "abc", "abcb":
+        with pytest.raises(CliError, match="rollback NUMBER"):
+            rollback_target([*digests], {1})
+
+
+def test_withdrawn_field_cannot_return_with_another_default() -> None:
+    first, second = (OLD.replace("    log:", f"    credit: int = {default}\n    log:") for default in (9999, 0))
+    cluster = Deployment(source=OLD)
+    assert cluster.deploy(first, 0) == [2]
+    cluster.deploy(OLD, 0)
+    cluster.sleep(2)
+    assert "Stock.credit had another default" in cluster.check(second, 0).problems[0]
+    cluster.deploy(second, 0)
+    assert "another name" in (cluster.status(0).refusal or "")
+    assert cluster.deploy(first, 0) == cluster.deploy(second, 0) == [4]
+
+
 def test_rollback_may_be_ordered_before_any_node_has_the_code() -> None:
     cluster = Deployment(source=OLD)
     cluster.deploy(WITH_PIN, 0, 1, 2)
@@ -305,6 +328,8 @@ def test_removed_canary_strands_only_its_own_data(remedy: str) -> None:
     cluster.sleep(3)
     assert cluster.http("POST", "/stock/b/pay", {"price": {}})[1] == "old USD"
     assert cluster.http("GET", "/stock/apples")[1]["error"] == "NeedsNewerCode"
+    shown = cluster.run(0, cluster.frontend(0).editor.show(ShowRequest("Stock", "apples", stored=True)))
+    assert shown.state["pin"] == "secret"
     [task] = tasks(cluster, 0)
     assert (task.state, task.attempts) == ("pending", 0)
     if remedy == "deploy":
