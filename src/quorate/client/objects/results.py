@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.serialization.copies import mark_other_release
 from quorate.objects.model import pydantic_json
-from quorate.objects.model.copies import mark_other_release
 
 _MISSING: Final = object()
 _SCALARS: Final = frozenset({type(None), bool, int, float, str})

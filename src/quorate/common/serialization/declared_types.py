@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import operator
 import typing
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -158,35 +157,6 @@ def has_non_finite_decimal(value: Any) -> bool:
     return not isinstance(value, str | int | float) and any(
         has_non_finite_decimal(key) or has_non_finite_decimal(part) for key, part, _ in UNDECLARED.parts(value)
     )
-
-
-def convert_integers(values: dict[str, Any], types: Mapping[str, DeclaredType]) -> bool:
-    """Replace each `int` that stands for a declared `Decimal` in place, and return whether there was one."""
-    visited: dict[int, Any] = {}
-    has_converted = False
-
-    def convert(value: Any, declared: DeclaredType) -> Any:
-        nonlocal has_converted
-        classes = {member.cls for member in (declared.args if declared.is_union else [declared])}
-        if type(value) is int and Decimal in classes and classes.isdisjoint({int, float, object}):
-            has_converted = True
-            return Decimal(value)
-        cls: Any = type(value)
-        parts = declared.resolve(value).parts(value)
-        if cls in (tuple, set, frozenset) or hasattr(cls, "_make"):
-            items = [convert(part, part_type) for _, part, part_type in parts]
-            return value if all(map(operator.is_, items, value)) else getattr(cls, "_make", cls)(items)
-        if (is_record(cls) or isinstance(value, list | dict)) and id(value) not in visited:
-            visited[id(value)] = value
-            set_field = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
-            assign: Any = set_field if is_record(cls) else operator.setitem
-            for key, part, part_type in parts:
-                if (converted := convert(part, part_type)) is not part:
-                    assign(value, key, converted)
-        return value
-
-    values.update({name: convert(value, types.get(name, UNDECLARED)) for name, value in values.items()})
-    return has_converted
 
 
 def has_subclasses(cls: type) -> bool:

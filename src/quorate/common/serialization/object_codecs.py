@@ -6,14 +6,16 @@ runs on every replica. The method of an object runs on one node, which replicate
 
 from __future__ import annotations
 
+import operator
 from collections import abc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
+from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, is_record
 from quorate.common.serialization.models import stored_type
 from quorate.common.serialization.schema import CodecBuilder
 from quorate.common.serialization.type_codecs import (
@@ -104,6 +106,35 @@ class FiniteDecimalCodec(TextCodec):
         if not value.is_finite():
             raise SerializationError("a Decimal must not be infinite or NaN: use None")
         return super()._encode(value, seen)
+
+
+def convert_integers(values: dict[str, Any], types: Mapping[str, DeclaredType]) -> bool:
+    """Replace each `int` that stands for a declared `Decimal` in place, and return whether there was one."""
+    visited: dict[int, Any] = {}
+    has_converted = False
+
+    def convert(value: Any, declared: DeclaredType) -> Any:
+        nonlocal has_converted
+        classes = {member.cls for member in (declared.args if declared.is_union else [declared])}
+        if type(value) is int and Decimal in classes and classes.isdisjoint({int, float, object}):
+            has_converted = True
+            return Decimal(value)
+        cls: Any = type(value)
+        parts = declared.resolve(value).parts(value)
+        if cls in (tuple, set, frozenset) or hasattr(cls, "_make"):
+            items = [convert(part, part_type) for _, part, part_type in parts]
+            return value if all(map(operator.is_, items, value)) else getattr(cls, "_make", cls)(items)
+        if (is_record(cls) or isinstance(value, list | dict)) and id(value) not in visited:
+            visited[id(value)] = value
+            set_field = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
+            assign: Any = set_field if is_record(cls) else operator.setitem
+            for key, part, part_type in parts:
+                if (converted := convert(part, part_type)) is not part:
+                    assign(value, key, converted)
+        return value
+
+    values.update({name: convert(value, types.get(name, UNDECLARED)) for name, value in values.items()})
+    return has_converted
 
 
 class SetCodec(TypeCodec):

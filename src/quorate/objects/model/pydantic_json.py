@@ -26,6 +26,7 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, 
 
 import msgspec
 
+from quorate.common.serialization import copies
 from quorate.common.serialization.declared_types import SECRETS, UNDECLARED, DeclaredType
 from quorate.common.serialization.json_members import assign_defaults
 from quorate.common.serialization.models import (
@@ -56,7 +57,6 @@ from quorate.common.serialization.pydantic_schemas import (
 )
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import ZONED_PATTERN, format_zoned, is_zoned, may_have_zones
-from quorate.objects.model import copies
 from quorate.objects.model.base import ObjectBase
 
 Mode = Literal["input", "task", "stored", "output", "check"]

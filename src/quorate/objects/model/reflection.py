@@ -32,7 +32,8 @@ from quorate.common.serialization.constraints import (
     msgspec_constraints,
     transforms_text,
 )
-from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, convert_integers, has_subclasses
+from quorate.common.serialization.copies import mark_other_release
+from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, has_subclasses
 from quorate.common.serialization.models import (
     aliased_type,
     annotate,
@@ -42,7 +43,7 @@ from quorate.common.serialization.models import (
     map_arguments,
     stored_type,
 )
-from quorate.common.serialization.object_codecs import ObjectCodecBuilder
+from quorate.common.serialization.object_codecs import ObjectCodecBuilder, convert_integers
 from quorate.common.serialization.plain_values import PlainState
 from quorate.common.serialization.schema import resolve_hints
 from quorate.common.serialization.type_codecs import NotInLayout, SerializationError, decode_marker
@@ -57,7 +58,6 @@ from quorate.objects.model.base import (
     receiver_count,
     to_url_name,
 )
-from quorate.objects.model.copies import mark_other_release
 from quorate.objects.model.json_values.decoder import InputDecoder, OutputDecoder
 from quorate.objects.model.json_values.encoder import (
     KEY_MEMBER,

@@ -17,6 +17,7 @@ import msgspec
 from msgspec import UNSET
 
 from quorate.common.serialization.constraints import check_union_member
+from quorate.common.serialization.copies import check_sendable
 from quorate.common.serialization.declared_types import (
     SECRETS,
     UNDECLARED,
@@ -34,7 +35,6 @@ from quorate.common.serialization.zoned_times import format_zoned, is_zoned
 from quorate.crdt.datatypes import CRDT
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import ObjectBase
-from quorate.objects.model.copies import check_sendable
 from quorate.objects.model.pydantic_json import is_pydantic_class
 
 if TYPE_CHECKING:
