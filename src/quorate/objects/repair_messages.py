@@ -13,6 +13,8 @@ from quorate.objects.protocol.messages import Call, SetSchemas
 MAX_WRITE_BYTES: Final = 8 << 20
 """The limit on the body of a `WriteRequest`. JSON can need six times the size of the largest stored state."""
 MAX_WRITE_OBJECTS: Final = 50
+MAX_WRITE_NAME_CHARS: Final = 8_000
+"""The limit on all the class names and keys of a `WriteRequest`, so that its audit record can list every object."""
 REPAIR_PREFIX: Final = b"repair:"
 """Begins the arguments of a call without a method that carries a `RepairWork`. Clients cannot send such a call."""
 WriteMode: TypeAlias = Literal["edit", "import", "overwrite"]
@@ -47,6 +49,10 @@ class ObjectRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         if not isinstance(name := members.pop("class", None), str):
             raise msgspec.ValidationError("Object missing required string `class`")
         return msgspec.convert({**members, "class_name": name}, ObjectRecord)
+
+
+def names_fit_audit_record(records: list[ObjectRecord]) -> bool:
+    return sum(len(each.class_name) + len(each.key) for each in records) <= MAX_WRITE_NAME_CHARS
 
 
 def decode_exactly(data: bytes | str, hint: Any = Any) -> Any:

@@ -49,8 +49,29 @@ class EncodedPatch(Patch):
 @pytest.mark.parametrize("cls", [Patch, StrictPatch, PatchWithInit, EncodedPatch])
 def test_field_from_a_factory_keeps_its_value_and_stays_unset(cls: Any) -> None:
     function, sent = echo(list[cls]), cls(plan="cHJv")
-    [[received]], _ = function.decode_arguments(function.encode_arguments({"value": [sent]}))
+    [[received]], _ = function.decode_arguments(function.encode_arguments({"value": [sent]}), is_task=True)
     assert (received, received.model_fields_set) == (sent, {"plan"})
+
+
+@pytest.mark.parametrize("cls", [Patch, StrictPatch, PatchWithInit, EncodedPatch])
+def test_client_cannot_pass_off_a_value_as_unset(cls: Any) -> None:
+    forged = {"value": {"plan": "", "ID": (sent := uuid4()), "$defaulted": "plan id"}}
+    [received], _ = echo(cls).decode_arguments(msgspec.json.encode(forged))
+    assert (received.id, received.model_fields_set) == (sent, {"id"})
+    with pytest.raises(ValueError, match="reserved"):  # A method could forward the dict to a task.
+        echo(cls).encode_arguments(forged)
+
+
+def test_custom_init_does_not_drop_the_key_of_a_dict() -> None:
+    cls = create_model("Counts", __base__=PatchWithInit, counts=dict[str, int])
+    with pytest.raises(msgspec.ValidationError, match="reserved"):
+        echo(cls).decode_arguments(b'{"value": {"counts": {"$defaulted": 1}}}')
+
+
+def test_arguments_that_a_serializer_may_mask_are_hidden() -> None:
+    cls = create_model("Iban", number=Annotated[str, pydantic.PlainSerializer(lambda text: text[-2:])])
+    assert echo(list[cls]).has_hidden_parameters  # type: ignore[valid-type]
+    assert not echo(Patch).has_hidden_parameters
 
 
 class Card(BaseModel):

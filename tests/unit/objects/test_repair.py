@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+from collections import defaultdict
 from collections.abc import Callable
 from datetime import datetime
 from decimal import Decimal
@@ -114,7 +115,9 @@ ORDER = Order(
 )
 
 
-def edit(instance: Any, change: Callable[[Any], object], *, stored: bool = False, exists: bool = True) -> Any:
+def edit(
+    instance: Any, change: Callable[[Any], object], *, stored: bool = False, exists: bool = True, revision: int = 1
+) -> Any:
     """Show an object, change the JSON and apply it. Return the new instance, a refusal, or None if nothing changed."""
     object_type = object_type_of(type(instance))
 
@@ -128,6 +131,7 @@ def edit(instance: Any, change: Callable[[Any], object], *, stored: bool = False
     record = run(state, RepairWork(stored)).current
     assert record is not None and not record.error
     change(record.state)
+    record = msgspec.structs.replace(record, revision=revision)
     result = run(state if exists else None, RepairWork(stored, record))
     if result.state is None:
         return result.refusal or None
@@ -214,3 +218,37 @@ def test_an_object_is_not_created_without_its_hidden_values(field: str) -> None:
 def test_the_stored_view_changes_hidden_values_but_refuses_masks() -> None:
     assert edit(WALLET, lambda state: state["cards"]["eu"][0].update(risk=9), stored=True).cards["eu"][0].risk == 9
     assert "masked" in edit(WALLET, lambda state: state.update(token="*" * 10), stored=True)
+
+
+def test_an_outdated_item_does_not_get_the_secret_of_its_successor() -> None:
+    assert "is a secret" in edit(WALLET, lambda state: state["cards"]["eu"][0].update(Label="c"), revision=0)
+    assert edit(WALLET, lambda state: state["cards"]["eu"].pop(0), revision=0).cards == {"eu": [card("b", 2)]}
+
+
+@dataclasses.dataclass
+class Money:
+    """Has a default that must not replace a stored value."""
+
+    cents: int
+    currency: str = "USD"
+
+
+class Till(quorate.Object):
+    """Has values that their JSON does not determine."""
+
+    price: Money = Money(5, "JPY")
+    sales: list[Money] = [Money(1, "JPY")]  # noqa: RUF012
+    counts: dict[str, int] = defaultdict(int)  # noqa: RUF012
+
+
+@pytest.mark.parametrize("stored", [False, True])
+def test_an_omitted_member_does_not_reset_its_value(stored: bool) -> None:
+    assert "price.currency` is missing" in edit(Till(), lambda state: state.update(price={"cents": 6}), stored=stored)
+    assert "[0].currency` is missing" in edit(Till(), lambda state: state.update(sales=[{"cents": 6}]), stored=stored)
+    assert edit(Till(), lambda state: state["sales"].insert(0, {"cents": 6}), stored=stored).sales[0] == Money(6)
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_defaultdict_keeps_its_factory(exists: bool) -> None:
+    counts = edit(Till(), lambda state: state.update(counts={"a": 2}), exists=exists).counts
+    assert (counts["a"], counts["new"]) == (2, 0)

@@ -14,7 +14,9 @@ import msgspec
 import pytest
 
 import quorate
+from quorate.objects.model.deferred_calls import encode_arguments
 from quorate.objects.model.reflection import SchemaMismatchError, object_type_of, result_decoder
+from tests.support.objects.typed_fields import echo, holder
 
 
 @dataclass
@@ -160,7 +162,7 @@ def test_migration_keeps_the_class_of_a_copied_record() -> None:
             def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
                 state["items"] = [*map(convert, state["items"])]
 
-        old = Box(items=[Fragile(1), Item(2)], notes={"$class": "Fragile"})
+        old = Box(items=[Fragile(1), Item(2)], notes={"$class": "economy"})
         new = object_type_of(NewBox).decode_state("", 1, object_type_of(Box).encode_state(old))
         assert new.notes == old.notes
         return new.items
@@ -202,3 +204,42 @@ def test_option_cannot_be_a_class_constant(name: str, value: Any) -> None:
 def test_dataclass_cannot_be_a_mixin() -> None:
     with pytest.raises(TypeError, match="without @dataclass"):
         type("Parcel", (Item, quorate.Object), {})
+
+
+def test_stored_data_cannot_select_a_class_in_a_migration() -> None:
+    old = holder(dict[str, Any])
+    state = old.encode_state(old.create("k", {"value": vars(Item(1)) | {"$class": "Fragile"}}))
+
+    class Box(quorate.Object, version=2):
+        value: Item
+
+        @classmethod
+        def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
+            state["value"] = json.loads(json.dumps(state["value"]))
+
+    with pytest.raises(SchemaMismatchError, match="cannot select `Fragile`"):
+        object_type_of(Box).decode_state("k", 1, state)
+
+
+def test_object_in_an_argument_is_read_only() -> None:
+    [received], _ = echo(holder(int).cls).decode_arguments(b'{"value": {"value": 1}}')
+    with pytest.raises(quorate.InvalidCommand, match=r"t\.get\(Holder"):
+        received.value += 1
+
+
+@pytest.mark.parametrize(("hint", "value"), [(float, 2**53 + 1), (float | None, 2**53 + 1), (list[float], [2**53 + 1])])
+def test_integer_is_not_rounded_to_a_float(hint: Any, value: Any) -> None:
+    object_type = holder(hint)
+    with pytest.raises(ValueError, match="exactly"):
+        object_type.encode_state(object_type.create("k", {"value": value}))
+    with pytest.raises(TypeError, match="exactly"):
+        echo(hint).encode_result(value)
+    with pytest.raises(quorate.InvalidCommand, match="exactly"):
+        encode_arguments(echo(hint).run, (value,), {})
+
+
+def test_integer_beyond_the_float_range_needs_a_declared_int() -> None:
+    either, only_float = holder(int | float), holder(float)
+    assert either.encode_state(either.create("k", {"value": 10**400}))
+    with pytest.raises(ValueError, match="exactly"):
+        only_float.encode_state(only_float.create("k", {"value": 10**400}))

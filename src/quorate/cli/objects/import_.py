@@ -17,11 +17,16 @@ from quorate.cli.common.endpoints import endpoint_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.objects.session import RepairSession, parse_record, printable, unknown_outcome
-from quorate.objects.repair_messages import MAX_WRITE_OBJECTS, ObjectRecord, WriteMode, WriteRequest, WriteResponse
+from quorate.objects.repair_messages import (
+    MAX_WRITE_OBJECTS,
+    ObjectRecord,
+    WriteMode,
+    WriteRequest,
+    WriteResponse,
+    names_fit_audit_record,
+)
 
 MAX_BATCH_BYTES = 256 << 10
-MAX_BATCH_NAME_CHARS = 3_000
-"""The names of a request's objects must fit into one record of the audit log."""
 
 EPILOG = """\b
 Examples:
@@ -103,7 +108,7 @@ class _Import:
             if batch and (
                 len(batch) == MAX_WRITE_OBJECTS
                 or self._read_bytes - start_bytes > MAX_BATCH_BYTES
-                or sum(len(each.class_name + each.key) for each in batch.values()) > MAX_BATCH_NAME_CHARS
+                or not names_fit_audit_record([*batch.values(), record])
                 or any(each.key == record.key for each in batch.values())
             ):
                 yield batch

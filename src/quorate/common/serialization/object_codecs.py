@@ -7,8 +7,9 @@ runs on every replica. The method of an object runs on one node, which replicate
 from __future__ import annotations
 
 import operator
+import sys
 from collections import abc
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any, Final, get_args, get_origin
@@ -66,8 +67,11 @@ class ObjectCodecBuilder(CodecBuilder):
             return SetCodec(frozenset if cls is frozenset else set, self.codec_for(type_args[0]), self._subclass_codec)
         return super().codec_for(annotation)
 
-    def _scalar_classes(self, declared_type: type) -> tuple[type, ...]:
-        return tuple(cls for cls in super()._scalar_classes(declared_type) if cls is not bool or declared_type is bool)
+    def _scalar_codec(self, declared_types: Sequence[Any]) -> TypeCodec:
+        accepted = super()._scalar_codec(declared_types).classes
+        classes = tuple(cls for cls in accepted if cls is not bool or bool in declared_types)
+        codec_class = FloatCodec if float in declared_types and int not in declared_types else ScalarCodec
+        return codec_class(classes, self._subclass_codec)
 
     def _subclass_codec(self, subclass: type) -> TypeCodec:
         if subclass is bool or subclass is datetime:  # Clients could not read their JSON as a number or a date.
@@ -135,6 +139,28 @@ def convert_integers(values: dict[str, Any], types: Mapping[str, DeclaredType]) 
 
     values.update({name: convert(value, types.get(name, UNDECLARED)) for name, value in values.items()})
     return has_converted
+
+
+def check_fits_float(value: int) -> None:
+    """Raise `SerializationError` unless a float can represent an integer exactly."""
+    if abs(value) > int(sys.float_info.max) or int(float(value)) != value:
+        raise SerializationError("a float cannot hold this integer exactly: declare `int`, or round it with float()")
+
+
+class FloatCodec(ScalarCodec):
+    """Refuses an integer that clients would round, or could not read at all."""
+
+    def encode_many(
+        self, values: Collection[Any], seen: SeenObjects, labels: Iterable[Any] | None = None
+    ) -> Collection[Plain]:
+        if int in map(type, values):  # `ScalarCodec` would skip `_encode`.
+            return TypeCodec.encode_many(self, values, seen, labels)
+        return super().encode_many(values, seen, labels)
+
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        if type(value) is int:
+            check_fits_float(value)
+        return super()._encode(value, seen)
 
 
 class SetCodec(TypeCodec):

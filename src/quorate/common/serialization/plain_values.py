@@ -120,6 +120,8 @@ class PlainState:
         self._converting: dict[int, int] = {}
         """Maps the ID of a value that is being converted to the index of its result in `decoded`."""
         self._stored_classes: set[str] = set()
+        self._untrusted_classes: set[str] = set()
+        """The values that the application's own dicts have under `CLASS_MEMBER`. A client may have chosen them."""
         self.fields: dict[str, Any] = {}
         self._fill(self.fields, msgspec.msgpack.decode(data).items())
 
@@ -138,6 +140,8 @@ class PlainState:
     def _fill(self, parent: Any, items: Any) -> None:
         for key, plain in items:
             parent[key] = self._save_markers(*self._resolve(plain), (object_id(parent), key))
+            if key == CLASS_MEMBER:
+                self._untrusted_classes.add(str(parent[key]))
 
     def _save_markers(self, value: Any, markers: _Markers, location: object) -> Any:
         if markers:
@@ -252,11 +256,16 @@ class PlainState:
 
     def _named_class(self, record: dict[Any, Any], codec: TypeCodec) -> _Markers:
         """Return the marker for a dict's `CLASS_MEMBER`, unless that is an ordinary key of the application."""
-        if not any(map(_is_class_key, record)):
-            if any(issubclass(cls, dict) for cls in codec.classes):
-                return ()
+        name, is_marker = record[CLASS_MEMBER], any(map(_is_class_key, record))
+        if not is_marker and any(issubclass(cls, dict) for cls in codec.classes):
+            return ()
+        if name in self._untrusted_classes and not (is_marker and name in self._stored_classes):
+            raise SerializationError(
+                f"`{CLASS_MEMBER}` may come from the data in a stored dict, so it cannot select `{name}`: remove the "
+                "key, or construct the instance"
+            )
+        if not is_marker:
             record[OptionalKey(CLASS_MEMBER)] = record.pop(CLASS_MEMBER)
-        name = record[CLASS_MEMBER]
         if name not in self._stored_classes and find_subclass(codec.classes, name) is None:
             raise SerializationError(f"Expected `{codec}` or a subclass in `{CLASS_MEMBER}`, got `{name}`")
         return (("class", name),)

@@ -23,7 +23,7 @@ Rules = Literal["input", "task", "stored", "output", "parsers", "types"]
 """How JSON is validated.
 
 - `input`: Unknown fields are refused.
-- `task`: Like `input`, but times are not compared with the clock again.
+- `task`: Like `input`, but times are not compared with the clock again, and `DEFAULTED_MEMBER` is trusted.
 - `stored`: A key or a job follows the rules of its model.
 - `output`: Constraints do not apply, and only those validators run that may reverse a serializer.
 - `parsers`: Like `output`, but without the validators that run after a value has its type.
@@ -94,8 +94,8 @@ def validator(hint: Any, rules: Rules, has_zones: bool, has_defaulted: bool = Fa
         schema = _edit(_edit(schema, _forbid_unknown_fields), _ignore_clock)
     elif rules != "stored":
         schema = _edit(schema, partial(_accept_output, skipped_validators(hint, rules)))
-    if has_defaulted:
-        schema = _edit(schema, _read_defaulted)
+    if has_defaulted and rules in ("input", "task"):
+        schema = _edit(schema, partial(_read_defaulted, rules == "task"))
     if has_zones:
         schema = _edit(schema, _read_zones)
     return SchemaValidator(schema, _use_prebuilt=False)  # The prebuilt validators are those of the unedited classes.
@@ -234,6 +234,19 @@ def has_serializer(hint: Any) -> bool:
     return derives_from(type(hint), *kinds) or any(map(has_serializer, get_args(hint)))
 
 
+@cache
+def has_custom_serializers(cls: Any) -> bool:
+    """Return whether user code writes the output of a pydantic class, and so may mask a value."""
+    if (decorators := getattr(cls, "__pydantic_decorators__", None)) is None:
+        return False
+    return bool(
+        decorators.field_serializers
+        or decorators.model_serializers
+        or getattr(cls, "model_config", {}).get("json_encoders")
+        or any(has_serializer(info.rebuild_annotation()) for info in cls.__pydantic_fields__.values())
+    )
+
+
 def _accept_output(skipped: list[Any], node: _Node) -> _Node:
     from pydantic_core import core_schema, to_json
 
@@ -278,13 +291,24 @@ def _accept_output(skipped: list[Any], node: _Node) -> _Node:
     return {key: item for key, item in node.items() if key not in _CONSTRAINT_KEYS}
 
 
-def _read_defaulted(node: _Node) -> _Node:
-    """Let a model accept `DEFAULTED_MEMBER`, and remove the fields that it names from `model_fields_set`."""
+def _read_defaulted(is_trusted: bool, node: _Node) -> _Node:
+    """Let a model accept `DEFAULTED_MEMBER`, and remove the fields that it names from `model_fields_set`.
+
+    Unless the sender `is_trusted`, a field stays set if its value differs from the one that omitting it would give.
+    """
     from pydantic_core import core_schema
+
+    def unset_names(cls: Any, fields: dict[str, Any], claimed: str) -> list[str]:
+        return [
+            name
+            for name in sorted(cls.model_fields.keys() & fields.keys() & {*claimed.split()})
+            if is_trusted
+            or fields[name] == cls.model_fields[name].get_default(call_default_factory=True, validated_data=fields)
+        ]
 
     def unset(result: Any) -> Any:
         fields, _, assigned = result
-        assigned.difference_update([DEFAULTED_MEMBER, *fields.pop(DEFAULTED_MEMBER).split()])
+        assigned.difference_update([DEFAULTED_MEMBER, *unset_names(node["cls"], fields, fields.pop(DEFAULTED_MEMBER))])
         return result
 
     def strip(plain: Any) -> Any:
@@ -293,17 +317,26 @@ def _read_defaulted(node: _Node) -> _Node:
         return [*map(strip, plain)] if isinstance(plain, list) else plain
 
     def construct(plain: Any, validate: Callable[[Any], Any]) -> Any:
-        for model, members in paired_models(instance := validate(strip(plain)), plain):
-            model.model_fields_set.difference_update(str(members.get(DEFAULTED_MEMBER, "")).split())
+        instance, rest = validate(strip(plain)), copy.deepcopy(plain)
+        for model, members in paired_models(instance, rest):
+            claimed = str(members.pop(DEFAULTED_MEMBER, ""))
+            model.model_fields_set.difference_update(unset_names(type(model), vars(model), claimed))
+        if rest != strip(rest):
+            raise ValueError(f"`{DEFAULTED_MEMBER}` is reserved, and cannot be the key of a dict")
         return instance
 
     if node.get("custom_init"):  # `__init__` calls the unedited validator.
         return {**core_schema.no_info_wrap_validator_function(construct, node, ref=node.pop("ref", None))}
-    if node["type"] != "model-fields":
+    if node["type"] != "model" or node.get("root_model"):
         return node
+    parent = node
+    while "schema" in parent["schema"]:  # Model validators wrap the fields.
+        parent = parent["schema"]
     names = core_schema.no_info_plain_validator_function(str)  # The model's settings for strings must not apply.
-    node["fields"][DEFAULTED_MEMBER] = core_schema.model_field(core_schema.with_default_schema(names, default=""))
-    return {**core_schema.no_info_after_validator_function(unset, node)}
+    field = core_schema.model_field(core_schema.with_default_schema(names, default=""))
+    parent["schema"]["fields"][DEFAULTED_MEMBER] = field
+    parent["schema"] = core_schema.no_info_after_validator_function(unset, parent["schema"])
+    return node
 
 
 def paired_models(value: Any, plain: Any) -> Iterator[tuple[Any, dict[str, Any]]]:

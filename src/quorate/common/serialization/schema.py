@@ -154,8 +154,9 @@ class CodecBuilder:
             for declared_type in self._record_codecs
         }
 
-    def _scalar_classes(self, declared_type: type) -> tuple[type, ...]:
-        return _SCALAR_TYPES[declared_type]
+    def _scalar_codec(self, declared_types: Sequence[Any]) -> TypeCodec:
+        classes = [cls for declared_type in declared_types for cls in _SCALAR_TYPES[declared_type]]
+        return type_codecs.ScalarCodec(tuple(dict.fromkeys(classes)), self._subclass_codec)
 
     def _subclass_codec(self, subclass: type) -> TypeCodec:
         """Return the codec for the values of a subclass of the declared class, or raise `TypeError`."""
@@ -163,7 +164,7 @@ class CodecBuilder:
 
     def _class_codec(self, declared_type: type, annotation: Any, type_args: Sequence[Any]) -> TypeCodec:
         if declared_type in _SCALAR_TYPES:
-            return type_codecs.ScalarCodec(self._scalar_classes(declared_type), self._subclass_codec)
+            return self._scalar_codec([declared_type])
         if (declared_type.__module__, declared_type.__qualname__) in _TEXT_TYPES:
             return type_codecs.TextCodec(declared_type, self._subclass_codec)
         if issubclass(declared_type, enum.Enum):
@@ -240,15 +241,10 @@ class CodecBuilder:
         return type_codecs.LiteralCodec(values, self._subclass_codec)
 
     def _union_codec(self, type_args: Sequence[Any]) -> TypeCodec:
-        scalars = [
-            declared_type
-            for type_arg in type_args
-            if type_arg in _SCALAR_TYPES
-            for declared_type in self._scalar_classes(type_arg)
-        ]
+        scalars = [type_arg for type_arg in type_args if type_arg in _SCALAR_TYPES]
         members = [self.codec_for(type_arg) for type_arg in type_args if type_arg not in _SCALAR_TYPES]
         if scalars:
-            members.insert(0, type_codecs.ScalarCodec(tuple(dict.fromkeys(scalars)), self._subclass_codec))
+            members.insert(0, self._scalar_codec(scalars))
         return members[0] if len(members) == 1 else type_codecs.UnionCodec(members, self._subclass_codec)
 
     def _annotated_codec(self, annotation: Any, extras: Sequence[Any]) -> TypeCodec:

@@ -33,7 +33,7 @@ from quorate.objects.model.outbound import Secret, encode_headers, host_of
 from quorate.objects.model.pydantic_json import (
     encode_finite,
     encode_result,
-    has_hidden_values,
+    may_mask_values,
 )
 from quorate.objects.model.reflection import RemoteFunction, object_type_of
 from quorate.objects.protocol.messages import ACTIVITY_SCHEME, HIDDEN_ARGUMENTS, Callback, TaskSpec
@@ -118,7 +118,8 @@ def encode_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> by
     """
     try:
         by_name = bind_arguments(function, args, kwargs)
-        if _SIMPLE_TYPES.issuperset(map(type, by_name.values())):
+        may_be_rounded = any(type(value) is int and abs(value) > 2**53 for value in by_name.values())  # as a float
+        if _SIMPLE_TYPES.issuperset(map(type, by_name.values())) and not may_be_rounded:
             return msgspec.json.encode(by_name)
         return _cached_remote_function(function, function.__name__).encode_arguments(by_name)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -160,7 +161,7 @@ def _call_headers(function: Callable[..., Any], args: Any, kwargs: Any) -> tuple
     if "pydantic" not in sys.modules:
         return ()
     is_hidden = _cached_remote_function(function, function.__name__).has_hidden_parameters
-    return (HIDDEN_ARGUMENTS,) if is_hidden or has_hidden_values((args, kwargs)) else ()
+    return (HIDDEN_ARGUMENTS,) if is_hidden or may_mask_values((args, kwargs)) else ()
 
 
 def _may_return_hidden_values(source: Any) -> bool:

@@ -48,6 +48,7 @@ from quorate.common.serialization.pydantic_schemas import (
     Rules,
     adapter,
     check_pydantic,
+    has_custom_serializers,
     has_serializer,
     paired_models,
     run_post_init,
@@ -599,6 +600,11 @@ def has_hidden_values(value: Any) -> bool:
         return True
     parts = UNDECLARED.parts(vars(value) if isinstance(value, ObjectBase) else value)
     return any(declared.is_excluded or has_hidden_values(part) for _, part, declared in parts)
+
+
+def may_mask_values(value: Any) -> bool:
+    """Return whether a value has hidden values, or a model whose serializers may mask some."""
+    return has_hidden_values(value) or any(has_custom_serializers(part.__class__) for part in copies.walk(value))
 
 
 # --- schemas ----------------------------------------------------------------------------------

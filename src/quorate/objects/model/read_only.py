@@ -1,11 +1,11 @@
-"""Makes the copies of objects that a client receives read-only, because a change to one would never be stored.
+"""Makes the copies of objects in reads, results and arguments read-only, because a change would never be stored.
 
 Only running a method shows whether it changes its object. A method of a copy therefore runs on a duplicate, which is
 checked for changes afterwards. Assignments, changes to CRDTs and `later` are refused at once. So is a public method
 without a result: it is called for its effect, even if it would change nothing on a stale copy.
 
 A copy is an instance of the user's own class, so that `type`, `vars` and `pickle` work as usual. The hooks that
-protect it are installed when a process creates its first copy. A worker creates none, and keeps fast attribute access.
+protect it are installed when a process creates its first copy. Most workers create none, and so stay fast.
 """
 
 from __future__ import annotations
@@ -33,29 +33,31 @@ _GUARD_ATTR: Final = "_quorate_guard"
 class _Guard:
     """Marks an instance as read-only, and describes the attempts to change it."""
 
-    def __init__(self, class_name: str, key: str) -> None:
+    def __init__(self, class_name: str, key: str, is_argument: bool) -> None:
         _install_hooks()
         self._class_name = class_name
         self._key = key
+        self._is_argument = is_argument
         self.call = ""
         """While a method runs on a duplicate, the arguments of the equivalent `Objects.call`."""
         self.has_refused = False
         """Checked after the method, because it can catch the error."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Guard, (self._class_name, self._key)  # Another process needs the hooks too.
+        return _Guard, (self._class_name, self._key, self._is_argument)  # Another process needs the hooks too.
 
     def refusal(self) -> InvalidCommand:
         self.has_refused = True
         call = self.call or f"{self._class_name}.<method>, {self._key!r}, ..."
-        return InvalidCommand(
-            f"this {self._class_name} is a read-only copy, so a change would not be stored: use objects.call({call})"
-        )
+        advice = f"use objects.call({call})"
+        if self._is_argument:
+            advice = f"pass its key, and use `await t.get({self._class_name}, key)` in a transaction"
+        return InvalidCommand(f"this {self._class_name} is a read-only copy, so a change would not be stored: {advice}")
 
 
-def make_read_only(instance: O) -> O:
+def make_read_only(instance: O, *, is_argument: bool = False) -> O:
     """Make a new instance refuse changes, and return it."""
-    guard = _Guard(type(instance).__name__, instance._quorate_key)
+    guard = _Guard(type(instance).__name__, instance._quorate_key, is_argument)
     object.__setattr__(instance, _GUARD_ATTR, guard)
     if instance._quorate_is_eventual:
         for view in vars(instance).values():
@@ -68,7 +70,7 @@ def is_read_only(instance: ObjectBase) -> bool:
 
 
 def check_writable(instance: ObjectBase) -> None:
-    """Raise `InvalidCommand` if the instance is a client's copy."""
+    """Raise `InvalidCommand` if the instance is a read-only copy."""
     if (guard := getattr(instance, _GUARD_ATTR, None)) is not None:
         raise guard.refusal()
 

@@ -45,6 +45,7 @@ from quorate.common.serialization.models import (
 )
 from quorate.common.serialization.object_codecs import ObjectCodecBuilder, convert_integers
 from quorate.common.serialization.plain_values import PlainState
+from quorate.common.serialization.pydantic_schemas import has_custom_serializers, has_serializer
 from quorate.common.serialization.schema import resolve_hints
 from quorate.common.serialization.type_codecs import NotInLayout, SerializationError, decode_marker
 from quorate.crdt.datatypes import is_crdt
@@ -200,12 +201,12 @@ class RemoteFunction:
     @cached_property
     def has_hidden_parameters(self) -> bool:
         """Whether the arguments may contain a secret or an excluded field."""
-        return any(map(_may_hide_values, self._parameter_types.values()))
+        return any(may_hide_values(each, into_subclasses=False) for each in self._parameter_types.values())
 
     @cached_property
     def has_hidden_result(self) -> bool:
         """Whether the result may contain a secret or an excluded field."""
-        return self.return_type is Any or _may_hide_values(self._declared_result)
+        return self.return_type is Any or may_hide_values(self._declared_result, into_subclasses=False)
 
     def encode_arguments(self, by_name: Mapping[str, Any]) -> bytes:
         """Encode arguments as a JSON object. Raises `TypeError` or `ValueError` if one would arrive changed."""
@@ -679,7 +680,7 @@ def decode_custom_type(hint: Any, value: Any, mode: Mode = "output") -> Any:
             defaultdict(DeclaredType(type_args[1]).cls, value) if origin is defaultdict and type_args else origin(value)
         )
     instance = object_type_of(origin).from_plain(value, mode)
-    return make_read_only(instance) if mode == "output" else instance
+    return instance if mode == "check" else make_read_only(instance, is_argument=mode != "output")
 
 
 def _decode_as(hint: Any, data: bytes, mode: Mode) -> Any:
@@ -714,10 +715,16 @@ encode_output: Final = JsonEncoder("result", _field_types).encode
 _STATE_ENCODER: Final = JsonEncoder("state", _field_types)
 
 
-def _may_hide_values(declared: DeclaredType) -> bool:
+@lru_cache(maxsize=1024)
+def may_hide_values(declared: DeclaredType, *, into_subclasses: bool = True) -> bool:
+    """Return whether a type has a secret, an excluded field, or a serializer that may mask a value."""
     classes = [part.cls for part in declared.walk() if issubclass(part.cls, ObjectBase)]
     fields = [field for cls in classes for field in _field_types(cls).values()]
-    return any(part.has_hidden_parts for part in (declared, *fields))
+    return any(
+        part.has_hidden_parts or has_custom_serializers(part.cls) or any(map(has_serializer, part.options))
+        for outer in (declared, *fields)
+        for part in outer.walk(into_subclasses=into_subclasses)
+    )
 
 
 def class_attribute(cls: type, name: str) -> Any:

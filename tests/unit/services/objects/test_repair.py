@@ -123,3 +123,7 @@ def test_a_migration_that_fails_in_a_transaction_is_reported_until_another_node_
     assert write(cluster, "edit", replace(broken, version=2, state={"n": 5})) == ["updated"]
     cluster.wait_until(lambda: not cluster.frontend(1).stats()["failed_migrations"])
     assert show(cluster).state == {"n": 5}
+
+
+def test_a_write_that_the_audit_log_would_truncate_is_refused() -> None:
+    assert write(sharded_cluster(4, 2), "overwrite", record("x" * 13_000), record("victim")) == ["invalid", "invalid"]

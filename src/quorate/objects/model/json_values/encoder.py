@@ -26,8 +26,8 @@ from quorate.common.serialization.declared_types import (
     generic_origin,
     is_record,
 )
-from quorate.common.serialization.models import derives_from, is_model
-from quorate.common.serialization.object_codecs import check_json_value
+from quorate.common.serialization.models import DEFAULTED_MEMBER, derives_from, is_model
+from quorate.common.serialization.object_codecs import check_fits_float, check_json_value
 from quorate.common.serialization.plain_values import CLASS_MEMBER
 from quorate.common.serialization.pydantic_schemas import check_pydantic
 from quorate.common.serialization.type_codecs import sorted_items
@@ -85,6 +85,8 @@ class JsonEncoder:
         if is_record(cls) or is_pydantic_class(cls):
             return self._records_to_plain([value], declared)[0]
         if isinstance(value, dict):
+            if self._form == "input" and DEFAULTED_MEMBER in value:  # A task would trust it, if it becomes a model.
+                raise ValueError(f"`{DEFAULTED_MEMBER}` is reserved, and cannot be the key of a dict")
             keys = [format_zoned(key) if is_zoned(key) else key for key in value]
             if declared.fields:
                 items = [self._to_plain(item, declared.value_type(key)) for key, item in value.items()]
@@ -229,6 +231,8 @@ def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
             check_unchanged(*pair, in_record)
     elif isinstance(sent, ObjectBase | CRDT | msgspec.Raw) or (derives_from(cls, *SECRETS) and type(received) is cls):
         return
+    elif cls is int and type(received) is float:
+        check_fits_float(sent)
     elif type(received) is cls or sent is None:
         if in_record and repr(sent) != repr(received):
             raise ValueError(_CHANGED_FIELD)

@@ -16,19 +16,24 @@ import msgspec
 
 from quorate.common.serialization.declared_types import SECRETS, UNDECLARED, DeclaredType, generic_origin, is_record
 from quorate.common.serialization.models import derives_from, is_model
-from quorate.common.serialization.pydantic_schemas import has_serializer
+from quorate.common.serialization.pydantic_schemas import has_custom_serializers
 from quorate.objects.model.json_values.decimals import quote_decimals
 from quorate.objects.model.json_values.decoder import OutputDecoder
 from quorate.objects.model.pydantic_json import encode_output, json_type
-from quorate.objects.model.reflection import ObjectType, decode_custom_type
+from quorate.objects.model.reflection import ObjectType, decode_custom_type, may_hide_values
 from quorate.objects.repair_messages import RepairRefused
 
 _ABSENT: Final = object()
 _MASKS: Final = ("**********", b"**********")
 
 
-def apply(object_type: ObjectType[Any], key: str, current: Any, state: Mapping[str, Any]) -> Any:
-    """Return a new instance with these fields and the other fields of `current`, which may be None."""
+def apply(
+    object_type: ObjectType[Any], key: str, current: Any, state: Mapping[str, Any], is_stale: bool = False
+) -> Any:
+    """Return a new instance with these fields and the other fields of `current`, which may be None.
+
+    `is_stale` means that the object has changed since the operator saw it.
+    """
     fields = {} if current is None else {**vars(current)}
     shown = {} if current is None else msgspec.json.decode(object_type.to_json(current))
     changed = [name for name in state if name not in shown or repr(state[name]) != repr(shown[name])]
@@ -38,7 +43,9 @@ def apply(object_type: ObjectType[Any], key: str, current: Any, state: Mapping[s
             value = _field_decoder(object_type, name).decode(data)
         except msgspec.DecodeError as error:
             raise RepairRefused(f"`{name}`: {error}") from error
-        fields[name] = _merge(value, fields.get(name, _ABSENT), name)
+        if name not in fields and isinstance(default := object_type.defaults.get(name), dict):
+            fields[name] = _empty_copy(default)
+        fields[name] = _merge(value, fields.get(name, _ABSENT), name, is_stale)
     instance = object_type.create(key, fields)
     result = msgspec.json.decode(object_type.to_json(instance))
     for name in changed:
@@ -51,15 +58,13 @@ def _field_decoder(object_type: ObjectType[Any], name: str) -> OutputDecoder:
     return OutputDecoder(json_type(object_type.hints[name]), decode_custom_type)
 
 
-@cache
-def may_hide_values(declared: DeclaredType) -> bool:
-    return any(part.has_hidden_parts or _has_serializers(part.cls) for part in declared.walk(into_subclasses=True))
+def match_items(new: Sequence[Hashable], old: Sequence[Hashable], is_stale: bool = False) -> list[int | None]:
+    """Return the old position of each item of an edited list, or None for an item that is new or ambiguous.
 
-
-def match_items(new: Sequence[Hashable], old: Sequence[Hashable]) -> list[int | None]:
-    """Return the old position of each item of an edited list, or None for an item that is new or ambiguous."""
+    A single changed item counts as edited in place, unless the list `is_stale`: another item may have taken its place.
+    """
     changed = [item for item, previous in zip(new, old, strict=False) if item != previous]
-    if len(new) == len(old) and len(changed) <= 1:
+    if len(new) == len(old) and len(changed) <= (0 if is_stale else 1):
         return [*range(len(new))]
     positions, new_counts, old_counts = {item: index for index, item in enumerate(old)}, Counter(new), Counter(old)
     return [positions[item] if new_counts[item] == old_counts[item] == 1 else None for item in new]
@@ -81,7 +86,7 @@ def _check_members(given: Any, result: Any, path: str, *, needs_all: bool) -> No
             _check_members(item, result[index], f"{path}[{index}]", needs_all=needs_all)
 
 
-def _merge(new: Any, old: Any, path: str) -> Any:
+def _merge(new: Any, old: Any, path: str, is_stale: bool) -> Any:
     if old is not _ABSENT and _visible(new) == _visible(old) and not _sets_secret(new):
         return old
     cls: Any = type(new)
@@ -90,31 +95,43 @@ def _merge(new: Any, old: Any, path: str) -> Any:
             raise _hidden_error(path, "is a secret")
         return new
     if is_record(cls):
-        return _merge_record(new, old if generic_origin(type(old)) is generic_origin(cls) else _ABSENT, path)
+        return _merge_record(new, old if generic_origin(type(old)) is generic_origin(cls) else _ABSENT, path, is_stale)
     if isinstance(new, dict):
-        merged, previous = copy.copy(new), old if isinstance(old, dict) else {}
+        previous = old if isinstance(old, dict) else {}
+        merged = _empty_copy(previous if isinstance(previous, cls) else new)
         for key, item in new.items():
-            merged[_merge(key, _ABSENT, path)] = _merge(item, previous.get(key, _ABSENT), f"{path}[{key!r}]")
+            merged[_merge(key, _ABSENT, path, is_stale)] = _merge(
+                item, previous.get(key, _ABSENT), f"{path}[{key!r}]", is_stale
+            )
         return merged
     if items := _items(new):
         olds = _items(old)
-        positions = match_items([*map(_visible, items)], [*map(_visible, olds)])
+        positions = match_items([*map(_visible, items)], [*map(_visible, olds)], is_stale)
         for index, position in enumerate(positions):
-            items[index] = _merge(items[index], _ABSENT if position is None else olds[position], f"{path}[{index}]")
+            items[index] = _merge(
+                items[index], _ABSENT if position is None else olds[position], f"{path}[{index}]", is_stale
+            )
         return cls(*items) if hasattr(cls, "_fields") else cls(items)
     return new
 
 
-def _merge_record(new: Any, old: Any, path: str) -> Any:
+def _empty_copy(original: dict[Any, Any]) -> dict[Any, Any]:
+    """Return an empty dict of the same class, and with the same factory if it is a `defaultdict`."""
+    result = copy.copy(original)
+    result.clear()
+    return result
+
+
+def _merge_record(new: Any, old: Any, path: str, is_stale: bool) -> Any:
     cls: Any = type(new)
-    if _has_serializers(cls):
+    if has_custom_serializers(cls):
         raise _hidden_error(path, "has custom serializers, which may hide values")
     merged = copy.copy(new)
     if is_model(cls):  # It gets its excluded values below, so it must lose the mark of a client's copy.
         object.__setattr__(merged, "__pydantic_fields_set__", {*new.model_fields_set})
     for name, declared in DeclaredType(cls).fields.items():
         if not _is_excluded(new, name, declared):
-            value = _merge(getattr(new, name), getattr(old, name, _ABSENT), f"{path}.{name}")
+            value = _merge(getattr(new, name), getattr(old, name, _ABSENT), f"{path}.{name}", is_stale)
         elif old is _ABSENT:
             raise _hidden_error(f"{path}.{name}", "is excluded")
         else:
@@ -126,7 +143,7 @@ def _merge_record(new: Any, old: Any, path: str) -> Any:
 def _visible(value: Any) -> Hashable:
     """Return the parts of a value that clients see, for a comparison that depends on no user-defined `__eq__`."""
     cls: Any = type(value)
-    if derives_from(cls, *SECRETS) or _has_serializers(cls):
+    if derives_from(cls, *SECRETS) or has_custom_serializers(cls):
         return generic_origin(cls), bytes(encode_output(value))
     if is_record(cls) or isinstance(value, dict):
         parts = tuple([(repr(name), _visible(part)) for name, part in _visible_parts(value)])
@@ -162,18 +179,6 @@ def _is_excluded(record: Any, name: str, declared: DeclaredType) -> bool:
         return True
     info = type(record).model_fields[name]
     return bool(info.exclude or info.exclude_if(getattr(record, name)))
-
-
-@cache
-def _has_serializers(cls: Any) -> bool:
-    if (decorators := getattr(cls, "__pydantic_decorators__", None)) is None:
-        return False
-    return bool(
-        decorators.field_serializers
-        or decorators.model_serializers
-        or getattr(cls, "model_config", {}).get("json_encoders")
-        or any(has_serializer(info.rebuild_annotation()) for info in cls.__pydantic_fields__.values())
-    )
 
 
 def _hidden_error(path: str, reason: str) -> RepairRefused:

@@ -13,7 +13,7 @@ from quorate.common.serialization.declared_types import UNDECLARED, is_record
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.deferred_calls import validate_key
 from quorate.objects.model.errors import is_user_file
-from quorate.objects.model.reflection import ObjectType, SchemaMismatchError, StateFormats
+from quorate.objects.model.reflection import ObjectType, SchemaMismatchError, StateFormats, may_hide_values
 from quorate.objects.protocol.messages import BatchResult, CallBatch, CallResult
 from quorate.objects.repair_messages import (
     REPAIR_PREFIX,
@@ -35,7 +35,7 @@ def run_repair(object_type: ObjectType[Any], formats: StateFormats, batch: CallB
     target = _RepairedObject(object_type, formats, batch)
     current = target.load(work.stored)
     try:
-        result = RepairResult(current, None if work.replacement is None else target.replace(work.replacement))
+        result = RepairResult(current, None if work.replacement is None else target.replace(work.replacement, current))
     except Exception as error:  # Validators are user code.
         result = RepairResult(current, refusal=_describe(error))
     return BatchResult(batch.work_id, (CallResult(msgspec.json.encode(result)),))
@@ -65,7 +65,7 @@ class _RepairedObject:
                 self._instance, self._baseline = instance, baseline
             except Exception as error:
                 error_text = _describe(error)
-                as_stored = as_stored or not any(map(client_view.may_hide_values, object_type.field_types.values()))
+                as_stored = as_stored or not any(map(may_hide_values, object_type.field_types.values()))
         if as_stored:
             try:
                 state = stored_view.to_json(object_type.plain_state(self._stored, self._formats).fields)
@@ -82,7 +82,7 @@ class _RepairedObject:
             state=state,
         )
 
-    def replace(self, record: ObjectRecord) -> bytes | None:
+    def replace(self, record: ObjectRecord, current: ObjectRecord | None) -> bytes | None:
         """Return the validated state that a record gives the object, or None if it has that state already."""
         object_type = self._type
         validate_key(object_type.cls, self._key)
@@ -94,13 +94,22 @@ class _RepairedObject:
                 fields = stored_view.decode(object_type, self._formats, self._stored, record.state)
                 instance = object_type.create(self._key, fields)
             else:
-                instance = client_view.apply(object_type, self._key, self._instance, record.state)
+                is_stale = current is not None and (
+                    record.revision != current.revision or record.checksum not in ("", current.checksum)
+                )
+                instance = client_view.apply(object_type, self._key, self._instance, record.state, is_stale)
         state = object_type.encode_state(instance, None, self._formats)
         if state == self._baseline:
             return None
         object_type.check_changes(instance, self._baseline, self._formats)
         _run_validators(vars(instance), {} if self._instance is None else vars(self._instance))
-        object_type.to_json(object_type.decode_state(self._key, 0, state, self._formats))  # Clients can read it.
+        # This also checks that clients can read the new state.
+        result = msgspec.json.decode(object_type.to_json(object_type.decode_state(self._key, 0, state, self._formats)))
+        if current is not None and current.version == record.version == object_type.version:
+            if record.stored:
+                result = stored_view.to_json(object_type.plain_state(state, self._formats).fields)
+            for name, given in record.state.items():
+                _check_omitted(given, result.get(name), [current.state.get(name)], name)
         return state
 
     def _check_field_names(self, record: ObjectRecord) -> None:
@@ -109,7 +118,7 @@ class _RepairedObject:
             raise RepairRefused(f"there is no field `{min(unknown)}`; the fields are: {', '.join(types) or 'none'}")
         missing = [name for name in types if name not in record.state]
         if self._stored is None:
-            missing = [name for name in missing if client_view.may_hide_values(types[name])]
+            missing = [name for name in missing if may_hide_values(types[name])]
         if missing and (record.stored or self._instance is None):
             advice = "" if record.stored or self._stored is None else "; the object cannot be loaded, so use --stored"
             raise RepairRefused(f"`{missing[0]}` is missing, and its default would replace the real value{advice}")
@@ -124,6 +133,34 @@ class _RepairedObject:
         return object_type.decode_state(
             self._key, self._revision, stored, self._formats, lambda plain: stored_view.apply(plain, record.state)
         )
+
+
+def _check_omitted(given: Any, result: Any, replaced: list[Any], path: str) -> None:
+    """Refuse JSON that omits a member, if the member's default would replace another value.
+
+    Args:
+        given: The operator's JSON.
+        result: The JSON of the value that would be stored.
+        replaced: The JSON of each stored value that `given` may stand for. In a list, that is any item that is gone.
+        path: The location, for the message.
+    """
+    members, old_members = _members(given), [*map(_members, replaced)]
+    kept = {*map(repr, given)} if isinstance(given, list) else set()
+    removed = [item for old in replaced if isinstance(old, list) for item in old if repr(item) not in kept]
+    for name, value in _members(result).items():
+        location = f"{path}[{name}]" if isinstance(name, int) else f"{path}.{name}"
+        previous = [old[name] for old in old_members if name in old]
+        if name not in members:
+            if any(old != value for old in previous):
+                raise RepairRefused(f"`{location}` is missing, and its default would replace the real value")
+        elif members[name] != value:
+            _check_omitted(members[name], value, removed if isinstance(given, list) else previous, location)
+
+
+def _members(plain: Any) -> dict[Any, Any]:
+    if isinstance(plain, list):
+        return dict(enumerate(plain))
+    return plain if isinstance(plain, dict) else {}
 
 
 def _run_validators(fields: Mapping[str, Any], old_fields: Mapping[str, Any]) -> None:

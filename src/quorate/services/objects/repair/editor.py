@@ -23,6 +23,7 @@ from quorate.objects.protocol.indexes import Query
 from quorate.objects.protocol.messages import BatchResult, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.slots import key_slot
 from quorate.objects.repair_messages import (
+    MAX_WRITE_NAME_CHARS,
     DeleteRequest,
     ObjectRecord,
     RepairRefused,
@@ -36,6 +37,7 @@ from quorate.objects.repair_messages import (
     WriteRequest,
     WriteResponse,
     WriteResult,
+    names_fit_audit_record,
 )
 from quorate.objects.worker.repair import stored_view
 from quorate.services.common.table import Row
@@ -92,6 +94,9 @@ class ObjectEditor:
         return record
 
     async def write(self, request: WriteRequest) -> WriteResponse:
+        if not names_fit_audit_record(request.objects):
+            problem = f"the class names and keys of one request may have at most {MAX_WRITE_NAME_CHARS} characters"
+            return WriteResponse([WriteResult("invalid", problem=problem)] * len(request.objects))
         return WriteResponse(
             await asyncio.gather(*[_result_of(self._write(each, request.mode)) for each in request.objects])
         )
