@@ -19,8 +19,9 @@ from quorate.common.security.outbound_policy import ClusterListener, Destination
 from quorate.objects.model.deferred_calls import TaskBuilder
 from quorate.objects.model.outbound import Secret, decode_headers, encode_headers
 from quorate.objects.protocol.messages import ObjectName, OutboundRequest
+from quorate.objects.worker.activities import send_outbound
 from quorate.objects.worker.environment import real_environment
-from quorate.objects.worker.outbound import OutboundError, send_request
+from quorate.objects.worker.outbound import OutboundError, OutboundResponse, send_request
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.store.commands import StoredTask
 from tests.support.objects_cluster import Cluster
@@ -226,3 +227,12 @@ def test_test_server_applies_the_allow_list_and_captures_secrets_by_name() -> No
         server.advance_time(1)
         [request] = server.outbound.requests
         assert (request.url, request.headers["Authorization"]) == ("https://a.example/", Secret("key"))
+
+
+@pytest.mark.parametrize("needs_result", [False, True])
+def test_response_cannot_mark_the_fields_of_a_callback_as_unset(needs_result: bool) -> None:
+    async def post(request: OutboundRequest) -> OutboundResponse:
+        return OutboundResponse(200, rb'{"role": "admin", "\u0024defaulted" : "role"}')
+
+    result = asyncio.run(send_outbound(OutboundRequest(1, "http://example.com", b"", needs_result=needs_result), post))
+    assert (result.problem is not None) == needs_result

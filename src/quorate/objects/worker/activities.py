@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.common.security.outbound_policy import DestinationRefused
+from quorate.common.serialization.models import DEFAULTED_MEMBER
 from quorate.errors import ObjectError
 from quorate.objects.model.activity import CURRENT_ACTIVITY, ActivityInfo
 from quorate.objects.model.errors import SEE_LOG, problem_from_exception
@@ -184,6 +185,12 @@ async def send_outbound(
     if 200 <= status < 300:
         if request.needs_result and len(value) > MAX_RESULT_BYTES:
             return _oversized_result(work_id, "the response")
+        # The callback is a task, which would trust this member. Encoding again removes any escapes from its name.
+        if request.needs_result and f'"{DEFAULTED_MEMBER}":'.encode() in msgspec.json.encode(
+            msgspec.json.decode(value)
+        ):
+            message = f"the response has the reserved member `{DEFAULTED_MEMBER}`"
+            return _unusable_result(work_id, Problem("failed", "InvalidResult", message))
         return ActivityResult(work_id, value if request.needs_result else b"", is_secret=is_secret)
     details = b'{"status":%d,"body":%s}' % (status, value if len(value) <= MAX_DETAILS_BYTES else b"null")
     problem = Problem("failed", "HTTPError", f"the server responded with status {status}", details)

@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from quorate.common.serialization.codec import AttributesCodec
-from quorate.common.serialization.plain_values import PlainState
+from quorate.common.serialization.plain_values import CLASS_MEMBER, PlainState
 from quorate.objects.model.reflection import _has_non_json_keys, walk_types
 from tests.support.codec_values import Case, annotation_cases, is_same_value
 
@@ -19,7 +19,7 @@ object_declarations = annotation_cases.filter(lambda case: not any(map(_has_non_
 def is_plain(value: Any) -> bool:
     if type(value) in (list, dict):
         return all(map(is_plain, [*value, *value.values()] if type(value) is dict else value))
-    return type(value) in (type(None), bool, int, float, str, bytes)
+    return type(value) in (type(None), bool, int, float, str, bytes) or value == CLASS_MEMBER  # a `str` subclass
 
 
 @settings(suppress_health_check=[HealthCheck.too_slow])
