@@ -213,7 +213,8 @@ def format_default(field: dataclasses.Field[Any]) -> str:
 
 def node_metrics() -> Iterator[str]:
     """Describe the metrics of an imaginary leader whose status produces a sample, and so the labels, of each one."""
-    stats = {metric.key: 0 for metric in SERVICE_METRICS if metric.key.startswith("eventual_")}
+    router_prefixes = ("eventual_", "failed_migrations")
+    stats = {metric.key: 0 for metric in SERVICE_METRICS if metric.key.startswith(router_prefixes)}
     leadership: dict[str, Any] = {"role": "leader", "leader": 0, "term": 1, "ready": True}
     group = GroupStatus(
         group=3,
