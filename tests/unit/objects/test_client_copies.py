@@ -2,6 +2,7 @@
 
 import copy
 import enum
+import pickle
 from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -39,6 +40,41 @@ def test_serialized_field_must_be_assigned() -> None:
     with pytest.raises(ValueError, match="written by a serializer"):
         send(coupon)
     assert send(coupon.model_copy(update={"code": "new"})).code == "new"
+
+
+UPPER_CASE: Any = Annotated[str, pydantic.PlainSerializer(lambda value: value.upper())]
+
+
+class Voucher(pydantic.BaseModel):
+    code: UPPER_CASE
+    uses: int
+
+
+class CheckedVoucher(Voucher, validate_assignment=True):
+    pass
+
+
+def test_serialized_field_of_a_copy_counts_as_set() -> None:
+    plain = {"code": "A", "uses": 1}
+    assert read(Voucher, plain).model_dump(exclude_unset=True) == plain
+
+
+@pytest.mark.parametrize("model", [Voucher, CheckedVoucher])
+def test_assignment_releases_only_its_own_field_and_copy(model: Any) -> None:
+    original = read(model, {"code": "A", "uses": 1})
+    for voucher in (original.model_copy(), copy.deepcopy(original), pickle.loads(pickle.dumps(original)), original):
+        voucher.uses = 2
+        with pytest.raises(ValueError, match="written by a serializer"):
+            send(voucher)
+        voucher.code = voucher.code
+        assert send(voucher) == model(code="A", uses=2)
+
+
+def test_refusal_of_a_frozen_copy_suggests_model_copy() -> None:
+    voucher = read(create_model("Frozen", __config__={"frozen": True}, code=(UPPER_CASE, ...)), {"code": "A"})
+    with pytest.raises(ValueError, match=r"model_copy\(update=\{'code'"):
+        send(voucher)
+    assert send(voucher.model_copy(update={"code": "b"})).code == "b"
 
 
 @pytest.mark.parametrize("container", [list, set])

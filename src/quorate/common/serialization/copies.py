@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from functools import cache
 from typing import Any, Final
 
@@ -16,7 +16,7 @@ _LOSS_ATTR: Final = "__quorate_loss__"
 
 
 class VisibleFields(set[str]):
-    """The `model_fields_set` of a model that was read from output. It names the fields whose real values are known.
+    """The `model_fields_set` of a model that was read from output. It names the received and assigned fields.
 
     This mark survives `model_copy` and `pickle`, and does not affect equality.
     """
@@ -25,6 +25,16 @@ class VisibleFields(set[str]):
     """The server's values of the computed fields that the client cannot reproduce."""
     fields: Mapping[str, Any]
     """A copy of the fields that arrived with those values."""
+    serialized: frozenset[str] = frozenset()
+    """The fields that a serializer wrote, until an assignment calls `add`, or `model_copy` calls `update`."""
+
+    def add(self, name: str) -> None:
+        self.update([name])
+
+    def update(self, *groups: Iterable[str]) -> None:
+        names = {name for group in groups for name in group}
+        super().update(names)
+        self.serialized -= names
 
 
 def mark_of(model: Any) -> Any:
@@ -39,7 +49,10 @@ def mark_hidden_fields(value: Any, hint: Any) -> None:
     for part in walk(value) if _hides_fields(hint) else ():
         names = serialized_fields(part.__class__)
         if is_model(type(part)):
-            mark_of(part).difference_update(names)
+            if part.model_config.get("validate_assignment"):  # pydantic-core bypasses `VisibleFields.add`.
+                mark_of(part).difference_update(names)
+            else:
+                mark_of(part).serialized = frozenset(names)
         elif names:
             _record_loss(part, f"`{min(names)}` was written by a serializer")
 
@@ -101,10 +114,12 @@ def check_sendable(value: Any) -> None:
     if not isinstance(mark, VisibleFields):
         return
     for name, field in UNDECLARED.fields_for(cls).items():
-        subject, advice = f"{cls.__name__}.{name}", f"assign the field (`copy.{name} = ...`), "
+        is_frozen = cls.model_config.get("frozen")
+        assignment = f"copy.model_copy(update={{{name!r}: ...}})" if is_frozen else f"copy.{name} = ..."
+        subject, advice = f"{cls.__name__}.{name}", f"assign the field (`{assignment}`), "
         if name not in mark and (field.is_excluded or name not in vars(value)):
             raise _refusal(cls, f"{subject} is excluded from what clients read", advice)
-        if name not in mark and name in serialized_fields(cls):
+        if name in mark.serialized or (name not in mark and name in serialized_fields(cls)):
             raise _refusal(cls, f"{subject} was written by a serializer, which may have changed it", advice)
     for inner in [type(part) for part in walk(value) if not is_model(type(part))]:
         for name, field in DeclaredType(inner).fields.items():
