@@ -45,6 +45,8 @@ def encode_query(where: Mapping[str, Any] | None, **options: str | int | None) -
     parameters = []
     for field, condition in (where or {}).items():
         operands = condition if isinstance(condition, Mapping) else {"eq": condition}
+        if not operands:
+            raise InvalidCommand(f"the condition for {field} is empty: omit the field to match all objects")
         for operator, operand in operands.items():
             if operator == "in":
                 parameters.append((f"{field}.in", _encode_values(field, operand)))

@@ -199,7 +199,7 @@ def test_failed_callbacks_count_as_dead_letters_of_their_schedule(number: int) -
     cluster.sleep(1)
     assert len(list_tasks(cluster, state="failed")) == MAX_FAILED_RUNS
     cluster.call("cancel")
-    assert not list_tasks(cluster)
+    assert [task.state for task in list_tasks(cluster)] == ["failed"] * MAX_FAILED_RUNS
 
 
 @pytest.mark.parametrize("how", ["crash", "hang"])

@@ -130,11 +130,11 @@ class TaskTable:
             if task.spec.cron and self._keep_schedule(replaced, task.spec, revision):
                 return
             self.cancel(replaced)
-        if task.spec.name and not (
-            task.spec.cron and task.spec.url
-        ):  # The schedule ends, so its failed runs are obsolete.
+        if task.spec.name and not (task.spec.cron and task.spec.url):
+            # The schedule ends, so its failed runs are obsolete. A failed callback holds the outcome of a finished run.
             for run in self.index.detached_runs(task):
-                self.cancel(run)
+                if self._decode_row(run).spec.is_detached:
+                    self.cancel(run)
         if not task.spec.url:
             return
         self.rows.put(key, revision, msgspec.msgpack.encode(task))

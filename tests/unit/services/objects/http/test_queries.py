@@ -123,6 +123,8 @@ def test_cursor_resumes_only_its_own_query_in_any_client(url: str) -> None:
             shop.page(Views, cursor=shop.page(Order, limit=1).cursor)
         with pytest.raises(quorate.InvalidCommand, match="takes a list"):
             shop.count(Order, where={"customer": {"in": "ann"}})
+        with pytest.raises(quorate.InvalidCommand, match="is empty"):
+            shop.count(Order, where={"typo": {}})
 
 
 def test_forged_cursor_cannot_leave_its_class(url: str) -> None:
