@@ -61,7 +61,14 @@ def test_full_cluster_serves_reads_and_recovers_after_deletions(
     def is_full_for_good() -> bool:
         with ThreadPoolExecutor(WRITERS) as pool:
             [*pool.map(write_until_refused, range(WRITERS))]
-        return stays_full(medium)
+        # With segments this small, the writes in flight can take the space of a snapshot. Deletions must still help.
+        return stays_full(medium) or "a snapshot could not be taken" in medium.log_text()
+
+    def can_write(objects: quorate.Objects) -> bool:
+        with contextlib.suppress(quorate.Unavailable):  # Deletions free their space only with the next snapshots.
+            objects.run(write_all, ["after", "the deletions"], DOCUMENT_BYTES)
+            return True
+        return False
 
     eventually(is_full_for_good, "no quorum has space")
     assert any("the disk is full; delete data" in refusal for refusal in refusals), refusals
@@ -72,6 +79,6 @@ def test_full_cluster_serves_reads_and_recovers_after_deletions(
         sizes = {document.key: len(document.text) for document in objects.list(Document)}
         assert [key for key in acknowledged if sizes.get(key) != DOCUMENT_BYTES] == []
         [*pool.map(lambda key: objects.delete(Document, key), sizes)]
-        objects.run(write_all, ["after", "the deletions"], DOCUMENT_BYTES)
+        eventually(lambda: can_write(objects), "writes are accepted again")
     eventually(lambda: not any(node.require_status().disk_full for node in cluster.nodes), "every node has recovered")
     assert_no_tracebacks(cluster)
