@@ -69,8 +69,8 @@ class Order(quorate.Object):
     followed_up: list[Receipt] = []
     payments: list[Payment] = []
 
-    # A release that opens the accounts gets a method too. It would otherwise repeat an earlier schema.
-    vars().update(map(empty_method, changes(FRAUD_CHECK, REMOVED_METHOD, OPENED)))
+    # A release that changes the access rules gets a method too. It could otherwise repeat a superseded schema.
+    vars().update(map(empty_method, changes(FRAUD_CHECK, REMOVED_METHOD, OPENED, CLOSED)))
     vars().update(callbacks("_charged", CHARGES) + callbacks("_refunded", REFUNDS))
 
     def review(self, id: str) -> Receipt:
