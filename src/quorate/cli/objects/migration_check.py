@@ -17,11 +17,12 @@ from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.objects.session import RepairSession
 from quorate.objects.model.schema import parse_schema
 from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.repair_messages import RepairRefused, RepairWork, ScanRequest, StoredPage
 from quorate.services.common.table import Row
 from quorate.services.objects.repair.editor import run_repair
 from quorate.services.objects.workers.client import WorkerClient
-from quorate.services.objects.workers.supervisor import WorkerOptions, WorkerProcess
+from quorate.services.objects.workers.supervisor import ChildProcess, WorkerOptions, WorkerProcess, spawn_subprocess
 
 POLL_INTERVAL_S = 0.1
 
@@ -43,7 +44,13 @@ class MigrationReport(msgspec.Struct):
 
 async def check_migration(session: RepairSession, file: Path) -> MigrationReport:
     """Load all strongly consistent objects with the code at an absolute path. Raises `CliError`."""
-    worker = WorkerClient(WorkerProcess(WorkerOptions(file)))
+    processes: list[ChildProcess] = []
+
+    async def spawn(options: WorkerOptions, pipe: WorkerPipe) -> ChildProcess:
+        processes.append(await spawn_subprocess(options, pipe))
+        return processes[-1]
+
+    worker = WorkerClient(WorkerProcess(WorkerOptions(file), spawn=spawn))
     await worker.start()
     task = asyncio.create_task(_load_all(session, worker))
     try:
@@ -54,6 +61,8 @@ async def check_migration(session: RepairSession, file: Path) -> MigrationReport
     finally:
         task.cancel()
         await worker.stop()
+        for process in processes:
+            await process.wait()  # asyncio prints a warning if a killed process ends after its event loop.
 
 
 async def _load_all(session: RepairSession, worker: WorkerClient) -> MigrationReport:
