@@ -1,7 +1,8 @@
-"""Compares Quorate with etcd, ZooKeeper or Consul on a production-sized data set, with values of 1 KiB.
+"""Compares Quorate with etcd, ZooKeeper or Consul on a production-sized data set, by default with values of 1 KiB.
 
     python bench/production.py etcd                       # 500,000 keys; about five minutes per round
     python bench/production.py etcd --keys 5000 --only list
+    python bench/production.py etcd --keys 150000 --value-bytes 3500
     python bench/production.py etcd --secure --only txn   # with TLS, authentication and a lease
     python bench/production.py zookeeper                  # 500,000 znodes
     python bench/production.py consul                     # 100,000 keys and 10,000 service instances
@@ -117,9 +118,9 @@ def measure_etcd(run: Round) -> None:
     generator = EtcdLoadGenerator(run.directory, run.options.keys or 500_000)
 
     def measure(case: str, endpoint: str, **options: object) -> None:
-        result = generator.run(endpoint, seconds=run.options.seconds, **options)
+        result = generator.run(endpoint, seconds=run.options.seconds, size=run.options.value_bytes, **options)
         run.record(case, per_second=result.per_second, p50_ms=result.p50_ms, p99_ms=result.p99_ms, failed=result.failed)
-        watched_bytes = int(str(options.get("watchers", 0))) * result.succeeded * VALUE_BYTES
+        watched_bytes = int(str(options.get("watchers", 0))) * result.succeeded * run.options.value_bytes
         if result.watched_bytes < 0.9 * watched_bytes:
             print(f"{'':24}the watchers had received only {result.watched_bytes / watched_bytes:.0%} of the events")
 
@@ -149,11 +150,12 @@ def etcd_credentials(endpoint: str, is_secure: bool) -> Iterator[dict[str, objec
 
 def measure_zookeeper(run: Round) -> None:
     generator, znodes = ZkLoadGenerator(run.directory), run.options.keys or 500_000
+    value_bytes = run.options.value_bytes
     start_s = time.monotonic()
-    generator.run([run.endpoint()], op="getData", connections=8, nodes=znodes, size=VALUE_BYTES, count=1)
+    generator.run([run.endpoint()], op="getData", connections=8, nodes=znodes, size=value_bytes, count=1)
     run.record("fill", per_second=znodes / (time.monotonic() - start_s))
     run.measure_memory_and_restart()
-    common = {"nodes": znodes, "existing": 1, "size": VALUE_BYTES, "seconds": run.options.seconds, "warmup": 2}
+    common = {"nodes": znodes, "existing": 1, "size": value_bytes, "seconds": run.options.seconds, "warmup": 2}
     for case, options in ZOOKEEPER_CASES.items():
         if run.wants(case):
             result = generator.run([run.endpoint()], **common | options)
@@ -175,7 +177,7 @@ def http_exchange(method: str, path: str, body: str = "") -> list[Exchange]:
 
 def measure_consul(run: Round) -> None:
     keys, leader, sequence = run.options.keys or 100_000, run.endpoint(), itertools.count()
-    value = "eHh4" * (VALUE_BYTES // 3)  # in base64
+    value = "eHh4" * (run.options.value_bytes // 3)  # in base64
 
     def set_keys(start: int) -> None:
         numbers = range(start, min(start + 50, keys))
@@ -191,7 +193,7 @@ def measure_consul(run: Round) -> None:
     run.measure_memory_and_restart()
 
     def put() -> list[Exchange]:
-        return http_exchange("PUT", f"kv/k/{random.randrange(keys)}", f"{next(sequence):0{VALUE_BYTES}}")
+        return http_exchange("PUT", f"kv/k/{random.randrange(keys)}", f"{next(sequence):0{run.options.value_bytes}}")
 
     def health(query: str = "") -> list[Exchange]:
         return http_exchange("GET", f"health/service/service-{random.randrange(CONSUL_SERVICES)}{query}")
@@ -260,6 +262,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("service", choices=MEASURES)
     parser.add_argument("--keys", type=int, help="the number of keys or znodes")
+    parser.add_argument("--value-bytes", type=int, default=VALUE_BYTES, help="size of each value (default %(default)s)")
     parser.add_argument("--seconds", type=float, default=10, help="length of each case (default 10)")
     parser.add_argument("--rounds", type=int, default=3, help="runs of each system (default 3)")
     parser.add_argument("--only", nargs="+", metavar="CASE", help="the cases to run after the fill")
