@@ -113,7 +113,16 @@ class BaseFollower(Generic[StateT]):
         if index < 0:
             self.state.effects.reads_failed.append(read_id)
         else:
+            self._commit_read_index(index)
             self.state.effects.reads_confirmed.append(ReadIndexConfirmed(read_id, index))
+
+    @abstractmethod
+    def _commit_read_index(self, index: int) -> None:
+        """Commit up to a read index, which the leader has committed, if the local log is known to match up to there.
+
+        The leader's own notification waits for this node's acknowledgement. If another follower was faster, the read
+        would wait up to one more round trip for it.
+        """
 
     def fail_reads(self) -> None:
         """Fail all forwarded reads that are still waiting for the leader's response."""

@@ -145,9 +145,21 @@ class BaseLeader(Generic[StateT, ProgressT]):
         self.rounds.add_read(read)
         self._maybe_begin_read_round()
 
-    def receive_read_index_request(self, sender: NodeId, read_nonce: int, read_id: int) -> None:
-        """Queue a read that a follower forwarded. Requests from non-members are ignored."""
-        if sender in self.state.peers:
+    def receive_read_index_request(self, sender: NodeId, incarnation: str, read_nonce: int, read_id: int) -> None:
+        """Confirm a follower's read at once if it forms a quorum with this leader, or else queue the read for a round.
+
+        The caller has checked that the request is from this term, so the sender had not helped to elect another leader
+        when its read arrived. The request may have been delayed for any time, so it proves nothing about other reads
+        and is not recorded as a response. Requests from non-members are ignored.
+        """
+        state = self.state
+        if sender not in state.peers:
+            return
+        # A node that lost its disk has a new incarnation, and may have forgotten a vote in a later term.
+        is_voter = state.configuration.voter_incarnation(sender) == incarnation
+        if is_voter and state.quorum.phase_2.is_quorum((state.node_id, sender)) and self._is_noop_committed():
+            self._send_read_index_response(sender, read_nonce, read_id, state.commit_index)
+        else:
             self.request_read_index(PendingRead(read_id, sender, read_nonce))
 
     def _is_noop_committed(self) -> bool:

@@ -27,7 +27,7 @@ from typing import Final
 
 QUEUEING_FACTOR: Final = 20
 LATENCY_FACTOR: Final = 2
-"""An election and a follower's linearizable read each take two round trips."""
+"""An election takes two round trips, and so does a follower's linearizable read if it needs a heartbeat round."""
 LATENCY_WINDOW: Final = 16
 """The number of heartbeats for which a delay must persist to count as latency. An idle group sleeps after 18."""
 SYNCS_PER_ELECTION: Final = 4

@@ -8,6 +8,10 @@ for the other leader and would have responded with a higher term.
 A read therefore waits for a round that begins after the read arrived. Its read index is the commit index at the start
 of that round. Reads that arrive while a batch is in flight share the next round, so under load there is one round per
 round trip, regardless of the number of reads.
+
+A follower's read often needs no round. The follower sends its request after the read arrived, so the term in the
+request proves as much as an echo would. If the leader and that follower form a quorum, as they do among three voters,
+the leader responds at once (`BaseLeader.receive_read_index_request`). A later read needs a request of its own.
 """
 
 from __future__ import annotations

@@ -110,7 +110,8 @@ for applying when they are both chosen and durable on this server.
    index, so a slow disk delays acknowledgements but does not make the follower appear dead.
 8. *Linearizable reads use heartbeat rounds.* A phase 2 quorum must acknowledge the round. It intersects every phase 1
    quorum, so no other leader had been elected when the round began. The read index is the commit index at that time. A
-   follower forwards reads to the leader and matches responses by a nonce that is chosen at startup.
+   follower forwards reads to the leader and matches responses by a nonce that is chosen at startup. If the two form a
+   phase 2 quorum, the request replaces the round (see `common.read_index`).
 9. *A new leader proposes a no-op entry* after the values that it recovered and the no-ops that fill the gaps between
    them. It is ready once that entry has been delivered.
 10. *Membership changes use joint consensus, after draining the pipeline.* In the papers, a configuration takes effect a

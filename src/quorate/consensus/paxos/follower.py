@@ -65,6 +65,9 @@ class Follower(PreVoteFollower[PaxosState]):
         assert self.leader is not None
         state.send(self.leader, Accepted(state.promised, 0, 1, state.commit_index))
 
+    def _commit_read_index(self, index: int) -> None:
+        self.state.commit(index)
+
     def _send_read_index_request(self, leader: NodeId, read_id: int) -> None:
         self.state.send(leader, ReadIndexRequest(self.state.promised, self.read_nonce, read_id))
 

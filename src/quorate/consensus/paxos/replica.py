@@ -84,6 +84,9 @@ class PaxosReplica(PreVoteReplica[PaxosState]):
             return
         if message.ballot != state.promised:
             self._receive_other_ballot(sender, message)
+        elif isinstance(message, ReadIndexRequest):
+            if isinstance(self._role, Leader):
+                self._role.receive_read_index_request(sender, event.incarnation, message.read_nonce, message.read_id)
         elif not isinstance(message, Promise):
             self._receive_current_ballot(sender, message)
         elif isinstance(self._role, Candidate):
@@ -142,7 +145,7 @@ class PaxosReplica(PreVoteReplica[PaxosState]):
             self._check_election_result()
 
     def _receive_role_message(self, sender: NodeId, message: PaxosMessage) -> None:
-        """Dispatch `Missing` and the read index messages.
+        """Dispatch `Missing` and `ReadIndexResponse`.
 
         One that does not apply to the current role is stale and is ignored.
         """
@@ -150,8 +153,6 @@ class PaxosReplica(PreVoteReplica[PaxosState]):
         if isinstance(role, Leader):
             if isinstance(message, Missing):
                 role.receive_missing(sender, message)
-            elif isinstance(message, ReadIndexRequest):
-                role.receive_read_index_request(sender, message.read_nonce, message.read_id)
         elif isinstance(role, Follower) and isinstance(message, ReadIndexResponse):
             role.receive_read_index_response(message.read_nonce, message.read_id, message.index)
 

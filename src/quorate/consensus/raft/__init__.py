@@ -89,7 +89,8 @@ both committed and durable on this server.
 7. *The read index is taken when the heartbeat round begins*, instead of when the read arrives (section 6.4). A later
    index is also safe, and it lets one round serve all waiting reads. A follower forwards reads in a `ReadIndexRequest`
    and matches responses by a nonce that is chosen at startup. Read IDs are reused after a restart, so without the nonce
-   an old response could cause a stale read.
+   an old response could cause a stale read. If the follower and the leader form a quorum, the request replaces the
+   round (see `common.read_index`).
 8. *Snapshots are transferred outside the protocol* (`SendSnapshot` and `SnapshotReceived`), in chunks over a separate
    connection. In the meantime, the peer receives heartbeats at index 0, where all logs match. A failed transfer is
    retried when the peer responds again.

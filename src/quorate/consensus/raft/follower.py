@@ -89,5 +89,10 @@ class Follower(PreVoteFollower[RaftState]):
         assert self.leader is not None
         state.send(self.leader, AppendEntriesResponse(state.term, 0, index))
 
+    def _commit_read_index(self, index: int) -> None:
+        # Only the leader creates entries of this term, so the logs match up to such an entry.
+        if self.state.log.term_at(index) == self.state.term:
+            self.state.commit(index)
+
     def _send_read_index_request(self, leader: NodeId, read_id: int) -> None:
         self.state.send(leader, ReadIndexRequest(self.state.term, self.read_nonce, read_id))

@@ -77,9 +77,9 @@ class RaftReplica(PreVoteReplica[RaftState]):
                     self._receive_vote(sender, message)
                 return
             self._enter_term(message.term, sender if isinstance(message, AppendEntries | Commit | TimeoutNow) else None)
-        self._receive_current_term(sender, message)
+        self._receive_current_term(sender, event.incarnation, message)
 
-    def _receive_current_term(self, sender: NodeId, message: RaftMessage) -> None:
+    def _receive_current_term(self, sender: NodeId, incarnation: str, message: RaftMessage) -> None:
         """Dispatch a message of the current term.
 
         A message that does not apply to the current role is stale and is ignored.
@@ -107,7 +107,7 @@ class RaftReplica(PreVoteReplica[RaftState]):
             elif isinstance(message, AppendEntriesRejection):
                 self._role.receive_rejected(sender, message)
             elif isinstance(message, ReadIndexRequest):
-                self._role.receive_read_index_request(sender, message.read_nonce, message.read_id)
+                self._role.receive_read_index_request(sender, incarnation, message.read_nonce, message.read_id)
 
     def _reject_stale(self, sender: NodeId, message: RaftMessage) -> None:
         """Reject `AppendEntries` from an earlier term, so that the old leader steps down.

@@ -117,7 +117,7 @@ that epoch's history.
     server that responds in an epoch has not accepted a later one. Suppose that the epoch's no-op entry is committed and
     a quorum responds to a round that began after the read arrived. Then no later leader can have committed anything
     before the read arrived. A follower forwards reads to the leader and matches responses by a nonce that is chosen at
-    startup.
+    startup. If the two form a quorum, the request replaces the round (see `common.read_index`).
 12. *Membership changes use joint consensus*, with the same steps as in `quorate.consensus.raft`. As in Shraer et al.
     ("Dynamic Reconfiguration of Primary/Backup Clusters", USENIX ATC 2012), both the old and the new quorum must store
     the change before the new one decides alone, proposals continue during the change, and a departing leader transfers

@@ -181,5 +181,8 @@ class Follower(BaseFollower[ZabState]):
                 state.accept_history()
         self._acknowledge(0, index, sync_completed, True)
 
+    def _commit_read_index(self, index: int) -> None:
+        self.receive_commit(index)
+
     def _send_read_index_request(self, leader: NodeId, read_id: int) -> None:
         self.state.send(leader, ReadIndexRequest(self.state.accepted_epoch, self.read_nonce, read_id))

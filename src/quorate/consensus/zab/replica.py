@@ -99,7 +99,7 @@ class ZabReplica(BaseReplica[ZabState]):
         if isinstance(message, LeaderMessage):
             self._receive_from_leader(sender, message)
         elif isinstance(message, Ack | OutOfSync | ReadIndexRequest):
-            self._receive_from_follower(sender, message)
+            self._receive_from_follower(sender, event.incarnation, message)
         elif isinstance(message, Commit | UpToDate):
             if message.epoch == self._state.accepted_epoch:
                 follower = self._follow_established(sender)
@@ -150,7 +150,9 @@ class ZabReplica(BaseReplica[ZabState]):
         else:
             self._follow(sender)
 
-    def _receive_from_follower(self, sender: NodeId, message: Ack | OutOfSync | ReadIndexRequest) -> None:
+    def _receive_from_follower(
+        self, sender: NodeId, incarnation: str, message: Ack | OutOfSync | ReadIndexRequest
+    ) -> None:
         role = self._role
         if not isinstance(role, Leader) or message.epoch != self._state.accepted_epoch:
             return
@@ -159,7 +161,7 @@ class ZabReplica(BaseReplica[ZabState]):
         elif isinstance(message, OutOfSync):
             role.receive_out_of_sync(sender, message)
         else:
-            role.receive_read_index_request(sender, message.read_nonce, message.read_id)
+            role.receive_read_index_request(sender, incarnation, message.read_nonce, message.read_id)
 
     # --- Leader election -----------------------------------------------------------------
 

@@ -41,7 +41,7 @@ def test_each_request_type_takes_the_expected_number_of_round_trips(variant: str
         (result.write_at_leader, 1),
         (result.write_at_follower, 2),
         (result.read_at_leader, 1),
-        (result.read_at_follower, 2),
+        (result.read_at_follower, 1),
         (result.stale_read, 0),
     ):
         assert 0 <= latencies.p50_ms - 100 * round_trips < MAX_CPU_TIME_MS

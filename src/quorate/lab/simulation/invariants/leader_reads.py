@@ -2,7 +2,9 @@
 
 The rule is from section 6.4 of the Raft thesis, and the other protocols follow it too. The read index must be at least
 the index of the leader's no-op entry, and at least the leader's commit index when the read was requested. A quorum must
-also have acknowledged a heartbeat round that began after the request. Violations are reported as "read index".
+also have acknowledged a heartbeat round that began after the request. A follower's request counts as its
+acknowledgement for that read only, if it is from the leader's term and from the voter's current incarnation. Violations
+are reported as "read index".
 
 Without this check, a bug would show only when a read actually missed an entry that another leader had committed.
 """
@@ -10,13 +12,14 @@ Without this check, a bug would show only when a read actually missed an entry t
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from quorate.consensus.api.replica import Effects, Event, Message, NodeId, ReadIndex, Receive, Status
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.zab import messages as zab
-from quorate.lab.simulation.invariants.common import CoverageCounts, NodeView
+from quorate.lab.simulation.invariants.common import CoverageCounts, NodeIncarnation, NodeView
 from quorate.lab.simulation.runtime.violation import Violation
 
 ROUND_ACKS: Final = (
@@ -34,6 +37,16 @@ READ_REQUESTS: Final = (raft.ReadIndexRequest, paxos.ReadIndexRequest, zab.ReadI
 READ_RESPONSES: Final = (raft.ReadIndexResponse, paxos.ReadIndexResponse, zab.ReadIndexResponse)
 
 
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """The leader's round and commit index when a read index request arrived."""
+
+    round: int
+    commit_index: int
+    confirmed_by: NodeIncarnation | None
+    """The follower that sent the request, if it did so in the leader's term."""
+
+
 class LeaderReadChecker:
     """Checks that a simulated leader confirms reads only with a current read index and a new heartbeat quorum.
 
@@ -48,14 +61,12 @@ class LeaderReadChecker:
         """The latest round that the leader has sent."""
         self._acked_rounds: dict[NodeId, int] = {}
         """The latest round that each peer has acknowledged."""
-        self._requests: dict[tuple[int | None, int], tuple[int, int]] = {}
-        """Maps (nonce, read ID) to the (round, commit index) when the request first arrived. Local reads have the nonce
-        None.
-        """
+        self._requests: dict[tuple[int | None, int], _Request] = {}
+        """Maps (nonce, read ID) to the first arrival of the request. Local reads have the nonce None."""
 
     def on_step(self, view: NodeView, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
         if type(event) is ReadIndex:
-            self._requests.setdefault((None, event.read_id), (self._round, status().commit_index))
+            self._requests.setdefault((None, event.read_id), _Request(self._round, status().commit_index, None))
         elif type(event) is Receive:
             message = event.message
             if isinstance(message, ROUND_ACKS):
@@ -65,7 +76,8 @@ class LeaderReadChecker:
                     self._acked_rounds[event.sender] = message.round
             elif isinstance(message, READ_REQUESTS):
                 key = (message.read_nonce, message.read_id)
-                self._requests.setdefault(key, (self._round, status().commit_index))
+                sender = (event.sender, event.incarnation) if _term_of(message) == self._term else None
+                self._requests.setdefault(key, _Request(self._round, status().commit_index, sender))
         for send in effects.messages:
             message = send.message
             if isinstance(message, ROUND_MESSAGES):
@@ -83,7 +95,7 @@ class LeaderReadChecker:
         request = self._requests.get(key)
         if request is None:
             return
-        request_round, request_commit_index = request
+        request_round, request_commit_index = request.round, request.commit_index
         if index < max(self._noop_index, request_commit_index):
             raise Violation(
                 "read index",
@@ -95,6 +107,8 @@ class LeaderReadChecker:
             view.node,
             *(peer for peer, acked_round in self._acked_rounds.items() if acked_round > request_round),
         ]
+        if request.confirmed_by is not None and request.confirmed_by in view.voter_incarnations:
+            acked_by.append(request.confirmed_by[0])
         if not view.quorum.is_quorum(acked_by):
             raise Violation(
                 "read index",
