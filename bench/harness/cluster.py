@@ -381,6 +381,7 @@ class QuorateNodes:
         get_mode: ModeGetter = zookeeper_mode,
         settings: Callable[[int], str] = lambda node: "",
         is_proxied: bool = False,
+        protocol: str | None = None,
     ) -> None:
         self.name = "Quorate"
         self.interpreter = [sys.executable]
@@ -400,11 +401,12 @@ class QuorateNodes:
         self._stop_read_fd, self._stop_write_fd = os.pipe()
         self._node_dirs = [directory / f"quorate-{i}" for i in range(nodes)]
         members = "".join(f'{i} = "127.0.0.1:{base_port + member_offset + i}"\n' for i in range(nodes))
+        protocol_setting = "" if protocol is None else f'protocol = "{protocol}"\n'
         for i, node_dir in enumerate(self._node_dirs):
             node_dir.mkdir(parents=True)
             dns = f'dns = "127.0.0.1:{base_port + DNS_PORT_OFFSET + i}"\n' if service == "consul" else ""
             (node_dir / "node.toml").write_text(
-                f'cluster = "bench"\nnode = {i}\ndata = "data"\nservices = ["{service}"]\n'
+                f'cluster = "bench"\nnode = {i}\ndata = "data"\nservices = ["{service}"]\n{protocol_setting}'
                 f'[listen]\n{service} = "127.0.0.1:{base_port + i}"\nadmin = '
                 f'"127.0.0.1:{base_port + ADMIN_PORT_OFFSET + i}"\n'
                 f'peer = "127.0.0.1:{base_port + PEER_PORT_OFFSET + i}"\n'

@@ -14,6 +14,7 @@ from harness.cluster import (
     ADMIN_PORT_OFFSET,
     BENCH_DIR,
     PEER_PORT_OFFSET,
+    PROXY_PORT_OFFSET,
     BenchmarkError,
     MissingSoftwareError,
     stop_process,
@@ -47,7 +48,8 @@ def consul_mode(endpoint: str) -> str | None:
         leader_port = call(endpoint, "status/leader").rpartition(":")[2]
     except OSError:
         return None
-    return "leader" if leader_port == str(int(endpoint.rpartition(":")[2]) + PEER_PORT_OFFSET) else "follower"
+    port = int(endpoint.rpartition(":")[2])
+    return "leader" if leader_port in (str(port + PEER_PORT_OFFSET), str(port + PROXY_PORT_OFFSET)) else "follower"
 
 
 class ConsulCluster:

@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 
 from harness.cluster import (
     CA_ENV_VAR,
+    PROXY_PORT_OFFSET,
     BenchmarkError,
     MissingSoftwareError,
     stop_process,
@@ -117,18 +118,28 @@ class EtcdCluster:
     """
 
     def __init__(
-        self, directory: Path, nodes: int = 3, certificates: Path | None = None, options: Sequence[str] = ()
+        self,
+        directory: Path,
+        nodes: int = 3,
+        certificates: Path | None = None,
+        options: Sequence[str] = (),
+        is_proxied: bool = False,
     ) -> None:
-        """Configure the cluster. If a `certificates` directory is given, client and peer connections use TLS."""
+        """Configure the cluster. If a `certificates` directory is given, client and peer connections use TLS.
+
+        With `is_proxied`, the caller must forward the keys of `proxy_routes` to the values, as for `QuorateNodes`.
+        """
         self.name = "etcd"
         program = shutil.which("etcd")
         if program is None:
             raise MissingSoftwareError("etcd is not installed: scripts/install-peers.sh installs it")
         self._reservation = PortReservation()
-        base_port = self._reservation.take_block(nodes, (0, PEER_PORT_OFFSET))
+        member_offset = PROXY_PORT_OFFSET if is_proxied else PEER_PORT_OFFSET
+        base_port = self._reservation.take_block(nodes, (0, PEER_PORT_OFFSET, member_offset))
+        self.proxy_routes = {base_port + member_offset + i: base_port + PEER_PORT_OFFSET + i for i in range(nodes)}
         self.endpoints = [f"127.0.0.1:{base_port + i}" for i in range(nodes)]
         scheme = "http" if certificates is None else "https"
-        peers = [f"{scheme}://127.0.0.1:{base_port + PEER_PORT_OFFSET + i}" for i in range(nodes)]
+        peers = [f"{scheme}://127.0.0.1:{base_port + member_offset + i}" for i in range(nodes)]
         members = ",".join(f"bench{i}={peer}" for i, peer in enumerate(peers))
         self._directory = directory
         self._commands = [
@@ -136,7 +147,8 @@ class EtcdCluster:
                 program, "--name", f"bench{i}", "--data-dir", str(directory / f"etcd-{i}"),
                 "--listen-client-urls", f"{scheme}://{self.endpoints[i]}",
                 "--advertise-client-urls", f"{scheme}://{self.endpoints[i]}",
-                "--listen-peer-urls", peers[i], "--initial-advertise-peer-urls", peers[i],
+                "--listen-peer-urls", f"{scheme}://127.0.0.1:{base_port + PEER_PORT_OFFSET + i}",
+                "--initial-advertise-peer-urls", peers[i],
                 "--initial-cluster", members, "--logger", "zap", *options,
                 *(_tls_options(certificates, i) if certificates is not None else ()),
             ]
