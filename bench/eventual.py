@@ -4,6 +4,7 @@
     latency      one client's writes and reads at each level, with 50 ms between nodes in each direction
     repair       bytes between the nodes while one of them catches up on 100 objects out of a million
     size         the size of one object during a million add and remove operations
+    map          the CPU time of a write to a map of 5,000 keys, against a map of 10, in all nodes and workers
     outage       the time until all replicas agree, after one node has accepted writes alone
 
 The `latency` and `repair` parts route the nodes' traffic through a proxy. It counts every byte, including heartbeats
@@ -34,7 +35,16 @@ import uvloop
 from bank import eventual_classes
 from bank.cases import LatencyStats, pick_accounts
 from bank.raw_clients import Exchange, HttpClient, post, run_load
-from harness.cluster import ADMIN_PORT_OFFSET, BenchmarkError, QuorateNodes, exit_on_error, stop_process, wait_idle
+from harness.cluster import (
+    ADMIN_PORT_OFFSET,
+    BenchmarkError,
+    QuorateNodes,
+    cpu_seconds,
+    exit_on_error,
+    stop_process,
+    wait_idle,
+    worker_cpu_seconds,
+)
 from harness.eventual_data import preload_counters
 from harness.peer_proxy import PeerProxy
 from objects import WARMUP_S, objects_mode
@@ -46,6 +56,8 @@ MAX_REPAIR_BYTES = 1_000_000
 BASKET_ITEMS = 100
 MAX_SIZE_GROWTH = 1.5
 """Dots and elements are integers, whose encoding grows by a few bytes during the run."""
+MAP_KEYS = (10, 5_000)
+MAX_MAP_COST_RATIO = 3
 OUTAGE_OBJECTS = 20
 MAX_CONVERGENCE_S = 2.0
 WAIT_TIMEOUT_S = 120.0
@@ -239,6 +251,32 @@ def measure_size(options: argparse.Namespace, results: Results) -> None:
     results.add("size, largest against first", growth, "", f"at most {MAX_SIZE_GROWTH}", growth <= MAX_SIZE_GROWTH)
 
 
+def measure_map(options: argparse.Namespace, results: Results) -> None:
+    """Write random keys one at a time, so that no two writes share a batch."""
+
+    def used_s() -> float:
+        return sum(cpu_seconds(process.pid) + worker_cpu_seconds(process.pid) for process in nodes.processes)
+
+    def cost_ms(keys: int) -> float:
+        def build_request() -> list[Exchange]:
+            return [(post(f"/catalog/{keys}/rename", f'{{"first":{random.randrange(keys)}}}'), b"HTTP/1.1 200 OK")]
+
+        before_s = used_s()
+        stats = uvloop.run(run_load(HttpClient, [port_of(nodes.endpoints[0])], build_request, [], 1, options.seconds))
+        return (used_s() - before_s) * 1000 / len(stats.latencies_s)
+
+    with start_cluster() as (nodes, _):
+        for keys in MAP_KEYS:
+            request(nodes, 0, f"/catalog/{keys}/rename", {"first": 0, "count": keys}, "all")
+        wait_idle()
+        rounds = [[cost_ms(keys) for keys in MAP_KEYS] for _ in range(options.rounds)]
+    costs_ms = [statistics.median(samples) for samples in zip(*rounds, strict=True)]
+    for keys, median_ms in zip(MAP_KEYS, costs_ms, strict=True):
+        results.add(f"map, CPU time of a write with {keys:,} keys", median_ms, "ms")
+    ratio = costs_ms[1] / costs_ms[0]
+    results.add("map, ratio", ratio, "", f"at most {MAX_MAP_COST_RATIO}", ratio <= MAX_MAP_COST_RATIO)
+
+
 def measure_outage(options: argparse.Namespace, results: Results) -> None:
     """Kill two nodes, write to the third before and after its own crash, and let the others return.
 
@@ -274,6 +312,7 @@ PARTS = {
     "latency": measure_latency,
     "repair": measure_repair,
     "size": measure_size,
+    "map": measure_map,
     "outage": measure_outage,
 }
 

@@ -37,3 +37,15 @@ class Basket(quorate.EventualObject):
         for item in range(first, first + count):
             self.items.add(item)
         return len(old_items) + count
+
+
+class Catalog(quorate.EventualObject):
+    """A map, for measuring how the cost of a write grows with the number of keys."""
+
+    titles: crdt.Map[str, crdt.Register[str]]
+
+    def rename(self, first: int, count: int = 1) -> int:
+        """Write `count` keys, and return the size of the map."""
+        for number in range(first, first + count):
+            self.titles[f"item-{number}"].set(f"Title {number}")
+        return len(self.titles)

@@ -309,7 +309,8 @@ def write_local_log(version: int) -> bytes:
     table = ObjectTable()
     table.apply(eventual_records.SetIdentity("n1"))
     table.apply(update("ann", {("n1", 1): Element(("items",), "apple")}))
-    later = eventual_records.encode_record(update("bob", {("n1", 2): Tally(("views",), 3)}))
+    table.apply(update("large", {("n1", dot): Element(("items",), dot) for dot in range(2, 131)}))
+    later = eventual_records.encode_record(update("bob", {("n1", 131): Tally(("views",), 3)}))
     return encode_records([*table.snapshot(), later])
 
 

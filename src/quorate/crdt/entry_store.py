@@ -9,7 +9,7 @@ this replica, the next write to the object removes it. A read never changes the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from quorate.crdt.clocks import HybridClock
@@ -39,12 +39,27 @@ class EntryStore:
         """For each proper prefix of such a path, the components that follow it."""
         self.set_indexes: dict[Path, dict[Any, Sequence[Dot]]] = {}
         """The dots of each element, for the sets that have been used. `Set` maintains it, because it knows the type."""
-        self._own_reset_tallies: list[Dot] = []
+        self._own_reset_tallies: dict[Dot, None] = {}
+        self._index_all(entries)
+
+    def patch(self, changes: Mapping[Dot, Entry | None]) -> None:
+        """Set entries, or remove those that are None, without recording that in the journal."""
+        self.set_indexes = {}
+        for dot in changes:
+            self._own_reset_tallies.pop(dot, None)
+            old = self.entries.pop(dot, None)
+            if old is not None and dot in self.by_path.get(old.path, ()):
+                self._unindex(dot, old.path)
+        new = {dot: entry for dot, entry in changes.items() if entry is not None}
+        self.entries |= new
+        self._index_all(new)
+
+    def _index_all(self, entries: Entries) -> None:
         by_path = self.by_path
         for dot, entry in entries.items():
             if type(entry) is Tally and entry.is_reset():
                 if dot[0] == self.replica:
-                    self._own_reset_tallies.append(dot)
+                    self._own_reset_tallies[dot] = None
             elif (siblings := by_path.get(entry.path)) is not None:
                 siblings[dot] = entry  # a worker runs this loop for every batch, so the common case avoids a call
             else:
@@ -68,13 +83,13 @@ class EntryStore:
         """Remove an entry. Another replica's tally is reset instead, because its owner may be increasing it."""
         self._record(dot)
         entry = self.entries[dot]
+        self._unindex(dot, entry.path)
         if type(entry) is Tally and dot[0] != self.replica:
             self.entries[dot] = entry.reset()
         else:
             del self.entries[dot]
             if self.journal[dot] is None:
                 del self.journal[dot]
-        self._unindex(dot, entry.path)
 
     def clear(self, path: Path) -> None:
         """Remove all entries at and below a path."""
@@ -117,7 +132,7 @@ class EntryStore:
         if self._refusal is not None:
             raise self._refusal()
         while self._own_reset_tallies:
-            reset_dot = self._own_reset_tallies.pop()
+            reset_dot, _ = self._own_reset_tallies.popitem()
             self.journal[reset_dot] = self.entries.pop(reset_dot)
         if dot not in self.journal:
             self.journal[dot] = self.entries.get(dot)

@@ -7,8 +7,10 @@ import copy
 import dataclasses
 import json
 import pickle
+import random
 import re
 import types
+from collections import Counter
 from typing import Annotated, Any, Literal, NamedTuple, Optional
 
 import msgspec
@@ -22,7 +24,7 @@ from quorate.crdt.entries import Element, Entries, Tally
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.model.schema import Schema, incompatible_changes
-from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, decode_changes, encode_entries
+from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, MAX_SMALL_ENTRIES, decode_changes, encode_entries
 from quorate.objects.protocol.messages import BatchResult, Call, CallBatch, ObjectName, RunTransaction
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.executor import UserCodeExecutor
@@ -94,13 +96,27 @@ def call(method: str, **arguments: Any) -> Call:
     return Call(method, json.dumps(arguments).encode())
 
 
-def run(entries: Entries, *calls: Call, type_name: str = "cart", replica: str = "me") -> BatchResult:
+class Worker:
+    """An executor whose clock stands still, so that its results can be compared with those of another."""
+
+    def __init__(self) -> None:
+        self._sent: list[Any] = []
+        environment = dataclasses.replace(real_environment(), now_ms=lambda: 1)
+        self._executor = UserCodeExecutor(CODE, environment, self._sent.append)
+
+    def run(self, batch: CallBatch) -> BatchResult:
+        self._executor.handle(batch)
+        result: BatchResult = self._sent.pop()
+        return result
+
+
+def run(
+    entries: Entries, *calls: Call, type_name: str = "cart", replica: str = "me", worker: Worker | None = None
+) -> BatchResult:
     """Run a batch, and apply its changes to `entries` as a node would."""
-    sent: list[Any] = []
     state = encode_entries(entries) if replica else None
     batch = CallBatch(1, ObjectName(type_name, "ann"), 0, state, calls, replica=replica)
-    UserCodeExecutor(CODE, real_environment(), sent.append).handle(batch)
-    result: BatchResult = sent[0]
+    result = (worker or Worker()).run(batch)
     if result.state is not None:
         changes, number = decode_changes(result.state), max((number for _, number in entries), default=0)
         for dot in changes.removed:
@@ -315,3 +331,23 @@ def test_schema_check_of_successive_releases(releases: list[Any], message: str) 
         found = "".join(change.message for change in incompatible_changes(registered, schema))
         registered.append(schema)
         assert re.search(message, found) if message and len(registered) == len(releases) else not found
+
+
+@pytest.mark.parametrize("filler_count", [MAX_SMALL_ENTRIES - 10, MAX_SMALL_ENTRIES + 1])
+def test_worker_that_has_cached_a_large_state_behaves_like_a_new_one(filler_count: int) -> None:
+    choices, worker = random.Random(1), Worker()
+    entries: Entries = {("old", number + 1): Element(("items",), str(number)) for number in range(filler_count)}
+    possible_calls = [call(method, item=item) for method in ("add", "add", "remove", "fail") for item in "abcd"]
+    possible_calls += [call("view"), call("keep"), call("change_kept")]
+    for _ in range(150):
+        run(entries, choices.choice(possible_calls), replica="peer")
+        calls, replica = [*choices.choices(possible_calls, k=2), Call("", b"")], choices.choice(["me"] * 9 + ["new"])
+        expected, actual = entries.copy(), entries.copy()
+        new = run(expected, call("copy"), *calls, replica=replica)
+        cached = run(actual, call("copy"), *calls, replica=replica, worker=worker)
+        assert [(each.value, each.has_changed) for each in cached.results] == [
+            (each.value, each.has_changed) for each in new.results
+        ]
+        assert Counter(actual.values()) == Counter(expected.values())
+        if choices.random() < 0.8:  # otherwise, the node discards the batch
+            entries = actual

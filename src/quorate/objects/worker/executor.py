@@ -5,8 +5,9 @@ fetches an object for it. The executor commits nothing. It returns new states to
 request the same work again.
 
 Recently used instances are cached, so the node need not send an object's state with every batch. After a failed call,
-the instance is decoded again from its last good state, which discards the call's changes. Eventually consistent
-objects are not cached, and a failed call is undone with the journal of their `EntryStore`.
+the instance is decoded again from its last good state, which discards the call's changes. Merges change an
+eventually consistent object at any time, so every batch carries its state, and the cache only saves decoding the
+unchanged chunks of a large one. A failed call to such an object is undone with the journal of its `EntryStore`.
 
 Reference counts reveal whether a method kept a reference to its object. On an untested interpreter, the executor
 assumes that every method did, and gives each call a fresh instance.
@@ -32,6 +33,7 @@ from quorate.common.cron import CronSchedule
 from quorate.common.runtime.interpreter import is_tested_interpreter
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import TypeMismatchError
+from quorate.crdt.clocks import HybridClock
 from quorate.crdt.context import Dot
 from quorate.crdt.entries import Entry
 from quorate.crdt.entry_store import EntryStore
@@ -69,7 +71,14 @@ from quorate.objects.model.reflection import (
 )
 from quorate.objects.model.schema import parse_schema
 from quorate.objects.model.transaction import Transaction
-from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, NO_ENTRIES, decode_entries, encode_changes
+from quorate.objects.protocol.eventual import (
+    FIRST_PROVISIONAL_DOT,
+    NO_ENTRIES,
+    decode_entries,
+    differing_entries,
+    encode_changes,
+    is_large,
+)
 from quorate.objects.protocol.indexes import READ_ENTRIES, encoded_entries
 from quorate.objects.protocol.messages import (
     ACTIVITY_SCHEME,
@@ -161,6 +170,14 @@ class _CachedObject:
             return False
 
 
+@dataclass(frozen=True, slots=True)
+class _CachedEntries:
+    """A large state of an eventually consistent object, and the store that holds exactly its entries."""
+
+    state: bytes
+    store: EntryStore
+
+
 class UserCodeExecutor:
     """Runs method calls, transactions and activities in a worker, and returns the results uncommitted.
 
@@ -177,7 +194,7 @@ class UserCodeExecutor:
         self._environment = environment
         self._send_to_node = send
         self._can_count_references = is_tested_interpreter()
-        self._cache: dict[ObjectName, _CachedObject] = {}
+        self._cache: dict[ObjectName, _CachedObject | _CachedEntries] = {}
         self._cache_bytes = 0
         self._last_cache_tag = environment.random_bits(62)
         """Starts at a random value, so that the tags of different worker processes do not collide."""
@@ -339,11 +356,9 @@ class UserCodeExecutor:
             SchemaMismatchError: The stored state does not match the class.
             ObjectNotFound: The object does not exist, and a field has no default.
         """
-        cached = self._cache.pop(batch.target, None)
-        if cached is not None:
-            self._cache_bytes -= len(cached.state)
+        cached = self._take_from_cache(batch.target)
         if batch.state is None and batch.revision:
-            if cached is None or cached.cache_tag != batch.cache_tag:
+            if not isinstance(cached, _CachedObject) or cached.cache_tag != batch.cache_tag:
                 return None
             if object_type.has_mutable_fields and not cached.is_unchanged(object_type):
                 cached.decode_again(object_type)
@@ -358,7 +373,13 @@ class UserCodeExecutor:
         state = object_type.encode_state(instance, batch.state, formats)
         return _CachedObject(instance, state, formats, state == batch.state)
 
-    def _add_to_cache(self, target: ObjectName, cached: _CachedObject) -> None:
+    def _take_from_cache(self, target: ObjectName) -> _CachedObject | _CachedEntries | None:
+        cached = self._cache.pop(target, None)
+        if cached is not None:
+            self._cache_bytes -= len(cached.state)
+        return cached
+
+    def _add_to_cache(self, target: ObjectName, cached: _CachedObject | _CachedEntries) -> None:
         self._cache[target] = cached
         self._cache_bytes += len(cached.state)
         while len(self._cache) > MAX_CACHED_OBJECTS or self._cache_bytes > MAX_CACHED_BYTES:
@@ -429,12 +450,12 @@ class UserCodeExecutor:
         return CallResult(value, None, has_changed, tasks)
 
     def _execute_eventual_batch(self, object_type: EventualType, batch: CallBatch) -> BatchResult:
-        """Run calls on the entries that the batch carries. Merges change them at any time, so nothing is cached."""
+        """Run calls on the entries that the batch carries, and return their net changes."""
         environment = self._environment
         start_s = environment.clock_s()
         environment.on_progress(batch.work_id, 0)
-        entries = decode_entries(batch.state or NO_ENTRIES)
-        store = EntryStore(batch.replica, FIRST_PROVISIONAL_DOT - 1, entries, environment.now_ms)
+        state = batch.state or NO_ENTRIES
+        store = self._load_entries(batch, state)
         originals: dict[Dot, Entry | None] = {}
         results: list[CallResult] = []
         for index, call in enumerate(batch.calls):
@@ -462,8 +483,21 @@ class UserCodeExecutor:
             results.append(CallResult(result.value, None, True) if journal else result)
             for dot, entry in journal.items():
                 originals.setdefault(dot, entry)
-        state = encode_changes(originals, store.entries)
-        return BatchResult(batch.work_id, tuple(results), state, duration_s=environment.clock_s() - start_s)
+        changes = encode_changes(originals, store.entries)
+        if is_large(state):
+            store.patch(originals)  # If the node commits the changes, the next state has them under their final dots.
+            self._add_to_cache(batch.target, _CachedEntries(state, store))
+        return BatchResult(batch.work_id, tuple(results), changes, duration_s=environment.clock_s() - start_s)
+
+    def _load_entries(self, batch: CallBatch, state: bytes) -> EntryStore:
+        """Return a store that holds the entries of `state`. A cached store is made to behave like a new one."""
+        cached, now_ms = self._take_from_cache(batch.target), self._environment.now_ms
+        if not (isinstance(cached, _CachedEntries) and cached.store.replica == batch.replica and is_large(state)):
+            return EntryStore(batch.replica, FIRST_PROVISIONAL_DOT - 1, decode_entries(state), now_ms)
+        store = cached.store
+        store.patch(differing_entries(cached.state, state))
+        store.last_number, store.clock = FIRST_PROVISIONAL_DOT - 1, HybridClock(now_ms)
+        return store
 
     def _run_eventual_call(self, object_type: EventualType, key: str, store: EntryStore, call: Call) -> CallResult:
         """Run one call on a new instance, and leave its changes in the store's journal."""
@@ -478,6 +512,11 @@ class UserCodeExecutor:
         try:
             return CallResult(method.encode_result(method.run(instance, *args, **kwargs)))
         except BaseException as error:  # user code may raise anything, including SystemExit
+            if isinstance(error, MemoryError) and self._cache:  # as in `_run_call`
+                traceback.clear_frames(error.__traceback__)
+                self._cache, self._cache_bytes = {}, 0
+                store.roll_back()
+                return self._run_eventual_call(object_type, key, store, call)
             label = f"{object_type.cls.__name__}.{call.method}"
             self._report_error(error, f"{label} of {key!r}")
             return CallResult(problem=problem_from_exception(error, label))

@@ -16,10 +16,9 @@ from typing import Final
 
 from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.objects.protocol.causal_token import limit_gaps
-from quorate.objects.protocol.eventual import Changes, decode_changes
+from quorate.objects.protocol.eventual import MAX_HEADER_BYTES, Changes, decode_changes
 from quorate.objects.protocol.messages import BatchResult, Call, CallBatch, ObjectName, Problem
 from quorate.objects.protocol.slot_contexts import SlotContext
-from quorate.services.objects.eventual.merkle import row_hash
 from quorate.services.objects.eventual.monitor import ReplicationMonitor
 from quorate.services.objects.eventual.placement import Placement, ReplicatedRange
 from quorate.services.objects.eventual.records import ObjectDelta
@@ -180,7 +179,8 @@ class CallQueues:
             calls.append(operation)
             size_bytes += len(operation.arguments)
         state, replica_id = self._table.get(queue.key), self._writer.replica_id_for(slots)
-        revision = row_hash(queue.key, state) >> 10 | 1 if not calls[0].method and self._table.exists(queue.key) else 0
+        has_revision = not calls[0].method and self._table.exists(queue.key)
+        revision = self._table.hash_of(queue.key) >> 10 | 1 if has_revision else 0
         work_id = self._worker.register(partial(self._on_batch_result, queue, batch, replica_id, revision))
         self._worker.send(CallBatch(work_id, queue.target, 1, state, tuple(calls), replica=replica_id))
 
@@ -244,7 +244,7 @@ class CallQueues:
     def _check_size(self, delta: ObjectDelta, slots: ReplicatedRange) -> Problem | None:
         """Refuse to grow an object beyond a limit. Merges are not checked, so the object may already exceed it."""
         old_bytes, is_over_quota = len(self._table.get(delta.key)), self._is_over_quota(slots)
-        if not is_over_quota and old_bytes + len(delta.state) + 8 <= MAX_STATE_BYTES:
+        if not is_over_quota and old_bytes + len(delta.state) + MAX_HEADER_BYTES <= MAX_STATE_BYTES:
             return None
         new_bytes = len(self._table.joined_state(delta))
         if new_bytes <= old_bytes or self._table.is_removal(delta):

@@ -13,14 +13,14 @@ The table changes only by applying records, so replaying the log restores it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeAlias
 
 import msgspec
 
 from quorate.crdt.context import EMPTY_CONTEXT, CausalContext, Dot, context_of, interval
-from quorate.crdt.entries import Entries, Tally, join
-from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries, encode_entries
+from quorate.crdt.entries import Entries, Entry, Tally, join
+from quorate.objects.protocol.eventual import NO_ENTRIES, StatePart, decode_entries, encode_entries, iterate_entries
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.common.sorted_keys import SortedKeys
@@ -119,8 +119,9 @@ class ObjectTable:
         state = self.get(delta.key)
         if state == delta.state:
             return state
-        context = self.context_of(delta.key)
-        return encode_entries(join(decode_entries(state), context, decode_entries(delta.state), delta.context))
+        theirs = decode_entries(delta.state)
+        part = StatePart(state, theirs, delta.context)
+        return part.replaced_with(join(part.entries, self.context_of(delta.key), theirs, delta.context))
 
     def growth_bytes(self, delta: ObjectDelta) -> int:
         """Return by how much merging the delta would enlarge an object, not counting the tallies that are reset."""
@@ -202,17 +203,19 @@ class ObjectTable:
         old = None if row is None else row[0]
         if (old or NO_ENTRIES) == delta.state:
             return position, old, delta.state
-        ours: Entries = {} if old is None else decode_entries(old)
         slot = slot_at(position)
         theirs = decode_entries(delta.state)
+        part = StatePart(old or NO_ENTRIES, theirs, delta.context)
+        ours = part.entries
         entries = join(ours, self._context_at(key, slot), theirs, delta.context)
         for observer in self.observers:
             observer(key, slot, [dot for dot in theirs if dot in entries and dot not in ours])
-        if any(_is_reset(entries.get(dot)) for dot in (entries if key in self.reset_keys else theirs)):
+        state = part.replaced_with(entries)
+        if any(_is_reset(entries.get(dot)) for dot in theirs):
             self.reset_keys[key] = None
-        else:
-            self.reset_keys.pop(key, None)
-        return position, old, encode_entries(entries)
+        elif key in self.reset_keys and _has_reset(ours.values()) and not _has_reset(iterate_entries(state)):
+            del self.reset_keys[key]
+        return position, old, state
 
     def _store(self, key: bytes, position: int, old: bytes | None, new: bytes | None) -> None:
         """Replace a row, where None means that there is none. `reset_keys` must already reflect the new state."""
@@ -223,7 +226,7 @@ class ObjectTable:
         existed = old is not None and old != NO_ENTRIES and key not in self._only_reset_keys
         exists = new is not None and new != NO_ENTRIES
         self._only_reset_keys.discard(key)
-        if new is not None and key in self.reset_keys and all(map(_is_reset, decode_entries(new).values())):
+        if new is not None and key in self.reset_keys and all(map(_is_reset, iterate_entries(new))):
             self._only_reset_keys.add(key)
             exists = False
         slot = slot_at(position)
@@ -330,7 +333,12 @@ def _quota_bytes(key: bytes, state: bytes | None) -> int:
 
 
 def _live_bytes(state: bytes) -> int:
-    return len(encode_entries({dot: entry for dot, entry in decode_entries(state).items() if not _is_reset(entry)}))
+    live = {dot: entry for dot, entry in decode_entries(state).items() if not _is_reset(entry)}
+    return len(msgspec.msgpack.encode(live))  # without chunks, whose headers could outweigh a small removal
+
+
+def _has_reset(entries: Iterable[Entry]) -> bool:
+    return any(map(_is_reset, entries))
 
 
 def _is_reset(entry: object) -> bool:
