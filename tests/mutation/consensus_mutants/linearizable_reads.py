@@ -13,6 +13,10 @@ _RAFT_REPLICA: Final = "quorate.consensus.raft.replica"
 _GROUP: Final = "quorate.node.replication.group"
 _CONNECTION: Final = "quorate.services.zookeeper.server.connection"
 
+_TESTS: Final = "tests/unit/consensus/test_follower_reads.py"
+_IS_QUORUM: Final = "state.quorum.phase_2.is_quorum((state.node_id, sender))"
+_RESPOND: Final = "self._send_read_index_response(sender, read_nonce, read_id, state.commit_index)"
+
 MUTANTS: Final = (
     Mutant(
         "read_index_before_noop_commits",
@@ -128,6 +132,127 @@ MUTANTS: Final = (
         "Every request gets a response: a leader that steps down leaves read index requests unanswered",
         (Change(_BASE_LEADER, "for read in self.rounds.fail_all():", "for read in list[PendingRead]():"),),
         check="liveness",
+    ),
+    Mutant(
+        "follower_read_without_quorum",
+        "Linearizable reads: any voter confirms its own read, even among five",
+        (Change(_BASE_LEADER, _IS_QUORUM, "True"),),
+        check=f"{_TESTS}::test_two_of_five_voters_need_a_round",
+    ),
+    Mutant(
+        "follower_read_ignores_old_voters",
+        "Linearizable reads: during joint consensus, two of the new voters confirm a read",
+        (
+            Change(
+                _BASE_LEADER,
+                _IS_QUORUM,
+                "2 * len({state.node_id, sender} & {*state.configuration.voters}) > len(state.configuration.voters)",
+            ),
+        ),
+        check=f"{_TESTS}::test_joint_configuration_needs_both_majorities",
+    ),
+    Mutant(
+        "follower_read_uses_phase_1_quorum",
+        "Linearizable reads: a phase 1 quorum confirms a read, although two of them need not intersect",
+        (Change(_BASE_LEADER, _IS_QUORUM, _IS_QUORUM.replace("phase_2", "phase_1")),),
+        check=f"{_TESTS}::test_flexible_paxos_needs_a_phase_2_quorum",
+    ),
+    Mutant(
+        "learner_confirms_own_read",
+        "Linearizable reads: any member counts as the second of three voters",
+        (
+            Change(
+                _BASE_LEADER,
+                f"is_voter and {_IS_QUORUM}",
+                "state.incarnations[sender] == incarnation and len(state.voters) <= 3",
+            ),
+        ),
+        check=f"{_TESTS}::test_learner_gets_no_read_index_from_a_deposed_leader",
+    ),
+    Mutant(
+        "wiped_voter_confirms_own_read",
+        "Linearizable reads: a node that lost its disk counts as the voter that it was",
+        (Change(_BASE_LEADER, "voter_incarnation(sender) == incarnation", "is_voter(sender)"),),
+        check=f"{_TESTS}::test_wiped_voter_gets_no_read_index_from_a_deposed_leader",
+    ),
+    Mutant(
+        "follower_read_before_noop_commits",
+        "Linearizable reads: a new leader answers a follower before its no-op entry commits",
+        (Change(_BASE_LEADER, f"{_IS_QUORUM} and self._is_noop_committed()", _IS_QUORUM),),
+        check=f"{_TESTS}::test_new_leader_first_commits_an_entry_of_its_term",
+    ),
+    Mutant(
+        "raft_read_request_of_other_term",
+        "Linearizable reads: a request from another term confirms the leader",
+        (
+            Change(
+                _RAFT_REPLICA,
+                "if message.term != state.term:",
+                "if message.term != state.term and not isinstance(message, ReadIndexRequest):",
+            ),
+        ),
+        check=f"{_TESTS}::test_request_from_another_term_is_not_confirmed[raft]",
+    ),
+    Mutant(
+        "paxos_read_request_of_other_term",
+        "Linearizable reads: a request from another term confirms the leader",
+        (
+            Change(
+                "quorate.consensus.paxos.replica",
+                "if message.ballot != state.promised:",
+                "if message.ballot != state.promised and not isinstance(message, ReadIndexRequest):",
+            ),
+        ),
+        check=f"{_TESTS}::test_request_from_another_term_is_not_confirmed[paxos]",
+    ),
+    Mutant(
+        "zab_read_request_of_other_term",
+        "Linearizable reads: a request from another term confirms the leader",
+        (
+            Change(
+                "quorate.consensus.zab.replica",
+                " or message.epoch != self._state.accepted_epoch:",
+                " or message.epoch != self._state.accepted_epoch and not isinstance(message, ReadIndexRequest):",
+            ),
+        ),
+        check=f"{_TESTS}::test_request_from_another_term_is_not_confirmed[zab]",
+    ),
+    Mutant(
+        "read_request_acknowledges_round",
+        "Linearizable reads: a delayed request confirms the current heartbeat round",
+        (Change(_BASE_LEADER, _RESPOND, f"{_RESPOND}; self._record_response(sender, self.rounds.current)"),),
+        check=f"{_TESTS}::test_delayed_request_confirms_nothing_else",
+    ),
+    Mutant(
+        "read_request_advances_quorum_contact",
+        "Keep-alives: a delayed read index request counts as recent contact with a quorum",
+        (Change(_BASE_LEADER, _RESPOND, f"{_RESPOND}; self.rounds.contact_ms = state.now_ms"),),
+        check=f"{_TESTS}::test_delayed_request_confirms_nothing_else",
+    ),
+    Mutant(
+        "read_request_postpones_step_down",
+        "Check-quorum: a leader that no follower hears stays in office",
+        (Change(_BASE_LEADER, _RESPOND, f"{_RESPOND}; self._last_contact_ms[sender] = state.now_ms"),),
+        check=f"{_TESTS}::test_delayed_request_confirms_nothing_else",
+    ),
+    Mutant(
+        "read_index_commits_conflicting_entry",
+        "State machine safety: a read index commits a follower's entry from another term",
+        (
+            Change(
+                "quorate.consensus.raft.follower",
+                "self.state.log.term_at(index) == self.state.term",
+                "index <= self.state.log.last_index",
+            ),
+        ),
+        check=f"{_TESTS}::test_response_commits_no_conflicting_entry[raft]",
+    ),
+    Mutant(
+        "sync_shares_earlier_read_index",
+        "A read after sync is up to date: a sync uses a read index that was requested before it arrived",
+        (Change("quorate.services.zookeeper.server.request_buffer", "+ len(self.backlog)", "+ len(self.backlog) + 1"),),
+        check="tests/unit/services/zookeeper/test_frontend.py"
+        "::test_syncs_share_a_read_index_only_if_they_arrived_before_it_was_requested",
     ),
     Mutant(
         "sync_without_read_index",

@@ -352,6 +352,9 @@ class Driver:
         try:
             if self._sync_task is None:
                 self._write_block()
+            else:
+                for group in [*self._ready.values()]:
+                    group.flush(may_propose=False)  # A read index request writes nothing, so it need not wait.
             # Entries that a quorum has committed without this node need not wait for a slow local fsync.
             self._apply()
             if self._outbox.urgency > LATER:

@@ -33,7 +33,8 @@ def run_commit_benchmark(
 def test_each_request_type_takes_the_expected_number_of_round_trips(variant: str) -> None:
     """A round trip takes 100 ms.
 
-    The leader needs one to reach a quorum, and a follower needs another to reach the leader.
+    The leader needs one to reach a quorum, and a follower needs another to reach the leader. A follower's read needs
+    only the latter, because the follower and the leader are a quorum.
     """
     # With three nodes, the flexible write quorum would be the leader alone, which needs no round trip.
     result = run_commit_benchmark(variant, nodes=5 if variant == "flexible" else 3)

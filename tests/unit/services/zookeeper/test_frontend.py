@@ -239,6 +239,29 @@ def test_sync_waits_for_read_index_and_delays_later_requests() -> None:
     on_simulated_loop(work)
 
 
+@pytest.mark.parametrize("early_bytes", [0, 17])
+def test_syncs_share_a_read_index_only_if_they_arrived_before_it_was_requested(
+    early_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            raw = await RawClient.open(cluster.endpoints[0])
+            callbacks: list[Callable[[bool], None]] = []
+            monkeypatch.setattr(cluster.nodes[1].group, "read_index", callbacks.append)
+            frames = b"".join(pack_buffer(struct.pack(">ii", xid, Op.SYNC) + pack_buffer(b"/a")) for xid in range(1, 5))
+            split = len(frames) // 2 + early_bytes  # The third frame lacks at least its last byte.
+            for part in (frames[:split], frames[split:]):
+                raw.writer.write(part)
+                assert await raw.is_silent()
+            for xids in ([1, 2], [3, 4]):
+                callbacks.pop()(True)
+                assert [(await raw.reply())[0] for _ in xids] == xids
+                assert await raw.is_silent()
+            assert not callbacks
+
+    on_simulated_loop(work)
+
+
 def test_sync_without_leader_closes_connection() -> None:
     async def work() -> None:
         async with Cluster() as cluster:

@@ -267,7 +267,7 @@ class ScriptedCluster:
                 self._match_indexes[sender] = message.match_index
                 return Traffic.ENTRIES, MessageText(Text("stored entry {index}", index=message.match_index), "response")
             case raft.ReadIndexRequest():
-                effect = Text("It first confirms with a majority that it is still the leader, which is not shown.")
+                effect = Text("The request shows that its sender still follows this leader. The two are a majority.")
                 return Traffic.READS, MessageText(Text("read index?"), received=effect)
             case raft.ReadIndexResponse():
                 reason = Text("No completed write has a higher index.")

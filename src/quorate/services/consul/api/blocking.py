@@ -281,8 +281,19 @@ class BlockingQueries(Component):
         """Blocking queries have their own queue, because a write can wake more of them than a read can wait for."""
         self._leaderless_since_ms: int | None = None
 
-    def run(self, query: Query, seen_index: int = 0, wait_s: float = 0.0, request_bytes: int = 0) -> None:
-        """Start a query. If `seen_index` is not 0, it waits up to `wait_s` for a result with a higher index."""
+    def run(
+        self,
+        query: Query,
+        seen_index: int = 0,
+        wait_s: float = 0.0,
+        request_bytes: int = 0,
+        *,
+        has_synced: bool = False,
+    ) -> None:
+        """Start a query. If `seen_index` is not 0, it waits up to `wait_s` for a result with a higher index.
+
+        `has_synced` means that the store has reached a read index that was requested after the query arrived.
+        """
         if seen_index:
             config = self.backend.config
             connection_limit = config.connections.limit(config.limits.max_connections)
@@ -297,10 +308,10 @@ class BlockingQueries(Component):
             self._deadlines.add(query, query.deadline_s)
             if not self._reserve(query, QUERY_BYTES + request_bytes):
                 return
-        self._evaluate_when_current(query)
+        self._evaluate_when_current(query, has_synced)
 
-    def _evaluate_when_current(self, query: Query) -> None:
-        if query.is_stale:
+    def _evaluate_when_current(self, query: Query, has_synced: bool = False) -> None:
+        if query.is_stale or has_synced:
             self.backend.when_readable(query.on_current)
         else:
             self.backend.when_current(query.on_current)

@@ -95,6 +95,7 @@ class Request:
         "_queries",
         "audit_details",
         "backend",
+        "has_synced",
         "http",
         "is_denied",
         "query",
@@ -119,6 +120,8 @@ class Request:
         """The first value of each query parameter. A flag has the value ""."""
         self.audit_details: object = None
         """For the audit log: the keys or names that the request affects, if they are not in its path."""
+        self.has_synced = False
+        """Whether the check of the ACL token has waited for a read index, so that `read` needs no second one."""
         self.is_denied = False
         """Whether the audit log has recorded a denial of this request."""
         self._queries = queries
@@ -356,9 +359,11 @@ class Request:
         read.response.on_abandoned = query.cancel
         if seen_hash or (can_block and ("index" in self.query or "wait" in self.query)):
             seen_index, wait_s = self._parse_blocking(seen_hash)
-            self._queries.run(query, seen_index, wait_s, 2 * (len(self.http.path) + len(self.http.query)))
+            self._queries.run(
+                query, seen_index, wait_s, 2 * (len(self.http.path) + len(self.http.query)), has_synced=self.has_synced
+            )
         else:
-            self._queries.run(query)
+            self._queries.run(query, has_synced=self.has_synced)
         return read.response
 
     def _parse_blocking(self, seen_hash: int) -> tuple[int, float]:

@@ -207,6 +207,7 @@ class Router:
             if self._access_control.mode and not http.path.startswith(_PUBLIC_PATHS):
                 if self._needs_read_index(request):
                     await backend.sync()  # Otherwise a node that lags would accept a revoked token.
+                    request.has_synced = True
                 await backend.readable()
                 request.resolve_token()
                 principal = request.principal

@@ -92,8 +92,9 @@ class KeyLister:
             if selection is not None and results and clock_s() > deadline_s - timeout_s * (1 - SEARCH_TIME_FRACTION):
                 after = end if query.is_descending else start[:-1]
                 break
+            request = ScanKeys(start, end, limit - len(positions), options, selection)
             try:
-                scanned = await self.scan(ScanKeys(start, end, limit - len(positions), options, selection), deadline_s)
+                scanned = await self._scan_after(results, request, deadline_s)
             except ScanFailed as failure:
                 return KeyPage((), failure.result)
             results.append(scanned.result)
@@ -120,13 +121,24 @@ class KeyLister:
         start_s, count, results = clock_s(), 0, []
         for _ in range(MAX_COUNT_SCANS):
             request = ScanKeys(*query.range_after(after), MAX_PAGE_SIZE, options, query)
-            scanned = await self.scan(request, start_s + timeout_s)
+            scanned = await self._scan_after(results, request, start_s + timeout_s)
             results.append(scanned.result)
             count += len(scanned.sizes)
             after = (scanned.resume_key or b"")[:-1]  # A count is never descending.
             if not after or clock_s() > start_s + timeout_s * SEARCH_TIME_FRACTION:
                 break
         return count, after, weakest_consistency(results)
+
+    async def _scan_after(self, earlier: Sequence[RequestResult], request: ScanKeys, deadline_s: float) -> ScannedKeys:
+        """Run the next scan of a client's request, given the results of its earlier scans.
+
+        Only the first scan of a strong read needs read indexes. Any state that is at least as recent is strong too.
+        """
+        if not earlier or request.options.level is not ConsistencyLevel.STRONG:
+            return await self.scan(request, deadline_s)
+        options = replace(request.options, level=ConsistencyLevel.SESSION, token=earlier[-1].token)
+        scanned = await self.scan(replace(request, options=options), deadline_s)
+        return replace(scanned, result=RequestResult(token=scanned.result.token.merge(options.token)))
 
     async def scan(self, request: ScanKeys, deadline_s: float, slots: range = ALL_SLOTS) -> ScannedKeys:
         """Return all keys of these slots from `request.start` up to the result's `resume_key`, in order.

@@ -287,6 +287,7 @@ class Connection(asyncio.Protocol):
         """Parse received bytes, or add them to the backlog while parsing is paused or a frame is incomplete."""
         if self.session and self.authenticator.is_admitted:
             self.context.keepalives.active[self.session] = None
+        self.requests.bytes_since_read_index += len(data)
         backlog = self.requests.backlog
         if backlog or self.pause_reasons:
             backlog += data
@@ -465,6 +466,7 @@ class Connection(asyncio.Protocol):
                 self.pause_reasons |= PauseReason.PENDING_WRITES
                 break
             else:
+                self.requests.following_bytes = size - end
                 produced_bytes += self._handle_local(xid, op, data[offset + 12 : end])
                 if self.pause_reasons & PauseReason.STORE_BUSY:
                     break
@@ -614,11 +616,19 @@ class Connection(asyncio.Protocol):
 
     # --- replies -------------------------------------------------------------------------
 
-    def sync(self, xid: int, body: bytes) -> None:
-        """Reply to a sync once this node has reached the read index. Parsing is paused until then."""
+    def sync(self, xid: int, body: bytes) -> bytes | None:
+        """Reply to a sync once this node has reached the read index. Parsing is paused until then.
+
+        Return the reply instead if the previous sync's read index covers this one too. Otherwise, the threads that
+        share a session would wait for each other's round trips.
+        """
+        if self.requests.arrived_before_read_index():
+            return body
+        self.requests.bytes_since_read_index = 0
         self.pause_reasons |= PauseReason.SYNC_OR_CONNECT
         self._start_request(Op.SYNC)
         self.context.group.read_index(partial(self._finish_sync, xid, body))
+        return None
 
     def _finish_sync(self, xid: int, body: bytes, is_confirmed: bool) -> None:
         if self.state is ConnectionState.MOVED:

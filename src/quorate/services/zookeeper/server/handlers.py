@@ -94,8 +94,8 @@ class ClientConnection(Protocol):
     def has_permission(self, acl: bytes, permission: int) -> bool:
         """Return whether `acl` grants the client one of the bits in `permission`."""
 
-    def sync(self, xid: int, body: bytes) -> None:
-        """Respond once this node has applied all writes that were committed before the call."""
+    def sync(self, xid: int, body: bytes) -> bytes | None:
+        """Respond once this node has applied all writes that preceded the request, or return `body` if it has."""
 
     def reconfig(self, xid: int, request: ReconfigRequest) -> None:
         """Change the cluster's members, and respond once the change is in effect."""
@@ -280,8 +280,8 @@ def _reconfig(connection: ClientConnection, xid: int, reader: JuteReader) -> Non
     connection.reconfig(xid, ReconfigRequest.decode(reader))
 
 
-def _sync(connection: ClientConnection, xid: int, reader: JuteReader) -> None:
-    connection.sync(xid, pack_buffer(reader.string("path")))
+def _sync(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes | None:
+    return connection.sync(xid, pack_buffer(reader.string("path")))
 
 
 def _who_am_i(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:

@@ -30,12 +30,20 @@ class FrameError(Exception):
 class RequestBuffer:
     """The input that a ZooKeeper connection cannot parse yet, because it is paused or a frame is incomplete."""
 
-    __slots__ = ("backlog", "needed_bytes")
+    __slots__ = ("backlog", "bytes_since_read_index", "following_bytes", "needed_bytes")
 
     def __init__(self) -> None:
         self.backlog = bytearray()
         self.needed_bytes = 0
         """Parsing cannot make progress until the backlog has this many bytes."""
+        self.following_bytes = 0
+        """The input between the local request that is being handled and the backlog."""
+        self.bytes_since_read_index = 0
+        """The input that has arrived since a sync last requested a read index, or all input before the first sync."""
+
+    def arrived_before_read_index(self) -> bool:
+        """Return whether the request that is being handled had fully arrived when the last read index was requested."""
+        return self.bytes_since_read_index <= self.following_bytes + len(self.backlog)
 
     def is_ready(self) -> bool:
         """Return whether parsing the backlog can make progress."""
