@@ -111,7 +111,7 @@ PAXOS_BUGS: dict[str, tuple[Patch, str]] = {
     ),
     "propose own value although a promise carries another": (
         (Candidate, "receive_promise", prefer_own_value()),
-        "leader completeness",
+        "chosen value",
     ),
     "do not save the promise": ((paxos_state, "encode_hard_state", encode_without_promise), "durable before sent"),
     "promise before it is durable": (

@@ -306,7 +306,8 @@ def test_commit_by_counting_also_breaks_election_restriction(monkeypatch: pytest
     monkeypatch.setattr(Leader, "_advance_commit", commit_by_counting)
     monkeypatch.setattr(RaftInvariants, "_check_earlier_term_commit", lambda self, view, last: None)
     monkeypatch.setattr(RaftInvariants, "_check_commit_before_noop", lambda self, view, leadership, index: None)
-    assert first_failed_check(raft_checks=True) == "election restriction"
+    # Few walks get this far, so this test tries more than `SEEDS`.
+    assert next(filter(None, (failed_check(seed, raft_checks=True) for seed in range(200)))) == "election restriction"
 
 
 def test_unmodified_raft_has_no_violations() -> None:

@@ -22,12 +22,16 @@ def _shuffled_nodes(random: Random, window: FaultContext) -> list[str]:
 
 
 def _read_index_response_after_restart(random: Random, window: FaultContext) -> list[Injection]:
-    """Repeatedly restart a follower that the quorum needs, each time during its first read index request."""
+    """Repeatedly restart a follower that the quorum needs, each time during its first read index request.
+
+    Among three voters the leader responds at once, so only a late copy of the request gets a response after a restart.
+    """
     down_node, reader, *_ = _shuffled_nodes(random, window)
     duration_s = window.end_s - window.begin_s
     return [
         Injection("crash", window.begin_s, duration_s, down_node),
         Injection("delay", window.begin_s, duration_s, "all", random.uniform(5.0, 30.0)),
+        Injection("duplication", window.begin_s, duration_s, "all", 0.9),
         Injection(
             "crash-during-read", window.begin_s + 0.5, duration_s - 0.5, reader, random.choice([0.0, 0.01, 0.05])
         ),
