@@ -15,7 +15,14 @@ from tests.mutation.consensus_mutants import (
     two_phase_commit,
     zab,
 )
-from tests.mutation.edge_case_mutants import late_messages, paging, partial_batches, permissions, transactions
+from tests.mutation.edge_case_mutants import (
+    late_messages,
+    lock_handover,
+    paging,
+    partial_batches,
+    permissions,
+    transactions,
+)
 from tests.mutation.mutant import Mutant
 from tests.mutation.node_mutants import groups, health, leaders, liveness, membership, rejoin, replication, storage
 from tests.mutation.service_mutants import (
@@ -71,6 +78,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *transactions.MUTANTS,
     *permissions.MUTANTS,
     *late_messages.MUTANTS,
+    *lock_handover.MUTANTS,
     *partial_batches.MUTANTS,
     *paging.MUTANTS,
     *http_clients.MUTANTS,

@@ -57,7 +57,7 @@ MUTANTS: Final = (
             """await _next_event(local_client, predecessors[0].key, b"", txn_response.header, pb.Event.DELETE)
 """,
             """await _next_event(local_client, predecessors[0].key, b"", txn_response.header, pb.Event.DELETE)
-        return txn_response.header
+            return txn_response.header
 """,
         ),
         check="locks",

@@ -68,7 +68,7 @@ MUTANTS: Final = (
     _recipe(
         "waiter_acquires_without_recheck",
         "Mutual exclusion: when its predecessor gives up, a waiter takes the lock without checking for others",
-        Change(_WAIT_QUEUE, "return not is_exclusive", "return True"),
+        Change(_WAIT_QUEUE, "return not is_exclusive and ", "return "),
         check="mutual exclusion",
     ),
     _recipe(
@@ -76,8 +76,8 @@ MUTANTS: Final = (
         "Every waiter eventually acquires: a release between the waiter's read and its watch is missed",
         Change(
             _WAIT_QUEUE,
-            "if await wait_for_deletions(self._etcd, key, range_end, response.header.revision, has_capacity):",
-            "if await wait_for_deletions(self._etcd, key, range_end, response.header.revision + 2, has_capacity):",
+            "wait_for_deletions(self._etcd, key, range_end, self.seen_revision, has_capacity)",
+            "wait_for_deletions(self._etcd, key, range_end, self.seen_revision + 2, has_capacity)",
         ),
         check="liveness",
     ),

@@ -4,6 +4,10 @@ A client joins the queue by writing a *claim*: a key under the queue's prefix th
 lease. A claim is granted once fewer than `capacity` older claims exist. Its create revision is the *fencing token*.
 Tokens increase from one holder to the next, so the protected resource can reject a holder that has been superseded.
 
+A waiter needs a live session, and one consistent state that shows its own claim and fewer than `capacity` older ones.
+That state need not be the latest, because an older claim can never be added. The waiter therefore reads its member's
+local state, and a handover takes no quorum round besides the release itself.
+
 The key layout matches etcd's own locks (Go's `concurrency` package and `etcdctl lock`), so those clients can share a
 queue with ours.
 """
@@ -33,6 +37,7 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     RangeRequest,
     RequestOp,
     TxnRequest,
+    TxnResponse,
 )
 
 REJECTED_RETRY_DELAY_S: Final = 0.5
@@ -114,6 +119,8 @@ class Claim:
         """The fencing token, or 0 until `enqueue` has returned."""
         self.seen_revision = 0
         """The latest revision at which the key is known to have existed."""
+        self._min_read_revision: int | None = None
+        """The revision of the last known change to the queue, or `None` if the watch may have missed a change."""
         self.is_lost = False
         """True once the client knows that the key was deleted before `withdraw`, or that the session has ended."""
 
@@ -142,14 +149,14 @@ class Claim:
                 *(RequestOp(request_delete_range=DeleteRangeRequest(key=key)) for key in replaced_keys),
             ]
         )
-        self.token = self.seen_revision = commit.revision
+        self.token = self.seen_revision = self._min_read_revision = commit.revision
         return bool(commit.responses) and commit.responses[0].response_range.count < self._capacity
 
     async def wait(self, deadline_s: float | None = None) -> bool:
         """Wait until the claim is granted. Return False if a read after the deadline shows that it is not.
 
         Raises:
-            SessionEnded: The claim no longer exists.
+            SessionEnded: The claim no longer exists, or its session has expired.
             Refused: The server rejected a request for a reason that is not transient.
         """
         if not has_passed(deadline_s):
@@ -172,29 +179,14 @@ class Claim:
 
     async def _check(self, *, wait: bool) -> bool:
         """Return whether the claim is granted. With `wait`, block until it is granted or needs to be checked again."""
-        # With several permits, any older claim may free one. With a single permit, watch only the immediate
-        # predecessor, so that a release does not wake all waiters.
-        is_exclusive = self._capacity == 1
-        end = prefix_range_end(self._conflict_prefix)
-        read_predecessors = RangeRequest(
-            key=self._conflict_prefix,
-            range_end=end,
-            limit=1 if is_exclusive else 0,
-            max_create_revision=self.token - 1,
-            sort_order=RangeRequest.DESCEND,
-            sort_target=RangeRequest.CREATE,
-            keys_only=True,
-        )
-        is_queued = Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
-        response = await self._etcd.read(
-            self._etcd.txn, TxnRequest(compare=[is_queued], success=[RequestOp(request_range=read_predecessors)])
-        )
+        # A caller that does not wait reports that the lock is taken, which only a linearizable read can show.
+        response = await self._read_queue(self._min_read_revision if wait else None)
         if not response.succeeded:
             raise SessionEnded("the claim was deleted")
         self.seen_revision = response.header.revision
         predecessors = {claim.key for claim in response.responses[0].response_range.kvs}
         if len(predecessors) < self._capacity or not wait:
-            return len(predecessors) < self._capacity
+            return self._is_granted(predecessors)
 
         def has_capacity(deleted_keys: set[bytes]) -> bool:
             if self.key in deleted_keys:
@@ -202,10 +194,45 @@ class Claim:
             predecessors.difference_update(deleted_keys)
             return len(predecessors) < self._capacity
 
-        key, range_end = (min(predecessors), b"") if is_exclusive else (self._conflict_prefix, end)
-        if await wait_for_deletions(self._etcd, key, range_end, response.header.revision, has_capacity):
-            return not is_exclusive
-        return False
+        # With several permits, any older claim may free one. With a single permit, watch only the immediate
+        # predecessor, so that a release does not wake all waiters.
+        is_exclusive, prefix = self._capacity == 1, self._conflict_prefix
+        key, range_end = (min(predecessors), b"") if is_exclusive else (prefix, prefix_range_end(prefix))
+        self._min_read_revision = await wait_for_deletions(self._etcd, key, range_end, self.seen_revision, has_capacity)
+        # The events of the whole queue yield a consistent state. The deletion of one predecessor proves nothing: it may
+        # have given up while an older claim remains, and this claim may be gone too.
+        return not is_exclusive and self._is_granted(predecessors)
+
+    def _is_granted(self, predecessors: set[bytes]) -> bool:
+        """Return whether a state that contains this claim and these older ones grants the claim."""
+        if not self.session.is_live:
+            # The lease may have expired since that state, and after a pause the session's timer may not have run yet.
+            raise SessionEnded("the session has expired")
+        return len(predecessors) < self._capacity
+
+    async def _read_queue(self, min_revision: int | None) -> TxnResponse:
+        """Read the member's local state if that has reached `min_revision`, and otherwise the latest state."""
+        if min_revision is not None:
+            response = await self._etcd.read(self._etcd.txn, self._queue_request(serializable=True))
+            # The client may have switched to a member that lags, and perhaps does not even have this claim yet.
+            if response.header.revision >= min_revision:
+                return response
+        return await self._etcd.read(self._etcd.txn, self._queue_request(serializable=False))
+
+    def _queue_request(self, *, serializable: bool) -> TxnRequest:
+        """Return a transaction that succeeds if this claim exists, and then reads the older claims to wait for."""
+        is_queued = Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
+        read_predecessors = RangeRequest(
+            key=self._conflict_prefix,
+            range_end=prefix_range_end(self._conflict_prefix),
+            limit=1 if self._capacity == 1 else 0,
+            max_create_revision=self.token - 1,
+            sort_order=RangeRequest.DESCEND,
+            sort_target=RangeRequest.CREATE,
+            keys_only=True,
+            serializable=serializable,
+        )
+        return TxnRequest(compare=[is_queued], success=[RequestOp(request_range=read_predecessors)])
 
     async def withdraw(self) -> None:
         """Delete the claim, retrying until that succeeds or the session ends, which also deletes it."""

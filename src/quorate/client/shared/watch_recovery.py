@@ -52,11 +52,12 @@ async def wait_for_deletions(
     range_end: bytes,
     revision: int,
     is_done: Callable[[set[bytes]], bool] = bool,
-) -> bool:
+) -> int | None:
     """Watch a key or range for deletions after `revision`, until `is_done` accepts the keys of one response.
 
     Returns:
-        False if a deletion may have been missed.  The caller must then read the keys and call this again.
+        The revision of the last deletion, or `None` if a deletion may have been missed.  The caller must then read the
+        keys and call this again.
     """
     connections = etcd.connections
     watch = etcd.watch(
@@ -72,7 +73,7 @@ async def wait_for_deletions(
         async for response in watch:
             if response.events:
                 if is_done({event.kv.key for event in response.events}):
-                    return True
+                    return response.events[-1].kv.mod_revision
             elif response.canceled:
                 if not response.compact_revision:
                     await asyncio.sleep(RETRY_DELAY_S)  # the server rejected the watch, so the caller polls
@@ -82,7 +83,7 @@ async def wait_for_deletions(
                 break
     finally:
         watch.cancel()
-    return False
+    return None
 
 
 class CheckedWatch:

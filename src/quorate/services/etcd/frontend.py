@@ -149,7 +149,7 @@ class EtcdFrontend:
         members = MemberDirectory(config.cluster, cluster_id, "http" if config.credentials is None else "https")
         self._maintenance = self._build_maintenance_server(group, members)
         self._health = HealthServer(config.is_disk_hung)
-        methods = self._build_methods(ClusterServer(config.cluster, members, self._header))
+        methods = self._build_methods(group, ClusterServer(config.cluster, members, self._header))
         self._metrics = EtcdMetrics(
             store, group, self._write_queue, self._header, config.metrics, ETCD_VERSION, config.quota
         )
@@ -215,7 +215,7 @@ class EtcdFrontend:
             self._store, group, config.cluster, members, self._write_queue, self._header, config.quota, config.scheduler
         )
 
-    def _build_methods(self, cluster: ClusterServer) -> Mapping[str, Method]:
+    def _build_methods(self, group: Group, cluster: ClusterServer) -> Mapping[str, Method]:
         """Return the handler of every gRPC method by path, wrapped in the interceptors."""
         kv = KvServer(self._store, self._write_queue, self._read_queue, self._options.max_txn_ops)
         auth = AuthServer(
@@ -266,7 +266,9 @@ class EtcdFrontend:
             self._authenticator.watch_denial,
         )
         methods = limit_txn_size(methods, self._options.max_txn_ops)
-        elections = LockElectionServer(methods, self._config.memory.for_use(WATCHES)).methods()
+        elections = LockElectionServer(
+            methods, self._config.memory.for_use(WATCHES), lambda: group.now_ms() - self._store.time_ms
+        ).methods()
         methods = {
             **methods,
             **{path: StreamingMethod(require_leader.streaming(open_stream)) for path, open_stream in elections.items()},

@@ -6,8 +6,8 @@ locks such as `etcdctl lock` use the same keys, so the two kinds exclude each ot
 
 If a client disconnects while it waits, its claim is deleted.
 
-Source: `client/v3/concurrency` in etcd 3.5. There is one difference: a campaign whose lease expires while it waits
-fails here, whereas etcd reports that it won.
+Source: `client/v3/concurrency` in etcd 3.5. There are two differences. A campaign whose lease expires while it waits
+fails here, whereas etcd reports that it won. And a waiter reads the local state, whereas etcd's needs a read index.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ TXN_PATH: Final = "/etcdserverpb.KV/Txn"
 LEASE_GRANT_PATH: Final = "/etcdserverpb.Lease/LeaseGrant"
 DEFAULT_TTL_S: Final = 60
 """TTL of the lease that is granted when a request has none."""
+MAX_ADDED_LAG_MS: Final = 1_000
+"""A waiter uses a read index if its node has fallen behind by more than this, which is half of the shortest TTL."""
 SESSION_EXPIRED: Final = "mutex: session is expired"
 NOT_LEADER: Final = "election: not leader"
 NO_LEADER: Final = "election: no leader"
@@ -50,13 +52,16 @@ class Claim(NamedTuple):
 class LockElectionServer:
     """Serves etcd's Lock and Election RPCs, built on this node's KV, Watch and Lease handlers."""
 
-    def __init__(self, methods: Mapping[str, Method], memory: MemoryBudget) -> None:
+    def __init__(self, methods: Mapping[str, Method], memory: MemoryBudget, lag_ms: Callable[[], int]) -> None:
         """Create the server.
 
         `methods` must contain the KV, Watch and Lease handlers by gRPC path. Calls that wait are charged to `memory`.
+        `lag_ms` returns this node's time minus the timestamp of the last applied entry. These come from different
+        clocks, so only a change of the result has a meaning.
         """
         self._base_methods = methods
         self._memory = memory
+        self._lag_ms = lag_ms
 
     def methods(self) -> Mapping[str, Callable[[Call], StreamHandler]]:
         lock, election = "/v3lockpb.Lock/", "/v3electionpb.Election/"
@@ -81,14 +86,36 @@ class LockElectionServer:
         finally:
             memory.release()
 
+    async def _wait_until_first(self, local_client: LocalClient, claim: Claim, lost_message: str) -> pb.ResponseHeader:
+        """Wait until `claim` is the oldest, and return the header of the read that showed this.
+
+        A local read is sufficient. This node has applied the claim and every deletion that its watch reports, and a
+        claim that is the oldest at one revision remains so until it is deleted.
+
+        Raises `RpcError` with `lost_message` if the claim has been deleted.
+        """
+        initial_lag_ms = self._lag_ms()
+        while True:
+            # A node that catches up after an outage replays old releases, and the waiter's lease may have expired
+            # since. Granting the lock would be as safe as a delayed response, but the caller is better off knowing.
+            is_recent = self._lag_ms() - initial_lag_ms <= MAX_ADDED_LAG_MS
+            request = _queue_request(claim, serializable=is_recent)
+            txn_response = await local_client.call(TXN_PATH, request, pb.TxnResponse)
+            predecessors, own_kvs = (response.response_range.kvs for response in txn_response.responses)
+            if not own_kvs or own_kvs[0].create_revision != claim.revision:
+                raise RpcError(Code.UNKNOWN, lost_message)
+            if not predecessors:
+                return txn_response.header
+            await _next_event(local_client, predecessors[0].key, b"", txn_response.header, pb.Event.DELETE)
+
     # --- Lock --------------------------------------------------------------------------------
 
     async def _lock(self, stream: AsyncCall, request: pb.LockRequest) -> pb.LockResponse:
         with self._waiting_client(stream, request) as local_client:
             lease = await _ensure_lease(local_client, request.lease)
-            claim, _, header = await _create_claim(local_client, request.name, lease, b"")
+            claim, _, _ = await _create_claim(local_client, request.name, lease, b"")
             try:
-                header = await _wait_until_first(local_client, claim, header, SESSION_EXPIRED)
+                header = await self._wait_until_first(local_client, claim, SESSION_EXPIRED)
             except BaseException:
                 local_client.call_nowait(DELETE_RANGE_PATH, pb.DeleteRangeRequest(key=claim.key))
                 raise
@@ -110,7 +137,7 @@ class LockElectionServer:
             try:
                 if value != request.value:
                     await _update_claim(local_client, claim.key, claim.revision, request.value, lease)
-                await _wait_until_first(local_client, claim, header, NOT_LEADER)
+                await self._wait_until_first(local_client, claim, NOT_LEADER)
             except BaseException:
                 local_client.call_nowait(TXN_PATH, _resign_request(claim.key, claim.revision))
                 raise
@@ -197,39 +224,6 @@ async def _create_claim(
     return Claim(prefix, key, existing.create_revision), existing.value, txn_response.header
 
 
-async def _wait_until_first(
-    local_client: LocalClient, claim: Claim, header: pb.ResponseHeader, lost_message: str
-) -> pb.ResponseHeader:
-    """Wait until `claim` is the oldest, and return the header of the read that showed this.
-
-    Raises `RpcError` with `lost_message` if the claim has been deleted.
-    """
-    predecessor_range = pb.RangeRequest(
-        key=claim.prefix,
-        range_end=_prefix_end(claim.prefix),
-        max_create_revision=claim.revision - 1,
-        sort_target=pb.RangeRequest.CREATE,
-        sort_order=pb.RangeRequest.DESCEND,
-        limit=1,
-        keys_only=True,
-    )
-    # Read both in one transaction, because the claim must still exist at the revision where it has no predecessor.
-    request = pb.TxnRequest(
-        success=[
-            pb.RequestOp(request_range=predecessor_range),
-            pb.RequestOp(request_range=pb.RangeRequest(key=claim.key, keys_only=True)),
-        ]
-    )
-    while True:
-        txn_response = await local_client.call(TXN_PATH, request, pb.TxnResponse)
-        predecessors, own_kvs = (response.response_range.kvs for response in txn_response.responses)
-        if not own_kvs or own_kvs[0].create_revision != claim.revision:
-            raise RpcError(Code.UNKNOWN, lost_message)
-        if not predecessors:
-            return txn_response.header
-        await _next_event(local_client, predecessors[0].key, b"", txn_response.header, pb.Event.DELETE)
-
-
 async def _next_event(
     local_client: LocalClient, key: bytes, range_end: bytes, header: pb.ResponseHeader, event_type: pb.Event.EventType
 ) -> pb.Event | None:
@@ -270,6 +264,22 @@ async def _update_claim(
     if not txn_response.succeeded:
         raise RpcError(Code.UNKNOWN, NOT_LEADER)
     return txn_response.header
+
+
+def _queue_request(claim: Claim, *, serializable: bool) -> pb.TxnRequest:
+    """Return a transaction that reads the predecessor of `claim`, and the claim itself at the same revision."""
+    predecessor = pb.RangeRequest(
+        key=claim.prefix,
+        range_end=_prefix_end(claim.prefix),
+        max_create_revision=claim.revision - 1,
+        sort_target=pb.RangeRequest.CREATE,
+        sort_order=pb.RangeRequest.DESCEND,
+        limit=1,
+        keys_only=True,
+        serializable=serializable,
+    )
+    own = pb.RangeRequest(key=claim.key, keys_only=True, serializable=serializable)
+    return pb.TxnRequest(success=[pb.RequestOp(request_range=predecessor), pb.RequestOp(request_range=own)])
 
 
 def _resign_request(key: bytes, revision: int) -> pb.TxnRequest:
