@@ -59,8 +59,10 @@ class Case(NamedTuple):
 
 @asynccontextmanager
 async def etcd_read(endpoint: str) -> AsyncIterator[Operation]:
+    async def read() -> None:
+        await asyncio.to_thread(client.call, RANGE, pb.RangeRequest(key=b"key"), pb.RangeResponse)
+
     with UnaryClient(endpoint) as client:
-        read = partial(asyncio.to_thread, client.call, RANGE, pb.RangeRequest(key=b"key"), pb.RangeResponse)
         await read()
         yield read
 
