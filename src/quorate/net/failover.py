@@ -91,9 +91,10 @@ class Node(ABC):
         self.unserved_since_s = inf
         """Since when calls have waited in vain, without a served one in between."""
 
-    def on_served(self) -> None:
-        """Record that the node has served a call. See `Failover.report_unserved`."""
-        self.served_at_s, self.unserved_since_s = asyncio.get_running_loop().time(), inf
+    def on_served(self, now_s: float | None = None) -> None:
+        """Record that the node has served a call (see `Failover.report_unserved`). Other threads pass the time."""
+        self.served_at_s = asyncio.get_running_loop().time() if now_s is None else now_s
+        self.unserved_since_s = inf
 
     @abstractmethod
     async def probe(self) -> bool:

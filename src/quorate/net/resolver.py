@@ -81,10 +81,10 @@ async def connect_by_name(
     if len(ips) == 1:
         return await connect_to_any(connect, ips, address, context)
     options = {} if context is None else {"ssl": context, "server_hostname": host}
-    return await connect(sock=await _open_first_socket(ips, port), **options)
+    return await connect(sock=await open_first_socket(ips, port), **options)
 
 
-async def _open_first_socket(ips: list[str], port: int) -> socket.socket:
+async def open_first_socket(ips: list[str], port: int) -> socket.socket:
     """Make staggered, overlapping connection attempts (RFC 8305), so that a silent address does not hide the others."""
     untried = [*ips]
     attempts: list[asyncio.Task[socket.socket]] = []

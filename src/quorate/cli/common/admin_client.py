@@ -399,7 +399,7 @@ async def _http_request(
     on_data: Callable[[bytes], object] | None = None,
     on_connected: Callable[[], object] = lambda: None,
 ) -> tuple[int, bytes]:
-    """Send one HTTP request, and return the status code and the body of the response. See `HttpConnection.exchange`."""
+    """Send one HTTP request, and return the status code and the body of the response. See `BaseConnection.exchange`."""
     headers = {"Host": str(address), "Accept": "*/*", "Connection": "close"}
     needs_operator = method != "GET" or path.partition("?")[0] in ("/backup", "/tasks")
     token = credentials.write_token if needs_operator else credentials.read_token

@@ -16,7 +16,7 @@ import warnings
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
-from quorate.common.runtime.loop_thread import LoopThread
+from quorate.common.runtime.loop_thread import LoopThread, call_soon_if_open
 from quorate.errors import ClientClosed, LockLost, OutcomeUnknown
 
 R = TypeVar("R")
@@ -132,6 +132,8 @@ class Portal:
         self._guard_owners: dict[Guard, _PortalThreadState] = {}
         self._thread: LoopThread | None = None
         self._closed = False
+        self._inline_calls: dict[object, None] = {}
+        """The calls of `run_inline` that are in flight, in either thread."""
 
     # --- calls -------------------------------------------------------------------------------
 
@@ -165,6 +167,22 @@ class Portal:
             raise caller.lost_error() or error_type("the client was closed during the call") from None
         raise call.error
 
+    def run_inline(self, coroutine: Coroutine[Any, Any, R], *, is_write: bool = False) -> R:
+        """Like `run`, but in the caller's thread, where `coroutine` must block instead of suspending. Ignores guards.
+
+        Only one call at a time runs inline. Concurrent ones run on the loop, where they can share a batch.
+        """
+        try:
+            self._inline_calls[coroutine] = None  # Unlike a lock, this needs no call that a signal could interrupt.
+            if len(self._inline_calls) > 1 or self._closed or self.is_loop_thread:
+                return self.run(coroutine, is_write=is_write)
+            contextvars.copy_context().run(coroutine.send, None)
+        except StopIteration as end:
+            return cast(R, end.value)
+        finally:
+            del self._inline_calls[coroutine]
+        raise AssertionError("an inline call was suspended")
+
     def _submit(self, caller: _PortalThreadState, call: _BlockingCall[Any]) -> None:
         # A guard that is lost after this check cancels the call instead.
         if caller.guards and (error := caller.lost_error()):
@@ -178,15 +196,12 @@ class Portal:
 
     def call_soon(self, callback: Callable[[], object]) -> bool:
         """Schedule `callback` in the loop's thread.  Return False if this process has no running loop."""
-        if self._thread is not None and self.is_current_process:
-            try:
-                self._thread.loop.call_soon_threadsafe(callback)
-            except RuntimeError:
-                if not self._thread.loop.is_closed():
-                    raise  # the error came from a signal handler
-            else:
-                return True
-        return False
+        return self._thread is not None and self.is_current_process and call_soon_if_open(self._thread.loop, callback)
+
+    @property
+    def is_loop_thread(self) -> bool:
+        """Whether the caller runs in the loop's thread."""
+        return self._thread is not None and self._thread.is_current
 
     @property
     def is_current_process(self) -> bool:

@@ -62,14 +62,15 @@ class SyncWrapper(Generic[A_co]):
 
 
 def blocking(
-    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], *, is_write: bool = False
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], *, is_write: bool = False, inline: bool = False
 ) -> Callable[Concatenate[SyncWrapper[A], P], R]:
     """Return a method that runs the coroutine method `method` and blocks until it completes. See `Portal.run`."""
 
     @functools.wraps(method)
     def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
         portal = self.portal
-        return portal.run(method(self._wrapped, *args, **kwargs), is_write=is_write)
+        run = portal.run_inline if inline else portal.run
+        return run(method(self._wrapped, *args, **kwargs), is_write=is_write)
 
     return wrapper
 

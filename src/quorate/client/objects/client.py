@@ -35,6 +35,7 @@ from quorate.client.concurrency.lazy_results import lazy_results
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
 from quorate.client.objects.errors import TaskNotFound
+from quorate.client.objects.inline_sender import InlineSender
 from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistency, HttpClientFactory, NodePool
 from quorate.client.objects.queries import CountProgress, Page, encode_query
 from quorate.client.objects.results import check_complete
@@ -55,6 +56,7 @@ from quorate.errors import (
     VersionMismatch,
 )
 from quorate.net.http1.client import ClientResponse, HttpClient
+from quorate.net.http1.inline_client import InlineHttpClient
 from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import build_path, encode_call, encode_transaction, validate_key
 from quorate.objects.model.eventual_object import EventualObject
@@ -131,6 +133,7 @@ class AsyncObjects:
 
     _create_http_client: HttpClientFactory = HttpClient
     """The simulator replaces this, in order to observe and disturb single attempts."""
+    _create_sender: Callable[..., RequestSender] = RequestSender
 
     def __init__(
         self,
@@ -168,7 +171,7 @@ class AsyncObjects:
             urls, tls, auth_headers, options.get("random") or SystemRandom(), self._create_http_client
         )
         self._timeout_s = to_seconds(options.get("timeout", 10.0))
-        self._sender = RequestSender(
+        self._sender = self._create_sender(
             self._nodes,
             self._timeout_s,
             options.get("eventual_consistency", "one"),
@@ -745,6 +748,16 @@ class AsyncKeyedRequest:
         await self._client.delete(cls, key, idempotency_key=self._own_key.key)
 
 
+class _InlineObjects(AsyncObjects):
+    """The client inside `Objects`, whose coroutines also work with `Portal.run_inline`."""
+
+    def __init__(
+        self, address: str | Sequence[str] | None, portal: Portal, /, **options: Unpack[ObjectsOptions]
+    ) -> None:
+        self._create_http_client, self._create_sender = InlineHttpClient, partial(InlineSender, portal)
+        super().__init__(address, **options)
+
+
 class Objects(SyncWrapper[AsyncObjects]):
     """A blocking, thread-safe client that calls methods and transactions of replicated objects.
 
@@ -782,7 +795,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             TypeError: An option is unknown.
             OSError: A certificate file cannot be read.
         """
-        self._make_client = partial(AsyncObjects, address, **options)
+        self._make_client = partial(_InlineObjects, address, **options)
         super().__init__(*self._recreate())
         self._make_client.keywords.pop("random", None)  # A forked child must not repeat the request ids.
 
@@ -795,7 +808,8 @@ class Objects(SyncWrapper[AsyncObjects]):
         restore_attributes(self, state[2])
 
     def _recreate(self) -> tuple[AsyncObjects, Portal]:
-        client, portal = self._make_client(), Portal()
+        portal = Portal()
+        client = self._make_client(portal)
         close_automatically(self, partial(portal.close, client.close))
         return client, portal
 
@@ -840,7 +854,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
             VersionMismatch: The call was executed, but its result does not match the declared return type.
         """
-        return self.portal.run(self._wrapped.call(method, key, *args, **kwargs), is_write=True)
+        return self.portal.run_inline(self._wrapped.call(method, key, *args, **kwargs), is_write=True)
 
     def call_with(
         self,
@@ -901,7 +915,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
             VersionMismatch: The transaction was committed, but its result does not match the declared return type.
         """
-        return self.portal.run(self._wrapped.run(function, *args, **kwargs), is_write=True)
+        return self.portal.run_inline(self._wrapped.run(function, *args, **kwargs), is_write=True)
 
     def with_options(self, *, idempotency_key: str, retry_failed: bool = False) -> KeyedRequest:
         """Return an object whose `call`, `run` and `delete` send a request with the caller's own idempotency key.
@@ -941,11 +955,11 @@ class Objects(SyncWrapper[AsyncObjects]):
         """
         return wrapping(ObjectWatch[O], AsyncObjects.watch)(self, cls, key)
 
-    get = blocking(AsyncObjects.get)
+    get = blocking(AsyncObjects.get, inline=True)
     list = blocking_page_iterator(AsyncObjects.pages)
-    page = blocking(AsyncObjects.page)
-    count = blocking(AsyncObjects.count)
-    delete = blocking(AsyncObjects.delete, is_write=True)
+    page = blocking(AsyncObjects.page, inline=True)
+    count = blocking(AsyncObjects.count, inline=True)
+    delete = blocking(AsyncObjects.delete, is_write=True, inline=True)
     tasks = blocking_page_iterator(AsyncObjects.task_pages)
     retry_task = blocking(AsyncObjects.retry_task, is_write=True)
     cancel_task = blocking(AsyncObjects.cancel_task, is_write=True)
@@ -960,7 +974,7 @@ class KeyedRequest:
 
     def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a method of an object, like `Objects.call`."""
-        return self._client.portal.run(
+        return self._client.portal.run_inline(
             self._client._wrapped._call(method, key, args, kwargs, self._own_key), is_write=True
         )
 
@@ -968,7 +982,9 @@ class KeyedRequest:
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Run a transaction, like `Objects.run`."""
-        return self._client.portal.run(self._client._wrapped._run(function, args, kwargs, self._own_key), is_write=True)
+        return self._client.portal.run_inline(
+            self._client._wrapped._run(function, args, kwargs, self._own_key), is_write=True
+        )
 
     def delete(self, cls: type[Object], key: str) -> None:
         """Delete an object, like `Objects.delete`."""

@@ -133,18 +133,24 @@ class NodePool:
 
     # --- routing -----------------------------------------------------------------------------
 
-    def choose(self, slot: int | None, read_index: int | None) -> ObjectsNode | None:
-        """Return the slot's leader, else the node for a weak read, else the current node. None if none is healthy."""
+    def choose(
+        self, slot: int | None, read_index: int | None, check: Callable[[ObjectsNode], bool] | None = None
+    ) -> ObjectsNode | None:
+        """Return the slot's leader, else the node for a weak read, else the current node. None if none is healthy.
+
+        Another thread may call this with a replacement for the method `check`, which needs the event loop.
+        """
         if (current := self.failover.current) is None:
             return None
+        check, nearby = check or self.check, self._nearby
         leader = None if slot is None else self.slots.leader_of(slot)
-        if leader is not None and (read_index is None or leader.zone == self._zone) and self._check(leader):
+        if leader is not None and (read_index is None or leader.zone == self._zone) and check(leader):
             return leader
         if read_index is not None:
-            if self._check(node := self._nearby[read_index % len(self._nearby)]):
+            if check(node := nearby[read_index % len(nearby)]):
                 return node
-            if healthy := [node for node in self._nearby if node.health is Health.HEALTHY]:
-                return healthy[read_index // len(self._nearby) % len(healthy)]
+            if healthy := [node for node in nearby if node.health is Health.HEALTHY]:
+                return healthy[read_index // len(nearby) % len(healthy)]
         return current if current.health is Health.HEALTHY else None
 
     def choose_eventual(self, slot: int | None, level: str) -> ObjectsNode | None:
@@ -155,11 +161,11 @@ class NodePool:
         preferred = self._eventual_nodes.get(level, self._configured[0])
         required = Health.HEALTHY if level in MAJORITY_LEVELS else Health.LEADERLESS
         for node in (replica, preferred):
-            if node is not None and node.zone == self._zone and self._check(node, required):
+            if node is not None and node.zone == self._zone and self.check(node, required):
                 return node
         for node in (*self._nearby, preferred):
             # A node that is cut off may lack the writes that a session has made elsewhere.
-            if self._check(node, required if level == "one" else Health.HEALTHY):
+            if self.check(node, required if level == "one" else Health.HEALTHY):
                 self._eventual_nodes[level] = node
                 return node
         return None
@@ -168,7 +174,7 @@ class NodePool:
         """Try this node first at a consistency level."""
         self._eventual_nodes[level] = node
 
-    def _check(self, node: ObjectsNode, required: Health = Health.HEALTHY) -> bool:
+    def check(self, node: ObjectsNode, required: Health = Health.HEALTHY) -> bool:
         """Return whether a node is healthy enough. If not, probe it now and then, so that requests can return to it."""
         if node.health >= required:
             return True
@@ -189,8 +195,11 @@ class NodePool:
 
     # --- discovery ---------------------------------------------------------------------------
 
+    def is_discovery_due(self, now_s: float) -> bool:
+        return now_s >= self._next_discovery_s
+
     def discover_if_due(self, node: ObjectsNode, now_s: float) -> None:
-        if now_s >= self._next_discovery_s and not self.is_closed:
+        if self.is_discovery_due(now_s) and not self.is_closed:
             if self._discovery_task is not None:
                 self._discovery_task.cancel()
             self._next_discovery_s = now_s + self._discoveries.next_delay_s()
@@ -218,7 +227,7 @@ class NodePool:
         self._zone = next((node.zone for node in self._configured if node.zone and node.last_received_s > -inf), "")
         self._nearby = [node for node in nodes if node.zone == self._zone] or nodes
         for node in nodes:
-            self._check(node)
+            self.check(node)
 
     def _node_for_url(self, url: str) -> ObjectsNode:
         """Return the node for an advertised URL, and add it to the known nodes if it is new."""

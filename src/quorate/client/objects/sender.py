@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import (
+    Any,
     Final,
     NamedTuple,
     get_args,
@@ -51,7 +52,7 @@ from quorate.objects.debugging import DEBUGGER_CLOCK, SERVER_CLOCKS
 from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, SESSION_TOO_LARGE
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, id_of_key, make_request_id
-from quorate.objects.protocol.session_token import NO_TOKEN
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
 
 CATCH_UP_TIMEOUT_S: Final = 1.0
@@ -72,13 +73,23 @@ class OwnKey(NamedTuple):
     retry_failed: bool = False
 
 
-class _Request:
+class StartedAttempt(NamedTuple):
+    """A first attempt that a blocking caller has started in its own thread (`inline_sender`)."""
+
+    node: ObjectsNode
+    response: Awaitable[ClientResponse]
+    started_s: float
+    deadline_s: float
+
+
+class StrongRequest:
     """A request for strongly consistent objects, with the state that outlasts each attempt."""
 
     __slots__ = (
         "body",
         "failed_primaries",
         "failure",
+        "headers",
         "id",
         "is_transaction",
         "key",
@@ -86,16 +97,30 @@ class _Request:
         "own_key",
         "path",
         "retries",
+        "retry_failed",
+        "start_index",
     )
 
-    def __init__(self, method: str, path: str, key: str, body: bytes, own_key: OwnKey | None) -> None:
+    def __init__(
+        self,
+        method: str,
+        path: str,
+        key: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        start_index: int | None,
+        own_key: OwnKey | None,
+    ) -> None:
         self.method = method
         self.path = path
         self.key = key
+        self.headers = headers
         self.body = body
+        self.start_index = start_index
         self.id = ""
         """The generated id, which is empty for a read and with the caller's own key."""
         self.own_key = "" if own_key is None else own_key.key
+        self.retry_failed = own_key is not None and own_key.retry_failed
         self.failure = 0
         """The number of the recorded failure that the request supersedes, or 0."""
         self.is_transaction = not key and method == "POST" and not path.startswith("/-/")
@@ -155,6 +180,10 @@ class RequestSender:
         await self._batcher.close()
         await self._nodes.close()
 
+    def session_token(self) -> SessionToken:
+        """Return the token that covers all responses so far."""
+        return self._session_token
+
     def read(self, path: str, key: str, level: str) -> Awaitable[ClientResponse]:
         """Read from a strongly consistent class. Weak reads are spread over all nodes in round-robin order."""
         headers = {"quorate-consistency": level}
@@ -162,11 +191,11 @@ class RequestSender:
             return self.request("GET", path, key, headers, b"")
         self._read_count += 1
         return self.request(
-            "GET", path, key, {**headers, "quorate-token": str(self._session_token)}, b"", self._read_count
+            "GET", path, key, {**headers, "quorate-token": str(self.session_token())}, b"", self._read_count
         )
 
     @traced
-    async def request(
+    def request(
         self,
         method: str,
         path: str,
@@ -175,7 +204,7 @@ class RequestSender:
         body: bytes,
         start_index: int | None = None,
         own_key: OwnKey | None = None,
-    ) -> ClientResponse:
+    ) -> Coroutine[Any, Any, ClientResponse]:
         """Send a request, retrying on other nodes until its outcome is known or the timeout expires.
 
         `key` is the object's key, and is empty for a transaction or a listing. `start_index` selects the first node to
@@ -184,34 +213,39 @@ class RequestSender:
         """
         if self._nodes.is_closed:
             raise ClientClosed("the client is closed")
-        loop = asyncio.get_running_loop()
-        deadline_s, attempts, needs_leader = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s, 0, start_index is None
-        request = _Request(method, path, key, body, own_key)
-        request.id, retries = self._new_request_id(request), request.retries
+        request = StrongRequest(method, path, key, headers, body, start_index, own_key)
+        request.id = self._new_request_id(request)
+        return self._execute(request)
+
+    async def _execute(self, request: StrongRequest, started: StartedAttempt | None = None) -> ClientResponse:
+        method, path, headers, body = request.method, request.path, request.headers, request.body
+        loop, retries = asyncio.get_running_loop(), request.retries
+        attempts, needs_leader = 0, request.start_index is None
         rotation = NodeRotation(self._nodes.failover, needs_leader=needs_leader)
         outage: QuorateError | None = None
         slot = request.slot() if self._nodes.slots else None
-        node = self._nodes.choose(slot, start_index) or await next_node(rotation, deadline_s)
+        if started is None:
+            deadline_s = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s
+            node = self._nodes.choose(slot, request.start_index) or await next_node(rotation, deadline_s)
+        else:
+            node, deadline_s = started.node, started.deadline_s
         while node is not None:
             attempts += 1
             try:
                 response = None
-                if attempts == 1 and self._should_batch(request, headers):
+                if attempts == 1 and started is not None:
+                    response = await self._wait(node, started.response, deadline_s, needs_leader, started.started_s)
+                elif attempts == 1 and self._should_batch(request, headers):
                     shared = node, needs_leader, retries.is_in_doubt, tuple(headers.items())
                     part = BatchedRequest(
                         "GET" if method == "GET" else "POST", path, request.own_key, body.decode(), request.id
                     )
                     response = await self._batcher.add(shared, part, deadline_s)
                 if response is None:
-                    own = self._attempt_headers(
-                        deadline_s - DEBUGGER_CLOCK.loop_time_s(), attempts, needs_leader, retries.is_in_doubt
-                    )
-                    own |= {**request.id_headers(), **headers}
-                    response = await self._send(
-                        node, method, path, with_trace_headers(own), body, deadline_s, needs_leader
-                    )
-                else:
-                    self._learn(node, response, None)
+                    own = self._request_headers(request, deadline_s - DEBUGGER_CLOCK.loop_time_s(), attempts)
+                    exchange = node.client.request(method, path, own, body, None)
+                    response = await self._wait(node, exchange, deadline_s, needs_leader)
+                self._learn(node, response, None)
             except OSError as error:  # includes TimeoutError
                 rotation.on_error(node, error)
                 retries.on_no_response(was_sent=was_sent(error))
@@ -222,7 +256,7 @@ class RequestSender:
                         self._learn_key_parameter(path, response)
                     return response
                 problem = parse_problem(response)
-                if problem.failure and own_key is not None and own_key.retry_failed and not request.failure:
+                if problem.failure and request.retry_failed and not request.failure:
                     request.failure = problem.failure  # All further attempts name it, so they record one result.
                     continue
                 outage = error_from_problem(problem)
@@ -239,6 +273,10 @@ class RequestSender:
             raise request.unknown_outcome(f"no response within {self._timeout_s:g} s", last_error) from last_error
         raise last_error
 
+    def _request_headers(self, request: StrongRequest, remaining_s: float, attempt: int) -> Mapping[str, str]:
+        shared = self._attempt_headers(remaining_s, attempt, request.start_index is None, request.retries.is_in_doubt)
+        return with_trace_headers({**shared, **request.id_headers(), **request.headers})
+
     def _attempt_headers(self, remaining_s: float, attempt: int, needs_leader: bool, in_doubt: bool) -> dict[str, str]:
         node_timeout_s = min(max(remaining_s - self._margin_s, 0), MAX_TIMEOUT_S)
         if not needs_leader and attempt < len(self._nodes):
@@ -253,7 +291,7 @@ class RequestSender:
             "quorate-timeout": f"{node_timeout_s:.3f}",
         }
 
-    def _should_batch(self, request: _Request, headers: Mapping[str, str]) -> bool:
+    def _should_batch(self, request: StrongRequest, headers: Mapping[str, str]) -> bool:
         """Return whether a request should wait for others to join its batch. A traced one needs headers of its own."""
         return bool(
             (self._in_flight or self._batcher.expects_more)
@@ -266,12 +304,10 @@ class RequestSender:
         node, needs_leader, in_doubt, shared_headers = batch.key
         remaining_s = batch.deadline_s - DEBUGGER_CLOCK.loop_time_s()
         headers = self._attempt_headers(remaining_s, 1, needs_leader, in_doubt) | dict(shared_headers)
-        body = msgspec.json.encode(batch.requests)
-        return self._send(
-            node, "POST", BATCH_PATH, headers, body, batch.deadline_s, needs_leader, on_data=batch.on_data
-        )
+        exchange = node.client.request("POST", BATCH_PATH, headers, msgspec.json.encode(batch.requests), batch.on_data)
+        return self._wait(node, exchange, batch.deadline_s, needs_leader)
 
-    def _prepare_retry(self, request: _Request, problem: ProblemBody, error: QuorateError) -> NextStep:
+    def _prepare_retry(self, request: StrongRequest, problem: ProblemBody, error: QuorateError) -> NextStep:
         """Raise the request's final error if there is one. Otherwise, replace the request id if that helps."""
         step = request.retries.on_problem(problem)
         if step is NextStep.RAISE:
@@ -321,9 +357,9 @@ class RequestSender:
                     2 if attempts < len(self._nodes) else 1
                 )
                 headers["quorate-timeout"] = f"{min(max(node_timeout_s, 0), MAX_TIMEOUT_S):.3f}"
-                response = await self._send(
-                    node, method, path, with_trace_headers(headers), body, deadline_s, needs_majority, session
-                )
+                exchange = node.client.request(method, path, with_trace_headers(headers), body, None)
+                response = await self._wait(node, exchange, deadline_s, needs_majority, can_repeat=method == "GET")
+                self._learn(node, response, session)
             except OSError as error:  # includes TimeoutError
                 rotation.on_error(node, error)
                 if method != "GET" and was_sent(error):
@@ -357,36 +393,37 @@ class RequestSender:
         await asyncio.wait([self._nodes.failover.probe(node)], timeout=min(MAX_SILENCE_S, self._timeout_s / 2))
         return node.is_responsive
 
-    async def _send(
+    async def _wait(
         self,
         node: ObjectsNode,
-        method: str,
-        path: str,
-        headers: Mapping[str, str],
-        body: bytes,
+        exchange: Awaitable[ClientResponse],
         deadline_s: float,
         needs_leader: bool,
-        session: CausalSession | None = None,
-        on_data: Callable[[bytes], None] | None = None,
+        started_s: float | None = None,
+        *,
+        can_repeat: bool = True,
     ) -> ClientResponse:
-        """Make one attempt, and learn from the response's headers. Raises `OSError` if there is no response.
+        """Return the response to one attempt, which may have started earlier. Raises `OSError` if there is none."""
+        failover = self._nodes.failover
+        attempt = failover.attempt(node, can_repeat=can_repeat, needs_leader=needs_leader)
+        if started_s is not None:
+            attempt.started_s = started_s
+            if node not in failover.nodes:  # It was removed meanwhile, so no probe would notice its silence.
+                deadline_s = min(deadline_s, DEBUGGER_CLOCK.loop_time_s())
+        self._in_flight += 1
+        try:
+            async with DEBUGGER_CLOCK.timeout_at(deadline_s):
+                with attempt:
+                    return await track_service(failover, node, exchange, attempt.started_s)
+        finally:
+            self._in_flight -= 1
+
+    def _learn(self, node: ObjectsNode, response: ClientResponse, session: CausalSession | None) -> None:
+        """Learn from a response's headers.
 
         A request for an eventually consistent class passes the session in which it began. Its response repeats that
         session's token, which must not enter a newer session.
         """
-        can_repeat = session is None or method == "GET"
-        self._in_flight += 1
-        try:
-            async with DEBUGGER_CLOCK.timeout_at(deadline_s):
-                with self._nodes.failover.attempt(node, can_repeat=can_repeat, needs_leader=needs_leader):
-                    request = node.client.request(method, path, headers, body, on_data)
-                    response = await track_service(self._nodes.failover, node, request)
-        finally:
-            self._in_flight -= 1
-        self._learn(node, response, session)
-        return response
-
-    def _learn(self, node: ObjectsNode, response: ClientResponse, session: CausalSession | None) -> None:
         # An error such as "out of stock" also reveals a state that later session reads must not precede.
         if (text := response.headers.get("quorate-token")) and (text != self._last_token_text or session is not None):
             self._last_token_text = text
@@ -396,7 +433,7 @@ class RequestSender:
         if (shard := response.headers.get("quorate-shard")) and not self._nodes.is_closed:
             self._nodes.slots.on_response(node, shard)
 
-    def _new_request_id(self, request: _Request) -> str:
+    def _new_request_id(self, request: StrongRequest) -> str:
         if request.method == "GET" or request.own_key:
             return ""
         slot = None

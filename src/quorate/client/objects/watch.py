@@ -137,7 +137,7 @@ class EventReceiver:
             self._nodes.discover_if_due(node, loop.time())
             response = await connection.exchange("GET", self._path, headers, b"", on_data)
         finally:
-            connection.writer.transport.abort()
+            connection.abort()
         return problem if response.status == 200 else parse_problem(response)
 
 

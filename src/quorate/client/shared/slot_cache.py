@@ -52,7 +52,8 @@ class SlotCache(Generic[N]):
         self._node_for_url = node_for_url
         self._auth_headers = auth_headers
         self._map = _SlotMap()
-        self._shards: frozenset[int] = frozenset()
+        self._shards: tuple[int, frozenset[int]] = 0, frozenset()
+        """The map's version and shards. They are one value, because inline requests read them in another thread."""
         self._leaders: dict[int, int] = {}
         self._replicas: dict[int, int] = {}
         self._reachable: dict[int, N] = {}
@@ -81,22 +82,25 @@ class SlotCache(Generic[N]):
         return self._find(slot)[:2] if self else (slot, slot + 1)
 
     def _find(self, slot: int) -> tuple[int, int, int]:
-        return self._map.slots[bisect_right(self._map.slots, slot, key=_START) - 1]
+        ranges = self._map.slots
+        return ranges[bisect_right(ranges, slot, key=_START) - 1]
 
     def without_dropped_shards(self, token: SessionToken) -> SessionToken:
-        return token.without_dropped(self._map.version, self._shards) if self else token
+        return token.without_dropped(*self._shards) if self else token
 
     def on_response(self, node: N, header: str) -> None:
         """Learn from the `quorate-shard` header of a node's response, and refresh the cache if it is out of date."""
+        if self.record(header, asyncio.get_running_loop().time()):
+            self._next_refresh_s = float("inf")
+            self._refresh_task = asyncio.create_task(self._refresh(node))
+
+    def record(self, header: str, now_s: float) -> bool:
+        """Remember the node that a `quorate-shard` header names, in any thread. Return whether a refresh is due."""
         if (match := _SHARD_HEADER.match(header)) is None:
-            return
+            return False
         shard, number, version = map(int, match.group(1, 3, 4))
         (self._leaders if match[2] == "leader" else self._replicas)[shard] = number
-        if version != self._map.version or number not in self._reachable:
-            now_s = asyncio.get_running_loop().time()
-            if now_s >= self._next_refresh_s:
-                self._next_refresh_s = float("inf")
-                self._refresh_task = asyncio.create_task(self._refresh(node))
+        return (version != self._map.version or number not in self._reachable) and now_s >= self._next_refresh_s
 
     def on_unavailable(self, slot: int) -> None:
         """Forget the leader of a shard that could not serve a request."""
@@ -114,7 +118,8 @@ class SlotCache(Generic[N]):
     async def _refresh(self, node: N) -> None:
         before = self._map.version, [*self._reachable]
         if (slot_map := await self._fetch(node)) is not None:
-            self._map, self._shards = slot_map, frozenset([shard for _, _, shard in slot_map.slots])
+            self._shards = slot_map.version, frozenset([shard for _, _, shard in slot_map.slots])
+            self._map = slot_map
             self._leaders = {**slot_map.leaders, **self._leaders}
             urls = slot_map.nodes.items()
             await asyncio.gather(

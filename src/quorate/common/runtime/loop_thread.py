@@ -72,6 +72,17 @@ async def _shutdown(cleanup: Coroutine[Any, Any, None] | None) -> None:
         await asyncio.get_running_loop().shutdown_default_executor()
 
 
+def call_soon_if_open(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> bool:
+    """Schedule `callback` from any thread. Return False if the loop is closed."""
+    try:
+        loop.call_soon_threadsafe(callback)
+    except RuntimeError:
+        if not loop.is_closed():
+            raise  # The error came from a signal handler.
+        return False
+    return True
+
+
 def start_daemon_thread(name: str, target: Callable[[], None]) -> Callable[[float | None], object]:
     """Start a daemon thread, even in an exit handler. Return a function that joins it with a timeout.
 

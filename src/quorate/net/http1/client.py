@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
 from typing import Final
@@ -68,7 +69,7 @@ class HttpClient:
         self.url = f"{'http' if tls is None else 'https'}://{self.host}"
         self._address = (host, port)
         self._tls = tls
-        self._idle: list[HttpConnection] = []
+        self._idle: list[BaseConnection] = []
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self.last_received_s = float("-inf")
         """The loop time at which data last arrived from the server. An error of a proxy resets it."""
@@ -89,14 +90,17 @@ class HttpClient:
         body: bytes = b"",
         on_data: Callable[[bytes], object] | None = None,
     ) -> ClientResponse:
-        """Send a request and return the complete response. For `on_data`, see `HttpConnection.exchange`.
+        """Send a request and return the complete response. For `on_data`, see `BaseConnection.exchange`.
 
         Raises:
             ConnectionRefusedError: No connection could be established, so nothing was sent.
             OSError: The connection failed before the response was complete, or the response is not valid HTTP.
         """
-        async with self._connection_slots:
+        async with self._connection_slot():
             return await self._exchange(await self.acquire(), method, path, headers, body, on_data)
+
+    def _connection_slot(self) -> contextlib.AbstractAsyncContextManager[None]:
+        return self._connection_slots
 
     async def probe(self, path: str, headers: Mapping[str, str]) -> ClientResponse:
         """Send a GET ahead of any queued requests. Raises `OSError` only if a new connection fails too."""
@@ -109,7 +113,7 @@ class HttpClient:
 
     async def _exchange(
         self,
-        connection: HttpConnection,
+        connection: BaseConnection,
         method: str,
         path: str,
         headers: Mapping[str, str],
@@ -126,11 +130,11 @@ class HttpClient:
         finally:
             self.release(connection)
 
-    async def acquire(self) -> HttpConnection:
+    async def acquire(self) -> BaseConnection:
         """Return an idle or new connection, however many are in use. Raises `ConnectionRefusedError`."""
-        return self._take_idle() or HttpConnection(*await self._connect(), on_received=self._on_received)
+        return self._take_idle() or await self._connect()
 
-    def release(self, connection: HttpConnection) -> None:
+    def release(self, connection: BaseConnection) -> None:
         """Keep a connection for another request, or close it."""
         if connection.is_reusable and len(self._idle) < MAX_CONNECTIONS:
             self._idle.append(connection)
@@ -138,56 +142,56 @@ class HttpClient:
             connection.close()
 
     def close_idle(self) -> None:
-        while self._idle:
-            self._idle.pop().writer.transport.abort()
+        while (connection := self._pop_idle()) is not None:
+            connection.abort()
+
+    def _pop_idle(self) -> BaseConnection | None:
+        try:
+            return self._idle.pop()  # A single step, because two threads use an `InlineHttpClient`.
+        except IndexError:
+            return None
 
     def _on_received(self) -> None:
         self.last_received_s = asyncio.get_running_loop().time()
 
-    def _take_idle(self) -> HttpConnection | None:
-        while self._idle:
-            connection = self._idle.pop()
+    def _take_idle(self) -> BaseConnection | None:
+        while (connection := self._pop_idle()) is not None:
             if not connection.is_closed:
                 return connection
             connection.close()
         return None
 
-    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def _connect(self) -> BaseConnection:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                connect = partial(asyncio.open_connection, limit=READ_BYTES)
-                return await connect_by_name(connect, self._address, self._tls, self.addresses.current_order())
+                return await self._open_connection()
         except (OSError, UnicodeError) as error:  # UnicodeError is raised for a host like "a..b"
             raise ConnectionRefusedError(f"cannot connect: {str(error) or 'timed out'}") from error
         except asyncio.CancelledError as error:
             raise asyncio.CancelledError(NOT_SENT) from error
+
+    async def _open_connection(self) -> BaseConnection:
+        connect = partial(asyncio.open_connection, limit=READ_BYTES)
+        reader, writer = await connect_by_name(connect, self._address, self._tls, self.addresses.current_order())
+        return HttpConnection(reader, writer, on_received=self._on_received)
 
     async def close(self) -> None:
         """Close the idle connections. This aborts them, because closing TLS waits for a server that may be silent."""
         idle = [*self._idle]
         self.close_idle()
         for connection in idle:
-            with contextlib.suppress(OSError):
-                await connection.writer.wait_closed()
+            if isinstance(connection, HttpConnection):
+                with contextlib.suppress(OSError):
+                    await connection.writer.wait_closed()
 
 
-class HttpConnection:
-    """One persistent HTTP/1.1 client connection, which carries one request at a time."""
+class BaseConnection(ABC):
+    """One persistent HTTP/1.1 client connection, which carries one request at a time. A subclass does the I/O."""
 
-    def __init__(
-        self,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        max_body_bytes: int = MAX_RESPONSE_BYTES,
-        *,
-        truncate: bool = False,
-        on_received: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, max_body_bytes: int, truncate: bool, on_received: Callable[[], None]) -> None:
         """A body that exceeds `max_body_bytes` or breaks off is an error. With `truncate`, its start is returned."""
-        self.writer = writer
         self.is_reusable = False
         """Whether the connection can carry another request."""
-        self._reader = reader
         self._max_body_bytes = max_body_bytes
         self._truncate = truncate
         self._on_received = on_received
@@ -205,12 +209,24 @@ class HttpConnection:
         return (await self._read_response(parser, None, READ_BYTES)).body
 
     @property
+    @abstractmethod
     def is_closed(self) -> bool:
-        """Whether the connection has been closed, typically by the server while it was idle."""
-        return self._reader.at_eof() or self.writer.is_closing()
+        """Whether this idle connection has been closed, typically by the server."""
 
-    def close(self) -> None:
-        self.writer.close()
+    @abstractmethod
+    def close(self) -> None: ...
+
+    def abort(self) -> None:
+        """Close the connection without waiting for the server."""
+        self.close()
+
+    @abstractmethod
+    def _write(self, data: bytes) -> None:
+        """Send the data, at the latest during the next `_receive`."""
+
+    @abstractmethod
+    async def _receive(self) -> bytes:
+        """Return the next bytes from the server, or none if it has closed the connection."""
 
     async def exchange(
         self,
@@ -232,10 +248,10 @@ class HttpConnection:
             fields.append(("content-length", str(len(body))))
         request_line = f"{method} {path} HTTP/1.1"
         if len(body) <= READ_BYTES:
-            self.writer.write(encode_head(request_line, fields) + body)
+            self._write(encode_head(request_line, fields) + body)
             data = await self._read()
         else:
-            self.writer.write(encode_head(request_line, [*fields, ("expect", "100-continue")]))
+            self._write(encode_head(request_line, [*fields, ("expect", "100-continue")]))
             data = await self._send_body_after_continue(body)
         if not data:
             raise EmptyResponseError("the server closed the connection")
@@ -256,7 +272,7 @@ class HttpConnection:
         return await self._read_response(parser, on_data, pause_bytes)
 
     async def _read(self) -> bytes:
-        if data := await self._reader.read(READ_BYTES):
+        if data := await self._receive():
             self._on_received()
         return data
 
@@ -269,12 +285,12 @@ class HttpConnection:
         data = b""
         with contextlib.suppress(TimeoutError):  # Not every server supports `Expect`.
             async with asyncio.timeout(CONTINUE_TIMEOUT_S):
-                while b"\r\n\r\n" not in data and not self._reader.at_eof():
-                    data += await self._read()
+                while b"\r\n\r\n" not in data and (more := await self._read()):
+                    data += more
         head, _, rest = data.partition(b"\r\n\r\n")
         if head and not head.startswith(b"HTTP/1.1 100"):
             return data
-        self.writer.write(body)
+        self._write(body)
         return rest or await self._read()
 
     async def _read_response(
@@ -311,6 +327,39 @@ class HttpConnection:
                 raise ConnectionError("the server switched to another protocol")
         self.is_reusable = parser.our_state is h11.DONE and parser.their_state is h11.DONE
         return ClientResponse(status, headers, bytes(body))
+
+
+class HttpConnection(BaseConnection):
+    """A connection over asyncio's streams."""
+
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        max_body_bytes: int = MAX_RESPONSE_BYTES,
+        *,
+        truncate: bool = False,
+        on_received: Callable[[], None] = lambda: None,
+    ) -> None:
+        super().__init__(max_body_bytes, truncate, on_received)
+        self._reader = reader
+        self.writer = writer
+
+    @property
+    def is_closed(self) -> bool:
+        return self._reader.at_eof() or self.writer.is_closing()
+
+    def close(self) -> None:
+        self.writer.close()
+
+    def abort(self) -> None:
+        self.writer.transport.abort()
+
+    def _write(self, data: bytes) -> None:
+        self.writer.write(data)
+
+    async def _receive(self) -> bytes:
+        return await self._reader.read(READ_BYTES)
 
 
 @lru_cache(maxsize=16)

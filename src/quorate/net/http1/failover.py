@@ -98,10 +98,12 @@ class HttpNode(Node):
 N = TypeVar("N", bound=HttpNode)
 
 
-async def track_service(failover: Failover[N], node: N, request: Awaitable[ClientResponse]) -> ClientResponse:
+async def track_service(
+    failover: Failover[N], node: N, request: Awaitable[ClientResponse], started_s: float | None = None
+) -> ClientResponse:
     """Return the response to a request, and tell `failover` if the node has made it wait in vain."""
     loop = asyncio.get_running_loop()
-    started_s = loop.time()
+    started_s = loop.time() if started_s is None else started_s
     try:
         response = await request
     except asyncio.CancelledError:  # includes timeouts

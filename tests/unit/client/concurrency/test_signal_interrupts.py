@@ -16,16 +16,13 @@ import pytest
 import quorate
 from quorate.client.concurrency import handoff
 from quorate.client.recipes.semaphore import Permit
+from tests.support.client.signals import SignalTimeoutError, is_interrupted
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.interpreters import needs_tested_interpreter, simulate_untested_interpreter
 
 # A caller that is interrupted right after it has created a coroutine cannot close it.
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-
-
-class SignalTimeoutError(Exception):
-    """Raised by the simulated signal handler."""
 
 
 @pytest.fixture(scope="module")
@@ -39,31 +36,6 @@ def client() -> Iterator[quorate.Client]:
 def poll_at_a_constant_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the event loop check `with` statements in the order in which they were entered."""
     monkeypatch.setattr(handoff, "MAX_POLL_INTERVAL_S", handoff.INITIAL_POLL_INTERVAL_S)
-
-
-def is_interrupted(work: Callable[[], object], step: int) -> bool:
-    """Run `work`, raise `SignalTimeoutError` at interruption point number `step`, and return whether it was reached.
-
-    Signal handlers can run when a function starts and when a C call returns.
-    """
-    steps = itertools.count()
-
-    def handler(frame: FrameType, event: str, argument: object) -> None:
-        is_weakref_callback = frame.f_code.co_name == "_remove"
-        if event in ("call", "c_return") and not is_weakref_callback and next(steps) == step:
-            raise SignalTimeoutError
-
-    try:
-        gc.disable()  # finalizers would swallow the exception
-        sys.setprofile(handler)
-        work()
-        sys.setprofile(None)
-    except SignalTimeoutError:
-        return True
-    finally:
-        sys.setprofile(None)
-        gc.enable()
-    return False
 
 
 def interrupt_next_call(frame: FrameType, event: str, argument: object) -> None:

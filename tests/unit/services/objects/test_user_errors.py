@@ -232,7 +232,7 @@ def test_timeout_while_connecting_raises_refused(monkeypatch: pytest.MonkeyPatch
     async def wait_forever(*address: object, **options: object) -> None:
         await asyncio.sleep(60)
 
-    monkeypatch.setattr(asyncio, "open_connection", wait_forever)
+    monkeypatch.setattr(asyncio.SelectorEventLoop, "sock_connect", wait_forever)
     with quorate.Objects("127.0.0.1:1", timeout=0.1) as hotel, pytest.raises(quorate.Refused, match="no response"):
         hotel.call(Room.enter, "a")
 

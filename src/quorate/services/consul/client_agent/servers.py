@@ -22,10 +22,10 @@ import msgspec
 
 from quorate.net.failover import STAGGER_S, Failover, Health
 from quorate.net.http1.client import (
+    BaseConnection,
     ClientResponse,
     EmptyResponseError,
     HttpClient,
-    HttpConnection,
     is_proxy_error,
     was_sent,
 )
@@ -205,7 +205,7 @@ class ServerPool:
 
     async def _send(
         self, call: Call, first: _Server | None, pause_bytes: int | None = None, *, is_heartbeat: bool = False
-    ) -> tuple[ClientResponse, HttpConnection | None]:
+    ) -> tuple[ClientResponse, BaseConnection | None]:
         """Return the response of any server, and its connection if the body is not complete."""
         loop, failover, wait_s = asyncio.get_running_loop(), self._failover, call.wait_s
         start_s, rotation = loop.time(), NodeRotation(failover, needs_leader=call.needs_leader)
@@ -255,7 +255,7 @@ class ServerPool:
 
     async def _exchange(
         self, server: _Server, call: Call, pause_bytes: int | None
-    ) -> tuple[ClientResponse, HttpConnection | None]:
+    ) -> tuple[ClientResponse, BaseConnection | None]:
         client, is_internal = server.client, call.target.startswith(PATH_PREFIX)
         if server.is_foreign and not is_internal:
             raise ConnectionRefusedError(_FOREIGN_PROBLEM)
@@ -266,7 +266,7 @@ class ServerPool:
             if is_proxy_error(response):  # The proxy's server may have received the request, even after a 503.
                 raise ConnectionError(f"a proxy responded with status {response.status}")
         except BaseException:
-            connection.writer.transport.abort()
+            connection.abort()
             raise
         if connection.is_paused:
             return response, connection
@@ -287,7 +287,7 @@ def _with_remaining_wait(call: Call, elapsed_s: float) -> Call:
     return call._replace(target=call.target.replace("?", f"?wait={wait_s:.3f}s&", 1))
 
 
-async def _stream(chunk: bytes, connection: HttpConnection) -> AsyncIterator[bytes]:
+async def _stream(chunk: bytes, connection: BaseConnection) -> AsyncIterator[bytes]:
     yield chunk
     while connection.is_paused:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
