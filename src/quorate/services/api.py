@@ -305,8 +305,7 @@ class ReadOptions:
     """For a session read, the highest session token that the client has received."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReadInfo:
+class ReadInfo(msgspec.Struct, frozen=True, gc=False):
     """The consistency level, staleness and session token with which a replica serves a read."""
 
     level: ConsistencyLevel

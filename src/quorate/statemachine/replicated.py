@@ -12,7 +12,6 @@ import random
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from types import MappingProxyType, TracebackType
@@ -467,7 +466,7 @@ class AsyncReplicated(Generic[M]):
         self._check_running()
         assert self._store is not None and self._frontend is not None
         # More commands may have been applied since `read_info` was created, so refresh the token.
-        return self._store.machine, replace(read_info, token=self._frontend.group.session_token())
+        return self._store.machine, ReadInfo(read_info.level, read_info.age_ms, self._frontend.group.session_token())
 
     @property
     def token(self) -> int:

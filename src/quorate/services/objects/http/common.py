@@ -84,11 +84,11 @@ class RequestError(Exception):
 class CallOptions:
     """The request id, retry flag, timeout, consistency level and session token in a request's HTTP headers."""
 
-    __slots__ = ("consistency", "headers", "is_retry", "request_id", "timeout_s", "token")
+    __slots__ = ("consistency", "headers", "is_retry", "method", "request_id", "timeout_s", "token")
 
     def __init__(self, request: Request, batch: CallOptions | None = None) -> None:
         """Parse the headers that a request does not share with its `batch`. Raises `RequestError` if one is invalid."""
-        self.headers = request.headers
+        self.method, self.headers = request.method, request.headers
         if batch is None:
             _reject_unsupported_headers(request)
         self.request_id = parse_request_id(request)
@@ -109,7 +109,7 @@ def step_timeout_s(deadline_s: float) -> float:
 def _reject_unsupported_headers(request: Request) -> None:
     """Raise `RequestError` for a header that asks for a guarantee which the request would not get."""
     for name in request.headers:
-        if not name.startswith(("quorate-", "if-")) or name in _OWN_HEADERS:
+        if name in _OWN_HEADERS or not name.startswith(("quorate-", "if-")):
             continue
         if name.startswith("quorate-"):
             raise RequestError("invalid", f"{name[:80]}: unknown header; the API has {', '.join(_OWN_HEADERS)}")

@@ -232,9 +232,6 @@ class HttpListener:
         """The static pages. Their paths cannot clash with a class, because no class name begins with a dash."""
         self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in ConsistencyLevel}
         self._last_options: CallOptions | None = None
-        """The options of the previous POST, reused because the next usually has the same headers (see
-        `SimpleRequestParser`). Only parsing is skipped: a check can also depend on the path or on a reloaded file.
-        """
 
     async def start(self) -> None:
         """Bind the address without accepting connections yet. Raises `OSError` if that fails."""
@@ -306,14 +303,12 @@ class HttpListener:
         try:
             if batch is not None:
                 route = self._post if request.method == "POST" else self._get_objects
-                return self._reject_if_leaderless(request) or route(request, CallOptions(request, batch), found)
+                return self._reject_if_leaderless(request) or route(request, self._parse_options(request, batch), found)
             if request.principal.is_observer:
                 raise RequestError("unauthorized", OBSERVER_DENIED_MESSAGE)
             if request.method == "POST" and not request.path.startswith(TASKS_PATH):
                 self._check_headers(request)
-                options = self._last_options
-                if options is None or request.headers is not options.headers:
-                    options = self._last_options = CallOptions(request)
+                options = self._parse_options(request)
                 if request.path == BATCH_PATH:
                     handler = partial(self._handle_request, batch=options)
                     return self._batches.handle(
@@ -344,6 +339,16 @@ class HttpListener:
             return problem_response(error.problem)
         except BadRequestError as error:
             return problem_response(Problem("invalid", "BadRequest", str(error)))
+
+    def _parse_options(self, request: Request, batch: CallOptions | None = None) -> CallOptions:
+        """Return a request's options. Consecutive requests often share their headers (see `SimpleRequestParser`).
+
+        Only parsing is skipped for those. `_check_headers` also depends on the path and on files that are reloaded.
+        """
+        options = self._last_options
+        if options is None or request.headers is not options.headers or request.method != options.method:
+            options = self._last_options = CallOptions(request, batch)
+        return options
 
     async def _handle_with_other_catalogue(self, request: Request, name: str) -> AnyResponse:
         found = await self._executor.find_catalogue(name)
@@ -515,7 +520,7 @@ class HttpListener:
             return self._describe_nodes()
         if request.path == "/-/shards":
             return self._describe_shards()
-        return self._get_objects(request, CallOptions(request), found)
+        return self._get_objects(request, self._parse_options(request), found)
 
     def _get_objects(self, request: Request, options: CallOptions, found: Catalogue | None) -> HandlerResult:
         parts = _split_path(request.path)
@@ -796,7 +801,9 @@ def _to_response(result: RequestResult, contexts: tuple[SlotContext, ...] = ()) 
     """Return the response for a result. `contexts` is the eventual part of the request's token, which is passed on."""
     if result.problem is not None:
         return problem_response(result.problem, ClientToken(result.token, () if result.token == NO_TOKEN else contexts))
-    headers = _response_headers(result.token, result.level, result.age_ms, result.revision, result.class_version)
+    headers = _response_headers(result.token, result.level, result.age_ms, result.class_version)
+    if result.revision:
+        headers += (("etag", f'"{result.revision}"'),)
     if contexts:
         headers = (("quorate-token", headers[0][1] + format_contexts(contexts)), *headers[1:])
     return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
@@ -804,13 +811,12 @@ def _to_response(result: RequestResult, contexts: tuple[SlotContext, ...] = ()) 
 
 @lru_cache(maxsize=64)
 def _response_headers(
-    token: SessionToken, level: ConsistencyLevel, age_ms: int | None, revision: int, class_version: int
+    token: SessionToken, level: ConsistencyLevel, age_ms: int | None, class_version: int
 ) -> tuple[tuple[str, str], ...]:
-    """Return the response headers. They are cached, because calls that were committed together share them."""
+    """Return the headers that calls share if they were committed together, and reads if they were served together."""
     age = "" if age_ms is None else f"; age={age_ms / 1000:g}"
     return (
         ("quorate-token", str(token)),
         ("quorate-consistency", f"{level.value}{age}"),
-        *((("etag", f'"{revision}"'),) if revision else ()),
         *((("quorate-class-version", str(class_version)),) if class_version else ()),
     )

@@ -6,6 +6,8 @@ import asyncio
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
@@ -328,3 +330,12 @@ def test_unreachable_server_and_invalid_url_raise_errors(server: quorate.Server)
 def _now_ms() -> int:
 
     return time.time_ns() // 1_000_000
+
+
+def test_write_is_validated_after_a_read_with_identical_headers(server: quorate.Server) -> None:
+    headers = {"content-type": "application/json", "content-length": "0", "if-match": '"1"'}
+    with closing(HTTPConnection(server.objects.removeprefix("http://"), timeout=scaled(10))) as connection:
+        connection.request("GET", "/jar/conditional", headers=headers)
+        assert b"cookies" in connection.getresponse().read()
+        connection.request("POST", "/jar/conditional/smash", headers=headers)
+        assert b"conditional writes are not supported" in connection.getresponse().read()
