@@ -54,7 +54,7 @@ _PARTIAL_SUFFIX: Final = ".partial"
 _RESERVE_NAME: Final = "reserve"
 
 WRITE_BACK_BYTES: Final = 1 << 20
-_READ_CHUNK_BYTES: Final = 1 << 20
+_VERIFY_STEP_BYTES: Final = 1 << 20
 
 
 class CorruptSnapshotError(Exception):
@@ -389,7 +389,7 @@ class SnapshotReceiver:
             bytes_since_yield = 0
             for slice_ in read_slices(self._file, self._info, self._partial_path):
                 bytes_since_yield += len(slice_)
-                if bytes_since_yield >= _READ_CHUNK_BYTES:
+                if bytes_since_yield >= _VERIFY_STEP_BYTES:
                     bytes_since_yield = 0
                     await asyncio.sleep(0)
             await self._file.sync_async()
@@ -428,27 +428,19 @@ class ReadableFile(Protocol):
     def read_at(self, offset: int, size: int) -> bytes: ...
 
 
-class _BufferedReader:
-    """Reads a snapshot file sequentially through a large buffer."""
+class _SequentialReader:
+    """Reads a snapshot file from its start. It has no buffer, which would copy each slice two more times."""
 
     def __init__(self, file: ReadableFile, path: str) -> None:
         self._file = file
         self._path = path
-        self._buffer = b""
-        self._buffer_offset = 0
         self.offset = 0
         """The file offset of the next byte that `read_exactly` returns."""
 
     def read_exactly(self, size: int) -> bytes:
-        if len(self._buffer) - self._buffer_offset < size:
-            unread = self._buffer[self._buffer_offset :]
-            new_data = self._file.read_at(self.offset + len(unread), max(size, _READ_CHUNK_BYTES) - len(unread))
-            self._buffer = unread + new_data
-            self._buffer_offset = 0
-            if len(self._buffer) < size:
-                raise CorruptSnapshotError(self._path, self.offset + len(self._buffer), "the file is truncated")
-        data = self._buffer[self._buffer_offset : self._buffer_offset + size]
-        self._buffer_offset += size
+        data = self._file.read_at(self.offset, size)
+        if len(data) < size:
+            raise CorruptSnapshotError(self._path, self.offset + len(data), "the file is truncated")
         self.offset += size
         return data
 
@@ -463,7 +455,7 @@ def read_slices(file: ReadableFile, info: SnapshotInfo, path: str) -> Iterator[b
             yielded.
         UnknownFormatError: This release cannot read the file.
     """
-    reader = _BufferedReader(file, path)
+    reader = _SequentialReader(file, path)
     header = reader.read_exactly(_HEADER.size)
     magic, version, group, index, term, service = _HEADER.unpack(header)
     crc = crc32c(header)
