@@ -36,6 +36,11 @@ PACED_LOG_FRACTION = 1 / 8
 At full speed, its syncs and its CPU time halved the throughput of a sequential writer.
 """
 MIN_PACED_BYTES_PER_S = 8 << 20
+MAX_CATCH_UP_BYTES = 16 << 20
+"""A snapshot that could not keep its pace during a burst of writes makes up for at most this much afterwards.
+
+Catching up completely would not shrink the log, and left a sequential writer a third of its throughput for seconds.
+"""
 PACING_DELAY_S = 0.02
 RETRY_DELAY_MS = 30_000
 EARLY_RETRY_DELAY_MS = 1_000
@@ -74,7 +79,9 @@ class _Pacer:
         self._is_urgent = is_urgent
         self._expected_bytes = max(1, group.snapshot_bytes + pinned.log_bytes)
         self._start_ms = now_ms()
-        self._start_wal_bytes = wal.size_bytes()
+        self._start_wal_bytes = wal.written_bytes
+        self._waived_bytes = 0.0
+        """How far the snapshot has fallen behind its pace, beyond `MAX_CATCH_UP_BYTES`."""
         self._seen_index = group.applied_index
         self.paused_ms = 0
 
@@ -106,11 +113,13 @@ class _Pacer:
         previous_index, self._seen_index = self._seen_index, self._group.applied_index
         written_bytes, growth_bytes = self._writer.written_bytes(), self._log_growth_bytes()
         # The WAL also grows by the writes of other groups, whose snapshots wait for this one.
-        wal_growth_bytes = self._wal.size_bytes() - self._start_wal_bytes - self._wal.segment_bytes
+        wal_growth_bytes = self._wal.written_bytes - self._start_wal_bytes
+        lag_bytes = max(growth_bytes, wal_growth_bytes) / PACED_LOG_FRACTION - written_bytes
+        self._waived_bytes = max(self._waived_bytes, lag_bytes - MAX_CATCH_UP_BYTES)
         return (
             self._seen_index > previous_index
             and written_bytes > MIN_PACED_BYTES_PER_S * (1 + (self._now_ms() - self._start_ms) / 1000)
-            and max(growth_bytes, wal_growth_bytes) < PACED_LOG_FRACTION * written_bytes
+            and lag_bytes < self._waived_bytes
             and growth_bytes < self._allowed_growth_bytes() / 2
             and not self._is_urgent()
         )

@@ -54,6 +54,9 @@ class SyncPolicy:
                 self._is_threaded = True
                 self._syncs_until_probe = self._probe_interval
         else:
+            if self._estimate_ms < FAST_SYNC_MS:
+                # The probes may have backed off during a burst of large writes that has now ended.
+                self._syncs_until_probe = min(self._syncs_until_probe, _INITIAL_PROBE_INTERVAL)
             self._syncs_until_probe -= 1
             self._is_probing = self._syncs_until_probe <= 0 and duration_ms < 4 * SLOW_SYNC_MS
 

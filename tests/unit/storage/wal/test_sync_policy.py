@@ -66,3 +66,9 @@ def test_recovered_disk_switches_back_to_inline_sync() -> None:
     used_thread = simulate_syncs(policy, 1000, 0.2)
     assert not used_thread[-1]
     assert sum(used_thread) < 100
+
+
+def test_fast_syncs_in_the_thread_end_the_backoff_of_the_probes() -> None:
+    policy = SyncPolicy()
+    simulate_syncs(policy, 2500, 10.0)
+    assert sum(simulate_syncs(policy, 1000, 0.2, thread_overhead_ms=0.3)) < 100
