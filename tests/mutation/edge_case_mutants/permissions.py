@@ -126,7 +126,7 @@ MUTANTS: Final = (
     Mutant(
         "consul_service_reveals_denied_node",
         "A read needs its permission: a service's instances are listed on all nodes",
-        (Change(_CONSUL_LISTING, ' and can_read("node", service.node)', ""),),
+        (Change(_CONSUL_LISTING, 'self.acl.can_read("node", service.node)', "True"),),
         check=f"{_CONSUL_TESTS}::test_catalog_row_needs_both_its_node_and_its_service",
     ),
     Mutant(

@@ -138,10 +138,12 @@ def test_index_grows_whenever_a_result_changes_and_no_rows_are_left_behind(edit_
         reply = cluster.put(f"/v1/catalog/{verb}", body)
         assert reply.status == 200 or "Missing service registration" in reply.text
         for target, old in replies.items():
-            # An unknown parameter has no effect, except that it bypasses the cache.
+            # An unknown parameter has no effect, except that it bypasses the cache of responses.
             replies[target] = new = cluster.get(f"{target}{'&' if '?' in target else '?'}unique={number}")
             assert cluster.get(target) == new
             assert new.index > old.index or (new.index, new.json) == (old.index, old.json), (target, body)
+        # A filter bypasses the cache of instances.
+        assert cluster.get("/v1/health/service/s?filter=Service.Port==0") == replies["/v1/health/service/s"]
     for node in "nm":
         cluster.put("/v1/catalog/deregister", {"Node": node})
     assert set(cluster.store(0).keys(b"c", 1000)) == keys | {rows.DELETION_INDEX_KEY}

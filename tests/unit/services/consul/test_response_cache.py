@@ -5,10 +5,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+from unittest.mock import Mock
+
 import pytest
 
 from quorate.common.runtime.memory import CACHE
 from quorate.services.consul.api.discovery.listing import MAX_INLINE_ITEMS
+from quorate.services.consul.store import catalog_rows
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
 from tests.support.consul_cluster import Cluster
 
@@ -27,7 +31,7 @@ def test_repeated_query_does_not_scan_the_catalog(count: int, monkeypatch: pytes
     for number in range(count):
         register(cluster, f"n{number}")
     first = cluster.get(HEALTH)
-    monkeypatch.delattr("quorate.services.consul.store.catalog_rows.scan_services")
+    monkeypatch.delattr("quorate.services.consul.api.discovery.listing.find")
     assert len(first.json) == count and cluster.get(f"{HEALTH}?index=1") == first
 
 
@@ -76,3 +80,44 @@ def test_each_permitted_token_has_one_entry() -> None:
     for headers in (ROOT, {"x-consul-token": token["SecretID"]}):
         cluster.get(HEALTH, headers=headers)
     assert round(budget.used_bytes / entry_bytes) == 2
+
+
+@pytest.mark.parametrize(
+    ("verb", "change", "encoded_ids"),
+    [
+        ("register", {"Service": {"Service": "web", "ID": "a", "Port": 1}}, "a"),
+        ("register", {"Check": {"Name": "own", "ServiceID": "A"}}, "a"),
+        ("register", {"Check": {"Name": "own", "ServiceID": "b"}}, "ab"),
+        ("register", {"Check": {"Name": "shared"}}, "ab"),
+        ("register", {"Check": {"Name": "shared", "ServiceID": "a"}}, "ab"),
+        ("register", {"Address": "moved"}, "ab"),
+        ("deregister", {"CheckID": "own"}, "a"),
+        ("deregister", {"CheckID": "shared"}, "ab"),
+        ("deregister", {"ServiceID": "a"}, ""),
+    ],
+)
+def test_only_changed_instances_are_encoded_again(
+    verb: str, change: dict[str, Any], encoded_ids: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, node = Cluster(node_count=1), {"Node": "N", "Address": "a"}
+    register(cluster, "other")
+    checks = [{"Name": "own", "ServiceID": "a", "Status": "passing"}, {"Name": "shared", "Status": "passing"}]
+    for name in "ab":
+        cluster.put("/v1/catalog/register", node | {"Service": {"Service": "web", "ID": name}, "Checks": checks})
+    before = cluster.get(HEALTH)
+    monkeypatch.setattr(catalog_rows, "scan_health", scan := Mock(wraps=catalog_rows.scan_health))
+    cluster.put(f"/v1/catalog/{verb}", node | change)
+    assert cluster.get(HEALTH).body != before.body
+    assert "".join(call.args[1].id for call in scan.call_args_list) == encoded_ids
+    for target in (f"{HEALTH}?passing=0", f"{HEALTH}?passing"):
+        assert cluster.get(target) == cluster.get(f"{target}&filter=Service.Port!=9")  # A filter needs the rows.
+
+
+def test_instances_stay_within_the_budget() -> None:
+    cluster = Cluster(node_count=1)
+    budget = cluster.frontend(0).backend.config.memory.for_use(CACHE)
+    budget.limit_bytes = 3_000
+    for number in range(10):
+        register(cluster, f"n{number}")
+        assert len(cluster.get(HEALTH).json) == number + 1
+        assert 0 < budget.used_bytes <= budget.limit_bytes

@@ -104,13 +104,18 @@ class View:
 
     def scan(self, prefix: bytes) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield the key, index and data of each row under `prefix`, which starts with one of the view's prefixes."""
-        end, changed = prefix_end(prefix), self._changed_keys
-        keys = self._table.frozen_keys(prefix, end)
-        if count := changed.count(prefix, end):
-            keys = (key for key, _ in groupby(merge(keys, changed.snapshot_range(prefix, end, count))))
-        for key in keys:
+        for key in self.frozen_keys(prefix, prefix_end(prefix)):
             if (row := self.get(key)) is not None:
                 yield key, row[0], row[1]
+
+    def frozen_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
+        """Return the keys in [start, end), a range under one of the view's prefixes."""
+        keys, preimages = self._table.frozen_keys(start, end), self._preimages
+        if not preimages:
+            return keys
+        if count := self._changed_keys.count(start, end):
+            keys = (key for key, _ in groupby(merge(keys, self._changed_keys.snapshot_range(start, end, count))))
+        return (key for key in keys if key not in preimages or preimages[key] is not None)
 
 
 class Scan(msgspec.Struct, frozen=True):

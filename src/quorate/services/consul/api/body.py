@@ -75,12 +75,18 @@ def decode_body(body: bytes, body_type: type[T], error_prefix: str = "Request de
         raise ConsulError(400, f"{error_prefix}{error}") from None
 
 
+def count_bytes(body: bytes, characters: bytes) -> int:
+    """Count the occurrences of some characters. A result above `MAX_ITEMS` is only a lower bound."""
+    # `replace` searches with memchr. For long values, that is more than ten times faster than `count`.
+    return sum(len(body) - len(body.replace(bytes([each]), b"", MAX_ITEMS + 1)) for each in characters)
+
+
 def _has_too_many_items(body: bytes) -> bool:
     """Count the commas and opening brackets outside of strings. An item has at most two strings."""
-    if sum(map(body.count, b",[{")) <= MAX_ITEMS:
+    if count_bytes(body, b",[{") <= MAX_ITEMS:
         return False
     parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 4 * MAX_ITEMS)
-    return len(parts) > 4 * MAX_ITEMS or sum(map(b"".join(parts[::2]).count, b",[{")) > MAX_ITEMS
+    return len(parts) > 4 * MAX_ITEMS or count_bytes(b"".join(parts[::2]), b",[{") > MAX_ITEMS
 
 
 def _convert(value: Any, value_type: Any) -> Any:
@@ -106,23 +112,30 @@ def _split_type(value_type: Any) -> tuple[Any, tuple[Any, ...]]:
 
 def _convert_members(members: tuple[tuple[str, Any], ...], body_type: Any) -> dict[str, Any]:
     fields = _fields_of(body_type)
-    values: dict[str, list[Any]] = {}
+    result: dict[str, Any] = {}
+    repeated: dict[str, list[Any]] = {}
     for name, value in members:
         folded = name.lower()
-        if folded in _SNAKE_CASE_NAMES or body_type.ignores_unknown_fields:
+        if "_" in folded and (folded in _SNAKE_CASE_NAMES or body_type.ignores_unknown_fields):
             folded = folded.replace("_", "")
         field = fields.get(folded)
-        if field is None and not body_type.ignores_unknown_fields:
-            raise ValueError(f'json: unknown field "{name[:100]}"')
-        if field is _Use.UNSUPPORTED and not _is_empty(value):
-            raise ValueError(f'Quorate does not support the field "{name}"; leave it out or empty')
-        if isinstance(field, FieldInfo) and value is not None:
-            values.setdefault(folded, []).append(value)
-    return {
-        field.name: _convert(given[0] if len(given) == 1 else _merge(folded, given), field.type)
-        for folded, given in values.items()
-        if isinstance(field := fields[folded], FieldInfo)
-    }
+        if field is None:
+            if not body_type.ignores_unknown_fields:
+                raise ValueError(f'json: unknown field "{name[:100]}"')
+        elif not isinstance(field, FieldInfo):
+            if field is _Use.UNSUPPORTED and not _is_empty(value):
+                raise ValueError(f'Quorate does not support the field "{name}"; leave it out or empty')
+        elif value is not None:
+            if field.name in result:
+                repeated.setdefault(field.name, [result[field.name]]).append(value)
+            result[field.name] = value
+    for name, value in result.items():
+        if name in repeated or isinstance(value, _CONTAINERS):
+            folded = name.replace("_", "")
+            field = fields[folded]
+            assert isinstance(field, FieldInfo)
+            result[name] = _convert(_merge(folded, repeated[name]) if name in repeated else value, field.type)
+    return result
 
 
 def _merge(name: str, values: list[Any]) -> Any:

@@ -78,7 +78,10 @@ class BodyWriter:
 
     def add(self, item: Any, name: str | None = None) -> int:
         """Append an item to a list or, with a name, to a map. Return the size of its encoding."""
-        data = msgspec.json.encode(item)
+        return self.add_encoded(msgspec.json.encode(item), name)
+
+    def add_encoded(self, data: bytes, name: str | None = None) -> int:
+        """Like `add`, for an item that already is JSON."""
         if self._is_pretty:
             data = msgspec.json.format(data, indent=4) + b"\n"
         if name is not None:

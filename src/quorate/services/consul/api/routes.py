@@ -18,7 +18,7 @@ from quorate.services.consul.acl.access_control import TokenResolver
 from quorate.services.consul.agent import protocol
 from quorate.services.consul.api import acl, events, kv, operator, process, sessions, snapshot, txn
 from quorate.services.consul.api.blocking import BlockingQueries
-from quorate.services.consul.api.body import MAX_ITEMS
+from quorate.services.consul.api.body import MAX_ITEMS, count_bytes
 from quorate.services.consul.api.discovery import agent, catalog, client_agents, health, members
 from quorate.services.consul.api.request import SMALL_INPUT_BYTES, TEXT, Request, Route
 from quorate.services.consul.backend import Backend
@@ -105,7 +105,7 @@ def _parsing_work(http: messages.Request) -> int:
     """Estimate a handler's work of decoding the body in the units of `Steps`, or return 0 if it is small."""
     if not _has_large_json(http) or http.path == snapshot.PATH:
         return 0
-    return 3 * min(sum(map(http.body.count, b",{")), MAX_ITEMS) + len(http.body) // 256
+    return 3 * min(count_bytes(http.body, b",{"), MAX_ITEMS) + len(http.body) // 256
 
 
 class Router:

@@ -594,15 +594,23 @@ def _on_check_changed(state: State, check: Check) -> Steps[None]:
     _touch(state, rows.CHECKS_INDEX_KEY, rows.node_checks_index_key(check.node))
     if check.service_id:
         _touch(state, rows.health_index_key(check.service_name))
+        _touch_instance(state, rows.instance_key(check.service_name, check.node, check.service_id))
     yield 4 * ROW_WORK
 
 
 def _touch_services(state: State, node: str, *index_keys: Callable[[str], bytes]) -> Steps[None]:
     """Record a change that concerns every service on a node."""
     for _, _, data in state.scan(rows.make_key(rows.SERVICE_PREFIX, node)):
-        name = rows.decode_service(data).name
-        _touch(state, *[index_key(name) for index_key in index_keys])
-        yield 2 * ROW_WORK
+        service = rows.decode_service(data)
+        _touch(state, *[index_key(service.name) for index_key in index_keys])
+        _touch_instance(state, rows.instance_key(service.name, node, service.id))
+        yield 3 * ROW_WORK
+
+
+def _touch_instance(state: State, key: bytes) -> None:
+    """Record a change to an instance's node or checks. See `catalog_rows.instance_key`."""
+    if (link := state.get(key)) is not None and link[0] != state.next_index:
+        state.put(key, link[1])
 
 
 def _touch(state: State, *index_keys: bytes) -> None:

@@ -249,9 +249,17 @@ def agent_removal_key(node: str) -> bytes:
     return b"cia%d" % (zlib.crc32(node_key(node)) % AGENT_REMOVAL_ROWS)
 
 
+def instance_key(name: str, node: str, service_id: str) -> bytes:
+    """Return the key of an instance's link by name.
+
+    Its index is that of the last change to the instance, its node, or a check of either.
+    """
+    return make_key(SERVICES_BY_NAME, name, node, service_id)
+
+
 def service_links(service: Service) -> list[bytes]:
     """Return the keys under which the secondary indexes refer to an instance."""
-    links = [make_key(SERVICES_BY_NAME, service.name, service.node, service.id)]
+    links = [instance_key(service.name, service.node, service.id)]
     if service.is_managed:
         links.append(make_key(MANAGED_SERVICES_BY_ID, service.id, service.node))
     return links
@@ -334,10 +342,29 @@ def scan_checks(source: RowSource, node: str, service_id: str) -> Iterator[Check
         yield decode_check(data_of(source, key))
 
 
+def scan_health(source: RowSource, service: Service) -> Iterator[bytes]:
+    """Yield the encoded row of an instance's node, then the node's checks, and then the instance's own checks.
+
+    The source must not change meanwhile. This is the inner loop of a health query, so it does not read the links:
+    the key of a link ends with the same ID as the key of its check.
+    """
+    node = fold_case(service.node).encode() + b"\0"
+    yield data_of(source, NODE_PREFIX + node)
+    links = CHECKS_BY_SERVICE + node
+    for prefix in (links + b"\0", links + fold_case(service.id).encode() + b"\0"):
+        for link in source.frozen_keys(prefix, prefix + b"\xff"):
+            yield data_of(source, CHECK_PREFIX + node + link.removeprefix(prefix))
+
+
 def scan_services(source: RowSource, name: str, *node: str) -> Iterator[Service]:
-    """Yield the instances of a service, ordered by node and ID. If a node is given, yield only those on it."""
-    for _, _, key in source.scan(make_key(SERVICES_BY_NAME, name, *node)):
-        yield decode_service(data_of(source, key))
+    """Yield the instances of a service, ordered by node and ID. If a node is given, yield only those on it.
+
+    As in `scan_health`, the source must not change meanwhile.
+    """
+    links = make_key(SERVICES_BY_NAME, name)
+    prefix = make_key(links, *node) if node else links
+    for link in source.frozen_keys(prefix, prefix + b"\xff"):
+        yield decode_service(data_of(source, SERVICE_PREFIX + link.removeprefix(links)))
 
 
 def managed_services_with_id(table: Table, service_id: str) -> list[Service]:

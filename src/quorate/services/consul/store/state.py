@@ -14,7 +14,7 @@ is a generator (`Steps`) that yields about `ROW_WORK` for each of them. The stor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 import msgspec
@@ -58,11 +58,16 @@ def prefix_end(prefix: bytes) -> bytes | None:
 class RowSource(Protocol):
     """The methods that read rows, which the `State` shares with a view of its past."""
 
+    @property
+    def min_index(self) -> int: ...
+
     def get(self, key: bytes) -> Row | None: ...
 
     def index_of(self, key: bytes) -> int: ...
 
     def scan(self, prefix: bytes) -> Iterator[tuple[bytes, int, bytes]]: ...
+
+    def frozen_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]: ...
 
 
 class State:
@@ -101,6 +106,10 @@ class State:
     def keys(self, prefix: bytes, limit: int) -> list[bytes]:
         """Return the first `limit` keys that start with `prefix`, in order."""
         return self.table.keys(prefix, prefix_end(prefix), limit)
+
+    def frozen_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
+        """Return the keys in [start, end), as an iterable that later changes do not affect."""
+        return self.table.frozen_keys(start, end)
 
     def count(self, prefix: bytes) -> int:
         return self.table.count(prefix, prefix_end(prefix))

@@ -159,12 +159,13 @@ def _read(rows: RowSource, operation: AnyOperation, outcome: Outcome) -> Steps[s
 def _add_result(state: RowSource, operation: Operation, outcome: Outcome) -> str | None:
     """Add the operation's key to the results if it exists. Only the verbs that get a key return its value."""
     key = operation.key
-    entry = kv_rows.get_entry(state, key)
-    if entry is None:
+    row = state.get(kv_rows.row_key(key))
+    if row is None:
         return outcome.add(key, kv_rows.Entry(b"", 0, 0), 0) if operation.verb == "get-or-empty" else None
+    entry = kv_rows.decode_entry(row[1])
     if operation.verb not in ("get", "get-or-empty"):
         entry = msgspec.structs.replace(entry, value=b"")
-    return outcome.add(key, entry, kv_rows.modify_index(state, key))
+    return outcome.add(key, entry, row[0])
 
 
 def _get_tree(state: RowSource, prefix: str, outcome: Outcome) -> Steps[str | None]:

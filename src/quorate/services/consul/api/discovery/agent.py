@@ -365,7 +365,7 @@ def _write_health(request: Request, listing: Listing, service: Service) -> Steps
     yield len(checks) // 8
     if not _wants_text(request):
         item = {"AggregatedStatus": status, "Service": agent_service_json(service, request.backend.settings.datacenter)}
-        yield from listing.write_item(item | {"Checks": map(agent_health_check_json, checks)})
+        yield from listing.write_with_checks(item | {"Checks": map(agent_health_check_json, checks)})
         if listing.body.size_bytes > MAX_HEALTH_BYTES:
             raise ConsulError(500, f"the response exceeds {MAX_HEALTH_BYTES} bytes; use ?format=text or /v1/health")
     return status

@@ -31,6 +31,7 @@ from quorate.services.consul.api.discovery.listing import (
 )
 from quorate.services.consul.api.discovery.permissions import authorize_check, authorize_registration
 from quorate.services.consul.api.request import Request, Route
+from quorate.services.consul.authorizer import ALLOW_ALL
 from quorate.services.consul.errors import ConsulError, PermissionDeniedError
 from quorate.services.consul.store import catalog
 from quorate.services.consul.store import catalog_rows as rows
@@ -102,7 +103,7 @@ class DeregisterBody(Body):
     check_id: CheckName = ""
 
 
-async def register(request: Request) -> Response:
+def register(request: Request) -> HandlerResult:
     body = request.decode(RegisterBody)
     _validate_target(request, body)
     if not body.address and not body.skip_node_update:
@@ -116,14 +117,19 @@ async def register(request: Request) -> Response:
         body.skip_node_update,
     )
     request.audit_details = {"node": body.node, "service_id": command.service.id if command.service else ""}
-    await request.backend.sync()
-    old = rows.get_node(request.backend.store.table, body.node)
-    is_same = old is not None and msgspec.structs.replace(old, create_index=0, modify_index=0) == command.node
-    if old is None or not (is_same or body.skip_node_update):
-        request.authorizer.require("node", body.node if old is None else old.name, "write")
-    for former in rows.nodes_with_id(request.backend.store, body.id):
+    return request.write(command) if request.authorizer is ALLOW_ALL else _authorize_and_register(request, command)
+
+
+async def _authorize_and_register(request: Request, command: catalog.Register) -> Response:
+    """The permissions depend on the rows that the command replaces. The router has waited for a read index."""
+    new = command.node
+    old = rows.get_node(request.backend.store.table, new.name)
+    is_same = old is not None and msgspec.structs.replace(old, create_index=0, modify_index=0) == new
+    if old is None or not (is_same or command.skip_node_update):
+        request.authorizer.require("node", new.name if old is None else old.name, "write")
+    for former in rows.nodes_with_id(request.backend.store, new.id):
         # A rename deletes this node. An agent is never renamed, so its copy of an ID must not block the owner.
-        if former != old and not (former.is_agent and rows.has_id(old, body.id)):
+        if former != old and not (former.is_agent and rows.has_id(old, new.id)):
             request.authorizer.require("node", former.name, "write")
     await authorize_registration(request, command.service, command.checks)
     await request.submit(command)
@@ -211,8 +217,8 @@ def service(request: Request) -> HandlerResult:
     name, datacenter = require_tail(request, "service name"), request.backend.settings.datacenter
 
     def items(listing: Listing) -> Iterator[Json | None]:
-        for each in listing.visible_services(name):
-            yield None if each is None else catalog_service_json(listing.node(each.node), each, datacenter)
+        for each in rows.scan_services(listing.source, name):
+            yield catalog_service_json(listing.node(each.node), each, datacenter) if listing.is_visible(each) else None
 
     return read_instances(request, rows.service_index_key(name), name, items)
 

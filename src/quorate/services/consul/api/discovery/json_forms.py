@@ -5,12 +5,14 @@ Consul has several forms of one instance, which differ in their field names and 
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from quorate.services.consul.durations import format_duration
 from quorate.services.consul.store.catalog_rows import Check, CheckDefinition, Node, Service
 
 Json: TypeAlias = dict[str, Any]
+
+_NO_DEFINITION: Final = CheckDefinition()
 
 
 def node_json(node: Node, datacenter: str) -> Json:
@@ -28,15 +30,15 @@ def node_json(node: Node, datacenter: str) -> Json:
 
 def agent_service_json(service: Service, datacenter: str) -> Json:
     """Return an instance as the /v1/agent endpoints show it."""
-    return _common_service_json(service) | {"Datacenter": datacenter}
+    return _common_service_json(service, service.meta or {}) | {"Datacenter": datacenter}
 
 
-def _common_service_json(service: Service) -> Json:
+def _common_service_json(service: Service, meta: dict[str, str] | None) -> Json:
     result: Json = {
         "ID": service.id,
         "Service": service.name,
-        "Tags": list(service.tags),
-        "Meta": service.meta or {},
+        "Tags": service.tags,
+        "Meta": meta,
         "Port": service.port,
         "Address": service.address,
         "Weights": _weights_json(service),
@@ -49,14 +51,13 @@ def _common_service_json(service: Service) -> Json:
 
 def service_json(service: Service) -> Json:
     """Return an instance as it appears next to its node, in /v1/health/service and /v1/catalog/node."""
-    return _common_service_json(service) | {
-        "Meta": service.meta,
-        "Proxy": _proxy_json(),
-        "Connect": {},
-        "PeerName": "",
-        "CreateIndex": service.create_index,
-        "ModifyIndex": service.modify_index,
-    }
+    result = _common_service_json(service, service.meta)
+    result["Proxy"] = _proxy_json()
+    result["Connect"] = {}
+    result["PeerName"] = ""
+    result["CreateIndex"] = service.create_index
+    result["ModifyIndex"] = service.modify_index
+    return result
 
 
 def catalog_service_json(node: Node, service: Service, datacenter: str) -> Json:
@@ -141,6 +142,8 @@ def _tagged_addresses_json(addresses: dict[str, tuple[str, int]]) -> Json:
 
 
 def _definition_json(definition: CheckDefinition) -> Json:
+    if definition == _NO_DEFINITION:
+        return {}
     durations_ns = {
         "Interval": definition.interval_ns,
         "Timeout": definition.timeout_ns,

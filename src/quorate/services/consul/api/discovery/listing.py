@@ -25,7 +25,7 @@ MAX_INLINE_ITEMS: Final = 50
 """A list with more items is built in steps. So is a filtered one, because one item may then take milliseconds."""
 ROW_WORK: Final = 4
 """The work of decoding a small row, or of converting it to JSON, in the units of `Steps`."""
-_ENCODED_BYTES_PER_WORK: Final = 128
+ENCODED_BYTES_PER_WORK: Final = 128
 
 Items: TypeAlias = Iterable[Json | int | None]
 
@@ -110,9 +110,11 @@ class Listing:
         self.source: Final = source
         self.body: Final = body
         self.acl: Final = ResultFilter(request.authorizer)
-        self._request = request
         self._matches = matches
         self._node_meta = dict(pair.partition(":")[::2] for pair in request.values("node-meta"))
+        self._tags = set(map(rows.fold_case, request.values("tag")))
+        self._readable_name: str | None = None
+        """The last service name that the ACLs allowed. Instances may spell it in different letter cases."""
         self._node: Node | None = None
         self._node_checks: list[Check] | None = None
         """These two cache the last node, because consecutive items usually share it."""
@@ -130,13 +132,17 @@ class Listing:
         """Return whether a node matches all `node-meta=key:value` parameters."""
         return not self._node_meta or self._node_meta.items() <= (self.node(name).meta or {}).items()
 
-    def visible_services(self, name: str) -> Iterator[Service | None]:
-        """Yield a service's instances, and None for each that the ACLs, `tag` or `node-meta` exclude."""
-        tags, can_read = set(map(rows.fold_case, self._request.values("tag"))), self.acl.can_read
-        for service in rows.scan_services(self.source, name):
-            is_allowed = can_read("service", service.name) and can_read("node", service.node)
-            is_listed = is_allowed and self.has_node_meta(service.node) and rows.has_tags(service, tags)
-            yield service if is_listed else None
+    def is_visible(self, service: Service) -> bool:
+        """Return whether the ACLs, `tag` and `node-meta` admit an instance. Only its name, node and tags matter."""
+        if service.name != self._readable_name:
+            if not self.acl.can_read("service", service.name):
+                return False
+            self._readable_name = service.name
+        return (
+            self.acl.can_read("node", service.node)
+            and (not self._node_meta or self.has_node_meta(service.node))
+            and (not self._tags or rows.has_tags(service, self._tags))
+        )
 
     def can_read_check(self, check: Check) -> bool:
         can_read = self.acl.can_read
@@ -165,22 +171,22 @@ class Listing:
         """Write the selected items as a list or, if a field is given as `key`, as a map."""
         self.body.begin(b"{" if key else b"[")
         for item in items:
-            if isinstance(item, dict) and self.is_selected(item):
-                yield from self.write_item(item, item[key] if key else None)
-            yield ROW_WORK
+            if not isinstance(item, dict):
+                yield item or ROW_WORK
+            elif self.is_selected(item):
+                yield ROW_WORK + self.body.add(item, item[key] if key else None) // ENCODED_BYTES_PER_WORK
+            else:
+                yield ROW_WORK
         self.body.end(b"}" if key else b"]")
 
-    def write_item(self, item: Json, name: str | None = None) -> Steps[None]:
-        """Write an item. Its `Checks` are written one by one, because their number is not limited."""
-        body, checks = self.body, item.pop("Checks", None)
-        if checks is None:
-            yield body.add(item, name) // _ENCODED_BYTES_PER_WORK
-            return
+    def write_with_checks(self, item: Json) -> Steps[None]:
+        """Write an item of a list. Its `Checks` are written one by one, because their number is not limited."""
+        body, checks = self.body, item.pop("Checks")
         fields = msgspec.json.encode(item)
         body.begin(fields[:-1] + b',"Checks":[')
-        yield len(fields) // _ENCODED_BYTES_PER_WORK
+        yield len(fields) // ENCODED_BYTES_PER_WORK
         for check in checks:
-            yield 1 + body.add(check) // _ENCODED_BYTES_PER_WORK
+            yield 1 + body.add(check) // ENCODED_BYTES_PER_WORK
         body.end(b"]}")
 
     def respond(self, items: Items, key: str = "") -> Steps[Any]:

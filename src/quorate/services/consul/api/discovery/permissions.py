@@ -1,7 +1,7 @@
 """The permissions that a change to a service instance or a check requires.
 
-They depend on the rows that the change replaces. As in Consul, those are read before the command is proposed, so call
-`Backend.sync` first.
+They depend on the rows that the change replaces. As in Consul, those are read before the command is proposed, so a read
+index must come first.
 """
 
 from __future__ import annotations
