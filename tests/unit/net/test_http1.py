@@ -413,7 +413,9 @@ HOST = b"HTTP/1.1\r\nHost: x\r\n"
         (b"GET /a " + HOST + b"X: 1\r\n 2\r\n\r\n", False),
         (b"GET /a " + HOST + b"X: 1\n\r\n\r\n", False),
         (b"GET /a " + HOST + b"X: \x001\r\n\r\n", False),
-        (b"GET /a " + HOST + b"Connection: close\r\n\r\n", False),
+        (b"GET /a " + HOST + b"Connection: close\r\n\r\n", True),
+        (b"GET /a " + HOST + b"Connection: Keep-Alive\r\n\r\n", True),
+        (b"GET /a " + HOST + b"Connection: close, x\r\n\r\n", False),
         (b"POST /a " + HOST + b"Content-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n", False),
         (b"POST /a " + HOST + b"Transfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n", False),
         (b"POST /a " + HOST + b"Content-Length: +2\r\n\r\nhi", False),
@@ -424,6 +426,12 @@ HOST = b"HTTP/1.1\r\nHost: x\r\n"
 def test_fast_path_gives_same_response_as_h11(raw_request: bytes, uses_fast_path: bool) -> None:
     assert (SimpleRequestParser(1000).parse(raw_request) is not None) == uses_fast_path
     assert send_and_read(raw_request)[0] == send_and_read(raw_request[:9], raw_request[9:])[0]
+
+
+@pytest.mark.parametrize("path", [b"/a", b"/slow", b"/coming"])
+def test_fast_path_closes_the_connection_on_request(path: bytes) -> None:
+    received, elapsed_s = send_and_read(b"GET %b %bConnection: Close\r\n\r\n" % (path, HOST))
+    assert received.count("Connection: close") == 1 and elapsed_s < OPTIONS.keep_alive_s
 
 
 def test_cached_headers_still_check_content_length() -> None:

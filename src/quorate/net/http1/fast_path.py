@@ -13,7 +13,7 @@ from http import HTTPStatus
 from types import MappingProxyType
 from typing import Final
 
-from quorate.net.http1.messages import Response
+from quorate.net.http1.messages import CONNECTION_CLOSE, Response
 
 _FIELD_LINES: Final = re.compile(rb"(?:\r\n[!#$%&'*+.^_`|~0-9A-Za-z-]+:[ -~]*)+")
 _REQUEST_LINE: Final = re.compile(rb"(GET|POST|PUT|DELETE) ([!-~]+) HTTP/1\.1")
@@ -37,6 +37,8 @@ class SimpleRequestParser:
         self._raw_fields = b""
         self._headers: Mapping[str, str] = {}
         self._content_length = 0
+        self.wants_close = False
+        """Whether the request that `parse` has just returned is the last one on its connection."""
 
     def parse(self, data: bytes) -> tuple[str, str, Mapping[str, str], bytes] | None:
         """Return (method, target, headers by lowercase name, body), or None if the request is not simple."""
@@ -48,8 +50,12 @@ class SimpleRequestParser:
         fields = data[start:end]
         if fields != self._raw_fields:
             headers = _parse_fields(fields)
-            if headers is None or "host" not in headers or "connection" in headers:
+            if headers is None or "host" not in headers:
                 return None
+            option = headers.get("connection", "keep-alive").lower()
+            if option not in _SIMPLE_CONNECTION_OPTIONS:
+                return None
+            self.wants_close = option == "close"
             self._raw_fields, self._headers, self._content_length = (
                 fields,
                 headers,
@@ -101,10 +107,11 @@ def encode_head(start_line: str, headers: Iterable[tuple[str, str]]) -> bytes:
     return f"{head}\r\n\r\n".encode("latin-1")
 
 
-def encode_simple_response(response: Response) -> bytes:
-    """Encode a response on a connection that stays open."""
+def encode_simple_response(response: Response, is_last: bool = False) -> bytes:
+    """Encode a response. With `is_last`, it tells the client that the connection closes."""
     prefix = _response_prefix(response.status, response.content_type, response.headers)
-    return b"%bcontent-length: %d\r\n\r\n%b" % (prefix, len(response.body), response.body)
+    close = b"Connection: close\r\n" if is_last and CONNECTION_CLOSE not in response.headers else b""
+    return b"%bcontent-length: %d\r\n%b\r\n%b" % (prefix, len(response.body), close, response.body)
 
 
 def encode_chunked_head(content_type: str, headers: tuple[tuple[str, str], ...]) -> bytes:

@@ -599,7 +599,7 @@ class HttpConnection(asyncio.Protocol):
             if subscription is not None:
                 self._is_subscribed = True
                 headers, timeout_s = (*headers, CONNECTION_CLOSE), subscription.stall_timeout_s
-            if self._simple_request and CONNECTION_CLOSE not in headers:
+            if self._simple_request and not self._simple_parser.wants_close and CONNECTION_CLOSE not in headers:
                 self._write(encode_chunked_head(stream.content_type, headers))
             else:
                 self._replay_to_h11()
@@ -672,8 +672,9 @@ class HttpConnection(asyncio.Protocol):
             headers, self._response_headers = (*response.headers, *self._response_headers), ()
             response = Response(response.status, response.content_type, response.body, headers)
         if self._simple_request and not self._server.is_stopping:
-            self._write(encode_simple_response(response))
-            if CONNECTION_CLOSE in response.headers:
+            is_last = self._simple_parser.wants_close
+            self._write(encode_simple_response(response, is_last))
+            if is_last or CONNECTION_CLOSE in response.headers:
                 self._close()
             else:
                 self._finish_exchange()
