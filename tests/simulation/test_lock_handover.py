@@ -102,6 +102,12 @@ class Cluster:
         for source, target in permutations(self.hosts, 2):
             self.network.link(source, target).delay_s = (round_trip_s / 2, round_trip_s / 2)
 
+    def delay_follower(self) -> None:
+        """Let the follower fall 1.2 s behind, so slowly that it never misses its leader."""
+        for step in range(1, 13):
+            self.network.link(self.leader, self.follower).delay_s = (step / 10, step / 10)
+            self.sleep(0.2)
+
     def newest_claim(self) -> pb.KeyValue:
         keys = self.run(self.etcd(self.leader).range(pb.RangeRequest(key=b"\0", range_end=b"\0"))).kvs
         return max((each for each in keys if b"/name/" in each.key), key=lambda each: each.create_revision)
@@ -324,13 +330,25 @@ def test_rpc_fails_if_its_lease_was_revoked(cluster: Cluster, create: type[RpcLo
 def test_rpc_on_a_lagging_node_fails_if_its_lease_ended_after_the_release(cluster: Cluster) -> None:
     holder, waiter = hold(cluster, RpcLock), RpcLock(cluster, cluster.follower)
     waiting = cluster.start(waiter.acquire())
-    link = cluster.network.link(cluster.leader, cluster.follower)
-    for step in range(1, 13):  # The lag grows slowly, so that the follower never misses its leader.
-        link.delay_s = (step / 10, step / 10)
-        cluster.sleep(0.2)
+    cluster.delay_follower()
     cluster.run(holder.release())
     cluster.sleep(0.2)
     cluster.run(waiter.revoke())
     cluster.set_round_trip(0.001)
     with pytest.raises(GrpcError, match="session is expired"):
+        cluster.finish(waiting)
+
+
+@pytest.mark.parametrize("create", [RpcLock, RpcElection])
+def test_rpc_fails_if_its_lease_ended_before_its_node_applied_the_claim(
+    cluster: Cluster, create: type[RpcLock]
+) -> None:
+    waiter = create(cluster, cluster.follower)
+    cluster.delay_follower()
+    waiting = cluster.start(waiter.acquire())
+    cluster.sleep(0.2)
+    cluster.run(waiter.revoke())
+    hold(cluster, create)
+    cluster.set_round_trip(0.001)
+    with pytest.raises(GrpcError, match=r"session is expired|election: not leader"):
         cluster.finish(waiting)

@@ -186,3 +186,22 @@ def test_response_commits_no_conflicting_entry(protocol: ConsensusProtocol) -> N
         settle(cluster, lambda envelope: envelope.sender != 3 or follower.status().term < term)
     assert script.read(3) == 2
     assert (follower.status().last_index, follower.status().commit_index) == (2, 1)
+
+
+@each_protocol
+def test_duplicates_of_an_earlier_read_confirm_no_later_one(protocol: ConsensusProtocol) -> None:
+    """In etcd issue 20418, a repeated request and old heartbeat responses let a deposed leader confirm new reads."""
+    script = Script(protocol, learners=(4,))
+    cluster = script.cluster
+    messages = [script.request(1), script.request(4)]
+    for envelope in messages:  # The list grows until both reads are confirmed.
+        cluster.deliver(envelope)
+        messages.extend(cluster.network)
+        cluster.network.clear()
+    script.depose()
+    cluster.step(3, ReadIndex(100))
+    cluster.deliver(script.request(4))
+    for envelope in messages:
+        cluster.deliver(envelope)
+    script.settle_among(3, 4)
+    assert script.confirmed == {1: 1, 2: 1}

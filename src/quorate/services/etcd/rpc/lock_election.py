@@ -12,6 +12,7 @@ fails here, whereas etcd reports that it won. And a waiter reads the local state
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, NamedTuple
@@ -32,8 +33,8 @@ TXN_PATH: Final = "/etcdserverpb.KV/Txn"
 LEASE_GRANT_PATH: Final = "/etcdserverpb.Lease/LeaseGrant"
 DEFAULT_TTL_S: Final = 60
 """TTL of the lease that is granted when a request has none."""
-MAX_ADDED_LAG_MS: Final = 1_000
-"""A waiter uses a read index if its node has fallen behind by more than this, which is half of the shortest TTL."""
+MAX_LAG_MS: Final = 1_000
+"""A waiter uses a read index if its node may be behind by more than this, which is half of the shortest TTL."""
 SESSION_EXPIRED: Final = "mutex: session is expired"
 NOT_LEADER: Final = "election: not leader"
 NO_LEADER: Final = "election: no leader"
@@ -47,6 +48,8 @@ class Claim(NamedTuple):
     key: bytes
     revision: int
     """The key's create revision, which determines its position in the queue."""
+    requested_s: float
+    """When this call submitted the claim, on the event loop's clock."""
 
 
 class LockElectionServer:
@@ -94,11 +97,12 @@ class LockElectionServer:
 
         Raises `RpcError` with `lost_message` if the claim has been deleted.
         """
-        initial_lag_ms = self._lag_ms()
+        # The node may be behind already, but by no more than the time that it took to apply the claim.
+        baseline_ms = self._lag_ms() - (asyncio.get_running_loop().time() - claim.requested_s) * 1000
         while True:
             # A node that catches up after an outage replays old releases, and the waiter's lease may have expired
             # since. Granting the lock would be as safe as a delayed response, but the caller is better off knowing.
-            is_recent = self._lag_ms() - initial_lag_ms <= MAX_ADDED_LAG_MS
+            is_recent = self._lag_ms() - baseline_ms <= MAX_LAG_MS
             request = _queue_request(claim, serializable=is_recent)
             txn_response = await local_client.call(TXN_PATH, request, pb.TxnResponse)
             predecessors, own_kvs = (response.response_range.kvs for response in txn_response.responses)
@@ -217,11 +221,12 @@ async def _create_claim(
         success=[pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease))],
         failure=[pb.RequestOp(request_range=pb.RangeRequest(key=key))],
     )
+    requested_s = asyncio.get_running_loop().time()
     txn_response = await local_client.call(TXN_PATH, request, pb.TxnResponse)
     if txn_response.succeeded:
-        return Claim(prefix, key, txn_response.header.revision), value, txn_response.header
+        return Claim(prefix, key, txn_response.header.revision, requested_s), value, txn_response.header
     [existing] = txn_response.responses[0].response_range.kvs
-    return Claim(prefix, key, existing.create_revision), existing.value, txn_response.header
+    return Claim(prefix, key, existing.create_revision, requested_s), existing.value, txn_response.header
 
 
 async def _next_event(
