@@ -52,7 +52,7 @@ help:
 	@echo "make lint         run only ruff, import-linter and mypy"
 	@echo "make format       format the code and apply ruff's fixes"
 	@echo "make lock         update requirements-dev.txt after a change of dependencies (ARGS=--upgrade for newer versions)"
-	@echo "make bench        compare with etcd, ZooKeeper, Redis, PostgreSQL and DBOS, and redraw the charts; needs make peers"
+	@echo "make bench        compare with etcd, ZooKeeper, Consul and others, and update the benchmark page; needs make peers"
 	@echo "make docs         build the documentation site into site/; make docs-serve previews it"
 	@echo "make docs-images  regenerate the images in docs/images; needs make peers"
 	@echo "make dist         build an sdist and wheels in dist/, including a compiled wheel for each installed Python"
@@ -174,19 +174,8 @@ format: $(VENV)/.stamp-dev
 
 .PHONY: bench
 bench: $(VENV)/.stamp-bench
-	$(BIN)/quorate compile || true
-	$(BIN)/python bench/production.py etcd --seconds 8 --json bench/results/production-etcd.json
-	$(BIN)/python bench/etcd.py --only put-100-1x1,put-100-8x32,range-100-1x1,range-100-8x32 \
-		--seconds 3 --warmup 1 --rounds 3 --json bench/results/etcd.json
-	$(BIN)/python bench/zookeeper.py --only setData-1x1,setData-64x8,getData-1x1,getData-64x8 --json bench/results/zookeeper.json
-	$(BIN)/python bench/client.py --only put,lock --rounds 1 --json bench/results/client.json
-	$(BIN)/python bench/failover.py --only processes --kills 10 --zookeeper-stops 2 --rolling 1 --loads moderate \
-		--json bench/results/failover.json
-	unshare --map-root-user $(BIN)/python bench/failover.py --only stalls locks --json bench/results/network-faults.json
-	@# The results are written even if a case misses its target, which makes the benchmark exit with an error.
-	-$(BIN)/python bench/objects.py --clients libraries --only one all transfer 'read strong' --json bench/results/objects.json
-	$(BIN)/python bench/objects.py --workflows --json bench/results/workflows.json
-	$(BIN)/python scripts/docs/make_charts.py
+	$(BIN)/quorate compile
+	$(BIN)/python -m scripts.benchmarks $(ARGS)
 
 .PHONY: docs
 docs: $(VENV)/.stamp-dev
@@ -198,7 +187,7 @@ docs-images: $(VENV)/.stamp-dev
 	$(BIN)/python scripts/docs/make_diagrams.py
 	$(BIN)/python scripts/docs/make_architecture_diagrams.py
 	$(BIN)/python scripts/docs/make_screenshots.py
-	$(BIN)/python scripts/docs/make_charts.py
+	$(BIN)/python -m scripts.benchmarks --render
 
 .PHONY: docs-serve
 docs-serve: $(VENV)/.stamp-dev

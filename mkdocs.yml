@@ -208,6 +208,7 @@ nav:
       - reference/consul-agent.md
       - reference/consul-checks.md
       - reference/benchmarks.md
+      - reference/measurements.md
       - reference/glossary.md
   - Internals:
       - internals/index.md

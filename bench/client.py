@@ -119,7 +119,7 @@ def ensure_venv(environment: str) -> str:
     """Return the interpreter of a virtual environment, creating the environment if necessary."""
     python = VENV_CACHE_DIR / environment / "bin" / "python"
     if not python.exists():
-        print(f"Installing {', '.join(ENVIRONMENTS[environment])} ...", flush=True)
+        print(f"Installing {', '.join(ENVIRONMENTS[environment])} ...", file=sys.stderr)
         subprocess.run([sys.executable, "-m", "venv", python.parents[1]], check=True)
         subprocess.run([python, "-m", "pip", "install", "--quiet", *ENVIRONMENTS[environment]], check=True)
     return str(python)

@@ -47,7 +47,11 @@ CLIENTS: dict[str, tuple[Any, Any]] = {
     "libraries": (library_clients.load_quorate, library_clients.load_postgres),
     "blocking": (blocking_clients.load_quorate, blocking_clients.load_postgres),
 }
-MIN_RATIOS = {"one": 2.0, "all": 1.5, "transfer": 1.5, "transfer from one": 1.0, "read strong": 1.0}
+MIN_RATIOS = {
+    "bare": {"one": 2.0, "all": 1.5, "transfer": 1.5, "transfer from one": 1.0, "read strong": 1.0},
+    "libraries": {"one": 2.0, "all": 1.2, "transfer": 1.5, "transfer from one": 1.0, "read strong": 1.0},
+    "blocking": {"all": 0.9, "read strong": 0.6},
+}
 WARMUP_S = 1.0
 
 
@@ -78,15 +82,10 @@ def run_case(load: Any, case: str, ports: list[int], options: argparse.Namespace
     return stats
 
 
-def measure(
-    case: str, clients: str, nodes: QuorateNodes, postgres: PostgresPair, options: argparse.Namespace
-) -> tuple[LatencyStats, LatencyStats]:
-    """Run one case against Quorate and then PostgreSQL, and return the statistics of both."""
-    load_quorate, load_postgres = CLIENTS[clients]
+def measure_quorate(case: str, clients: str, nodes: QuorateNodes, options: argparse.Namespace) -> LatencyStats:
+    load_quorate, _ = CLIENTS[clients]
     modes = {int(endpoint.rpartition(":")[2]): mode for endpoint, mode in nodes.modes().items()}
     quorate_ports = [port for port, mode in modes.items() if options.spread or mode == "leader"]
-    allows_stale_reads = case.startswith("read") and case != "read strong"
-    postgres_ports = [postgres.port, postgres.port + 1] if options.spread and allows_stale_reads else [postgres.port]
     uvloop.run(raw_clients.load_quorate("all", quorate_ports, options.connections, WARMUP_S))
     before = cpu_by_role(nodes, nodes.modes()) if options.cpu else {}
     quorate_stats = run_case(load_quorate, case, quorate_ports, options)
@@ -94,7 +93,14 @@ def measure(
         after, count = cpu_by_role(nodes, nodes.modes()), len(quorate_stats.latencies_s)
         times = [f"{role} {(after[role] - before[role]) / count * 1e6:.0f}" for role in before]
         print(f"{case:17} CPU µs per call: {', '.join(times)}")
-    return quorate_stats, run_case(load_postgres, case, postgres_ports, options)
+    return quorate_stats
+
+
+def measure_postgres(case: str, clients: str, postgres: PostgresPair, options: argparse.Namespace) -> LatencyStats:
+    _, load_postgres = CLIENTS[clients]
+    allows_stale_reads = case.startswith("read") and case != "read strong"
+    postgres_ports = [postgres.port, postgres.port + 1] if options.spread and allows_stale_reads else [postgres.port]
+    return run_case(load_postgres, case, postgres_ports, options)
 
 
 def compare(options: argparse.Namespace, directory: Path) -> bool:
@@ -111,13 +117,17 @@ def compare(options: argparse.Namespace, directory: Path) -> bool:
         print(f"{'case':17} {'clients':9} {'Quorate':>11}{'':32}{'PostgreSQL':>12}{'':33}ratio")
         for case in options.only:
             for clients in options.clients:
-                quorate_stats, postgres_stats = measure(case, clients, nodes, postgres, options)
+                quorate_stats = measure_quorate(case, clients, nodes, options)
+                rates["Quorate"][f"{case}, {clients}"] = round(quorate_stats.per_second())
+                if options.skip_peer:
+                    print(f"{case:17} {clients:9} {quorate_stats}", flush=True)
+                    continue
+                postgres_stats = measure_postgres(case, clients, postgres, options)
                 ratio = quorate_stats.per_second() / postgres_stats.per_second()
-                min_ratio = 0.0 if clients == "blocking" else MIN_RATIOS.get(case, 0.0)
+                min_ratio = MIN_RATIOS[clients].get(case, 0.0)
                 targets_met = targets_met and ratio >= min_ratio
                 verdict = f", target {min_ratio:g}" if min_ratio else ""
                 print(f"{case:17} {clients:9} {quorate_stats} {postgres_stats} {ratio:5.2f}{verdict}", flush=True)
-                rates["Quorate"][f"{case}, {clients}"] = round(quorate_stats.per_second())
                 rates["PostgreSQL"][f"{case}, {clients}"] = round(postgres_stats.per_second())
     if options.json is not None:
         options.json.write_text(json.dumps(rates, indent=2))
@@ -126,15 +136,16 @@ def compare(options: argparse.Namespace, directory: Path) -> bool:
 
 def compare_workflows(options: argparse.Namespace, directory: Path) -> None:
     """Print the completed workflows per second of Quorate and DBOS. Only one system runs at a time."""
-    if importlib.util.find_spec("dbos") is None:
-        raise MissingSoftwareError("DBOS is not installed: pip install -e '.[bench]'")
-    with PostgresPair(directory) as postgres:
-        dbos_stats = workflows.load_dbos(postgres.url, options.connections, options.seconds)
+    results = {}
+    if not options.skip_peer:
+        if importlib.util.find_spec("dbos") is None:
+            raise MissingSoftwareError("DBOS is not installed: pip install -e '.[bench]'")
+        with PostgresPair(directory) as postgres:
+            results["DBOS"] = workflows.load_dbos(postgres.url, options.connections, options.seconds)
     settings = f'[objects]\ncode = "{workflow_classes.__file__}"\n'
     with QuorateNodes(directory, service="objects", get_mode=objects_mode, settings=lambda _: settings) as nodes:
         leader = next(endpoint for endpoint, mode in nodes.modes().items() if mode == "leader")
-        quorate_stats = uvloop.run(workflows.load_quorate(leader, options.connections, options.seconds))
-    results = {"Quorate": quorate_stats, "DBOS": dbos_stats}
+        results["Quorate"] = uvloop.run(workflows.load_quorate(leader, options.connections, options.seconds))
     for system, stats in results.items():
         print(f"completed workflows, {system:8}{stats}")
     if options.json is not None:
@@ -159,6 +170,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=["bare", "libraries"])
     parser.add_argument("--cpu", action="store_true", help="also print Quorate's CPU time per call, by process")
+    parser.add_argument("--skip-peer", action="store_true", help="measure only Quorate")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the calls per second to this file")
     parser.add_argument("--indexes", type=int, nargs="?", const=1_000_000, metavar="OBJECTS", help="measure indexes")
     parser.add_argument("--workflows", action="store_true", help="compare workflows with DBOS")

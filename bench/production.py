@@ -70,7 +70,7 @@ ZOOKEEPER_CASES: dict[str, dict[str, object]] = {
     "watch": {"op": "watch", "connections": 64, "window": 4, "nodes": 1_000},
     "setData-1x1": {"op": "setData"},
 }
-CONSUL_INSTANCES, CONSUL_SERVICES = 10_000, 500
+CONSUL_SERVICES = 500
 
 Nodes: TypeAlias = QuorateNodes | EtcdCluster | ZooKeeperCluster | ConsulCluster
 Figures: TypeAlias = dict[str, dict[str, float]]
@@ -188,8 +188,8 @@ def measure_consul(run: Round) -> None:
 
     start_s = time.monotonic()
     with ThreadPoolExecutor(16) as pool:
-        _ = [*pool.map(set_keys, range(0, keys, 50)), *pool.map(register, range(CONSUL_INSTANCES))]
-    run.record("fill", per_second=(keys + CONSUL_INSTANCES) / (time.monotonic() - start_s))
+        _ = [*pool.map(set_keys, range(0, keys, 50)), *pool.map(register, range(run.options.instances))]
+    run.record("fill", per_second=(keys + run.options.instances) / (time.monotonic() - start_s))
     run.measure_memory_and_restart()
 
     def put() -> list[Exchange]:
@@ -199,7 +199,7 @@ def measure_consul(run: Round) -> None:
         return http_exchange("GET", f"health/service/service-{random.randrange(CONSUL_SERVICES)}{query}")
 
     def update_instance() -> list[Exchange]:
-        instance = consul_instance(random.randrange(CONSUL_INSTANCES), 2 + next(sequence) % 60_000)
+        instance = consul_instance(random.randrange(run.options.instances), 2 + next(sequence) % 60_000)
         return http_exchange("PUT", "catalog/register", json.dumps(instance))
 
     cases: dict[str, tuple[int, Callable[[], list[Exchange]]]] = {
@@ -262,6 +262,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("service", choices=MEASURES)
     parser.add_argument("--keys", type=int, help="the number of keys or znodes")
+    parser.add_argument("--instances", type=int, default=10_000, help="of Consul services (default %(default)s)")
     parser.add_argument("--value-bytes", type=int, default=VALUE_BYTES, help="size of each value (default %(default)s)")
     parser.add_argument("--seconds", type=float, default=10, help="length of each case (default 10)")
     parser.add_argument("--rounds", type=int, default=3, help="runs of each system (default 3)")
@@ -283,6 +284,8 @@ def main() -> None:
                 run = Round(nodes, Path(name), options)
                 MEASURES[options.service](run)
                 rounds.setdefault(nodes.name, []).append(run.figures)
+                for process in nodes.processes:
+                    process.kill()  # The data is discarded, and a graceful shutdown can take many seconds.
     results = {system: medians(figures) for system, figures in rounds.items()}
     if not options.skip_peer:
         print_comparison(results)

@@ -23,6 +23,7 @@ from typing import Any, Protocol, TypeAlias
 
 import msgspec
 
+from quorate.common.compilation.finder import NODE
 from quorate.net.port_reservation import PortReservation
 
 BENCH_DIR = Path(__file__).parents[1]
@@ -44,6 +45,8 @@ DNS_PORT_OFFSET = 4000
 
 CA_ENV_VAR = "BENCH_AUTHORITY"
 """The environment variable that holds the path of the CA certificate if clients use TLS. Children inherit it."""
+BUILD_ENV_VAR = "BENCH_BUILD"
+"""If this environment variable is "compiled" or "uncompiled", Quorate's nodes must run that build."""
 
 
 class BenchmarkError(Exception):
@@ -365,6 +368,15 @@ class ZooKeeperCluster:
 # --- Quorate -----------------------------------------------------------------------------------
 
 
+def check_build(process_id: int) -> None:
+    """Raise `BenchmarkError` if the libraries that a node has loaded contradict `BUILD_ENV_VAR`."""
+    if expected := os.environ.get(BUILD_ENV_VAR):
+        mapped_files = Path(f"/proc/{process_id}/maps").read_text()
+        actual = "compiled" if any(f"/{library}." in mapped_files for library in NODE.libraries()) else "uncompiled"
+        if actual != expected:
+            raise BenchmarkError(f"a node runs the {actual} build, expected {expected}; see `quorate compile --check`")
+
+
 class QuorateNodes:
     """A Quorate cluster of separate `quorate node` processes that can be killed and restarted individually.
 
@@ -417,6 +429,8 @@ class QuorateNodes:
         try:
             self.processes = [self._start(i) for i in range(len(self._node_dirs))]
             self.modes()
+            for process in self.processes:
+                check_build(process.pid)
         except BaseException:
             self.__exit__()
             raise

@@ -52,16 +52,20 @@ def consul_mode(endpoint: str) -> str | None:
     return "leader" if leader_port in (str(port + PEER_PORT_OFFSET), str(port + PROXY_PORT_OFFSET)) else "follower"
 
 
+def consul_program() -> str:
+    directories = [*map(str, (BENCH_DIR.parent / ".venv" / "conda").glob("*/bin")), *os.get_exec_path()]
+    program = shutil.which("consul", path=os.pathsep.join(directories))
+    if program is None:
+        raise MissingSoftwareError("Consul is not installed: scripts/install-from-conda.sh installs it")
+    return program
+
+
 class ConsulCluster:
     """Consul servers with default settings, except for ports, the connection limit and the timing for production."""
 
     def __init__(self, directory: Path, nodes: int = 3) -> None:
         self.name = "Consul"
-        directories = [*map(str, (BENCH_DIR.parent / ".venv" / "conda").glob("*/bin")), *os.get_exec_path()]
-        program = shutil.which("consul", path=os.pathsep.join(directories))
-        if program is None:
-            raise MissingSoftwareError("Consul is not installed: scripts/install-from-conda.sh installs it")
-        self._program = program
+        self._program = consul_program()
         self._directory = directory
         self._reservation = PortReservation()
         base_port = self._reservation.take_block(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))

@@ -73,6 +73,8 @@ def aetcd(address: str) -> dict[str, Call]:
     return {
         "put": lambda name: client.put(name.encode(), VALUE),
         "get": lambda name: client.get(name.encode()),
+        # aetcd uses the lock's name as its key, and would wait for the deletion of a value that a put has left there.
+        "prepare lock": lambda name: client.delete(name.encode()),
         "lock": lock,
     }
 
@@ -180,6 +182,8 @@ def main() -> None:
         async def run() -> list[float]:
             calls = LIBRARIES[arguments.library](arguments.address)
             await run_tasks(calls["put"], names, 0.01)
+            if prepare := calls.get(f"prepare {arguments.operation}"):
+                await asyncio.gather(*map(prepare, names))
             await run_tasks(calls[arguments.operation], names, warm_up_s)
             return await run_tasks(calls[arguments.operation], names, arguments.seconds)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from quorate.common.compilation.finder import BuildState, build_state
 from tests.support.deadlines import scaled
 from tests.support.paths import ROOT
 
@@ -27,6 +28,13 @@ def test_production_benchmark_measures_every_etcd_case(tmp_path: Path) -> None:
     run_benchmark("production.py", "etcd", "--rounds=1", "--seconds=0.3", "--skip-peer", f"--json={tmp_path}/out.json")
     cases = json.loads((tmp_path / "out.json").read_text())["Quorate"]
     assert cases.keys() >= {"fill", "memory", "restart", "get", "list", "txn", "watch-200", "put-1x1"}
+
+
+def test_benchmark_refuses_nodes_of_another_build(monkeypatch: pytest.MonkeyPatch) -> None:
+    other_build = "uncompiled" if build_state() is BuildState.CURRENT else "compiled"
+    monkeypatch.setenv("BENCH_BUILD", other_build)
+    with pytest.raises(AssertionError, match=f"build, expected {other_build}"):
+        run_benchmark("production.py", "etcd", "--rounds=1", "--only=fill", "--skip-peer")
 
 
 def test_endurance_benchmark_reports_failures_elections_and_the_catch_up() -> None:

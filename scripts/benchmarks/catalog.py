@@ -1,0 +1,153 @@
+"""The commands that `make bench` runs, and the rows that the table shows for each.
+
+The whole run should take less than 30 minutes on two cores. Filling the clusters takes half of that time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+PER_SECOND = "/s"
+
+
+class Row(NamedTuple):
+    """A case, as its script names it, with its title in the table. Lower is better for all units but `PER_SECOND`."""
+
+    case: str
+    title: str
+    unit: str = PER_SECOND
+
+
+class Section(NamedTuple):
+    """A group of rows that compare two systems, as the script names them."""
+
+    title: str
+    peer: str
+    rows: Sequence[Row]
+    system: str = "Quorate"
+
+
+class Step(NamedTuple):
+    """A command line for a script in `bench/` that measures each case once."""
+
+    command: str
+    trial_options: str
+    """Overrides the command's sizes in a trial run."""
+    sections: Sequence[Section]
+    rounds: int = 3
+    has_uncompiled_round: bool = False
+
+
+FILL = Row("fill", "Fill")
+RESTART = Row("restart", "Restart of all nodes", "s")
+MEMORY = Row("memory", "Anonymous memory per node", "MiB")
+GET = Row("get", "Linearizable get, 256 in flight")
+LIST = Row("list", "Page of 500 keys with a count, 4 in flight")
+TXN = Row("txn", "Compare and put, 256 in flight, 3 watchers")
+WATCH = Row("watch-200", "Put, 200 watchers")
+SEQUENTIAL_PUT = Row("put-1x1", "Put, one sequential client")
+ZOOKEEPER_ROWS = (
+    Row("getData", "getData, 512 in flight"),
+    Row("setData", "setData, 512 in flight"),
+    Row("multi", "multi of a check and two writes, 256 in flight"),
+    Row("setData-1x1", "setData, one sequential client"),
+)
+CONSUL_ROWS = (
+    Row("get", "Consistent get, 64 in flight"),
+    Row("health", "Health of 20 instances, repeated query"),
+    Row("health-cold", "Health of 20 instances, unique query"),
+    Row("put", "Put, 64 in flight"),
+    SEQUENTIAL_PUT,
+)
+CLIENT_ROWS = (
+    Row("put-1", "Put, 1 caller"),
+    Row("put-64", "Put, 64 callers"),
+    Row("lock-1", "Lock and release, 1 caller"),
+    Row("lock-64", "Lock and release, 64 callers"),
+)
+FAILOVER_ROWS = (Row("SIGKILL", "Leader killed", "ms"), Row("SIGSTOP", "Leader frozen", "ms"))
+ROUND_TRIP_ROWS = (
+    Row("follower read, etcd API, raft", "Linearizable read on a follower", "RTT"),
+    Row("handover beside the leader, Lock RPC, raft", "Lock handover beside the leader", "RTT"),
+    Row("handover beside a follower, Lock RPC, raft", "Lock handover beside a follower", "RTT"),
+)
+
+
+def object_rows(clients: str) -> list[Row]:
+    return [
+        Row(f"one, {clients}", "Update one hot object"),
+        Row(f"all, {clients}", "Update 1,000 objects"),
+        Row(f"transfer, {clients}", "Transfer between two objects"),
+        Row(f"read strong, {clients}", "Linearizable read"),
+    ]
+
+
+def production_step(options: str, section: Section, rounds: int = 3, has_uncompiled_round: bool = False) -> Step:
+    command = f"production.py {options} --rounds 1 --only {' '.join(row.case for row in section.rows)}"
+    return Step(command, "--keys 1000 --instances 500 --seconds 0.3", [section], rounds, has_uncompiled_round)
+
+
+STEPS = {
+    "etcd": production_step(
+        "etcd --keys 500000 --seconds 3",
+        Section("etcd, 500,000 keys of 1 KiB", "etcd", [FILL, GET, LIST, TXN, SEQUENTIAL_PUT, RESTART, MEMORY]),
+        has_uncompiled_round=True,
+    ),
+    "etcd-small": production_step(
+        "etcd --keys 5000 --seconds 2",
+        Section("etcd, 5,000 keys of 1 KiB", "etcd", [LIST, TXN, WATCH, SEQUENTIAL_PUT, RESTART, MEMORY]),
+        has_uncompiled_round=True,
+    ),
+    "etcd-large-values": production_step(
+        "etcd --keys 150000 --value-bytes 3500 --seconds 4",
+        Section("etcd, 150,000 keys of 3,500 bytes", "etcd", [FILL, SEQUENTIAL_PUT, RESTART, MEMORY]),
+    ),
+    "round-trips": Step(
+        "round_trips.py --protocols raft --services etcd",
+        "--samples 1",
+        [Section("etcd, round trips between zones", "etcd", ROUND_TRIP_ROWS)],
+        rounds=1,
+    ),
+    "zookeeper": production_step(
+        "zookeeper --keys 100000 --seconds 4",
+        Section("ZooKeeper, 100,000 znodes of 1 KiB", "ZooKeeper", [FILL, *ZOOKEEPER_ROWS, RESTART, MEMORY]),
+        rounds=1,
+    ),
+    "failover": Step(
+        "failover.py --only processes --loads moderate --kills 3 --zookeeper-stops 1 --rolling 0",
+        "--kills 1",
+        [Section("ZooKeeper, longest write outage", "ZooKeeper", FAILOVER_ROWS)],
+        rounds=1,
+    ),
+    "consul": production_step(
+        "consul --keys 100000 --seconds 2",
+        Section("Consul, 100,000 keys and 10,000 instances", "Consul", [FILL, *CONSUL_ROWS, RESTART, MEMORY]),
+    ),
+    "objects": Step(
+        "objects.py --clients libraries blocking --only one all transfer 'read strong' --seconds 2",
+        "--seconds 0.2",
+        [
+            Section("PostgreSQL, 64 tasks of one asyncio client", "PostgreSQL", object_rows("libraries")),
+            Section("PostgreSQL, 64 blocking clients", "PostgreSQL", object_rows("blocking")),
+        ],
+        has_uncompiled_round=True,
+    ),
+    "workflows": Step(
+        "objects.py --workflows --seconds 3",
+        "--seconds 0.3",
+        [Section("DBOS on PostgreSQL", "DBOS", [Row("workflow", "Completed workflows, 64 callers")])],
+        has_uncompiled_round=True,
+    ),
+    "clients": Step(
+        "client.py --only put,lock --rounds 1 --seconds 1.5",
+        "--seconds 0.2",
+        [
+            Section("python-etcd3 on etcd", "python-etcd3", CLIENT_ROWS, "quorate"),
+            Section("aetcd on etcd, with asyncio", "aetcd", CLIENT_ROWS, "quorate, async"),
+            Section("kazoo on ZooKeeper", "kazoo", CLIENT_ROWS, "quorate"),
+            Section("redis-py on one Redis server with fsync", "redis-py, synced", CLIENT_ROWS, "quorate"),
+        ],
+        rounds=1,
+    ),
+}

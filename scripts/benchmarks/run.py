@@ -1,0 +1,147 @@
+"""Runs the steps of the catalog, and saves the results after each round so that the run can be resumed."""
+
+from __future__ import annotations
+
+import datetime
+import hashlib
+import json
+import math
+import os
+import platform
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from scripts.benchmarks.catalog import STEPS
+from scripts.benchmarks.results import ROOT, Build, Measurement, Measurements, Results, Round, Setup
+
+MEASURED_PATHS = ("src", "bench", "scripts/benchmarks", ":!bench/results")
+
+
+class RunError(Exception):
+    """A round failed, or its results would not be comparable with the others."""
+
+
+def output_of(*command: str) -> str:
+    process = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
+    if process.returncode != 0:
+        raise RunError(f"{shlex.join(command)} exited with code {process.returncode}")
+    return process.stdout.strip()
+
+
+def current_setup(is_trial: bool) -> Setup:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    return Setup(
+        commit=output_of("git", "rev-parse", "HEAD"),
+        machine=f"{model[1] if model else platform.machine()}, {output_of('nproc')} cores, {memory_gib:.0f} GiB",
+        host_digest=hashlib.sha256(platform.node().encode()).hexdigest()[:8],
+        versions=json.loads(output_of(sys.executable, "bench/versions.py")),
+        is_trial=is_trial,
+    )
+
+
+def resume(progress_file: Path, setup: Setup) -> Results:
+    """Return the unfinished run, or a new one if there is none. Raise `RunError` if it had another setup."""
+    if not progress_file.exists():
+        return Results(setup, datetime.date.today().isoformat())
+    results = Results.load(progress_file)
+    for field in Setup.__struct_fields__:
+        if (before := getattr(results.setup, field)) != (now := getattr(setup, field)):
+            raise RunError(f"the unfinished run has {field} {before}, not {now}; delete {progress_file} to start again")
+    return results
+
+
+def check_source(setup: Setup) -> None:
+    """Raise `RunError` if the code differs from the commit to which the results are attributed."""
+    if not setup.is_trial and (changed := output_of("git", "diff", "--name-only", setup.commit, "--", *MEASURED_PATHS)):
+        raise RunError(f"these files differ from commit {setup.commit[:9]}; commit or restore them:\n{changed}")
+
+
+def pending_rounds(results: Results, names: Iterable[str]) -> list[tuple[str, Build]]:
+    """Return the missing rounds of these steps.
+
+    All first rounds precede all second rounds, so that a slow period of the machine does not decide a step's median.
+    """
+    pending: list[tuple[int, str, Build]] = []
+    for name in names:
+        counts: dict[Build, int] = {"compiled": STEPS[name].rounds, "uncompiled": STEPS[name].has_uncompiled_round}
+        for build, count in counts.items():
+            wanted = min(count, 1) if results.setup.is_trial else count
+            pending += [(number, name, build) for number in range(len(results.rounds_of(name, build)), wanted)]
+    return [(name, build) for _, name, build in sorted(pending, key=lambda item: item[0])]
+
+
+def parse_measurement(figures: float | dict[str, float]) -> Measurement:
+    """Convert a case's number, or its figures by unit, of which the first is compared."""
+    if isinstance(figures, dict):
+        return Measurement(next(iter(figures.values())), figures.get("p99_ms"), int(figures.get("failed", 0)))
+    return Measurement(figures)
+
+
+def parse_output(output: dict[str, Any]) -> Measurements:
+    """Convert a script's JSON output. It is grouped by system and case, except that failover.py lists every fault."""
+    if "faults" not in output:
+        return {system: {case: parse_measurement(cases[case]) for case in cases} for system, cases in output.items()}
+    measurements: Measurements = {}
+    for name, faults in output["faults"].items():
+        system, _, signal = name.split()
+        outage_ms = max(fault["last_ms"] or math.inf for fault in faults)  # JSON has null for infinity.
+        measurements.setdefault(system, {})[signal] = Measurement(round(outage_ms, 1))
+    return measurements
+
+
+def check_complete(name: str, build: Build, measurements: Measurements) -> None:
+    """Raise `RunError` unless every row of the step has the values for a ratio."""
+    for section in STEPS[name].sections:
+        for system in [section.system, section.peer] if build == "compiled" else [section.system]:
+            for row in section.rows:
+                measurement = measurements.get(system, {}).get(row.case)
+                if measurement is None or not 0 < measurement.value < math.inf:
+                    raise RunError(f"{system} has no valid result for {row.case!r}: {measurement}")
+
+
+def run_round(name: str, build: Build, is_trial: bool) -> Round:
+    """Run a step's script once. Its harness checks that the nodes run the build that BENCH_BUILD names."""
+    step, started_s = STEPS[name], time.monotonic()
+    arguments = shlex.split(f"bench/{step.command} {step.trial_options if is_trial else ''}")
+    with tempfile.TemporaryDirectory(prefix="quorate-round-") as directory:
+        source_dir, output = ROOT / "src", Path(directory, "output.json")
+        if build == "uncompiled":
+            source_dir = shutil.copytree(source_dir, Path(directory, "src"), ignore=shutil.ignore_patterns("built"))
+            arguments.append("--skip-peer")
+        environment = {**os.environ, "BENCH_BUILD": build, "PYTHONPATH": str(source_dir)}
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)  # Every restart would include compiling the source.
+        process = subprocess.Popen([sys.executable, *arguments, f"--json={output}"], cwd=ROOT, env=environment)
+        try:
+            process.wait()
+        finally:
+            process.wait()  # After Ctrl-C, let the script stop its servers.
+        # The exit code is not decisive, because a script that misses a target fails after writing valid results.
+        if not output.exists():
+            raise RunError(f"{arguments[0]} exited with code {process.returncode} and wrote no results")
+        measurements = parse_output(json.loads(output.read_text()))
+    check_complete(name, build, measurements)
+    return Round(name, build, shlex.join(arguments), round(time.monotonic() - started_s), measurements)
+
+
+def run_pending(results: Results, names: Iterable[str], progress_file: Path) -> None:
+    """Add the missing rounds of these steps to `results`. A round that fails is reported, and remains pending."""
+    pending = pending_rounds(results, names)
+    for number, (name, build) in enumerate(pending, 1):
+        print(f"\n=== {time.strftime('%X')}, round {number} of {len(pending)}: {name}, {build}", flush=True)
+        try:
+            done = run_round(name, build, results.setup.is_trial)
+        except RunError as error:
+            print(f"error: {error}", file=sys.stderr)
+            continue
+        check_source(results.setup)
+        results.rounds.append(done)
+        results.save(progress_file)
