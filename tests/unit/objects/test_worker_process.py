@@ -14,7 +14,9 @@ from typing import Any
 import pytest
 
 from quorate.common.runtime.log_config import LogConfig
+from quorate.crdt.entries import Tally
 from quorate.objects.model.schema import parse_schema
+from quorate.objects.protocol.eventual import encode_entries
 from quorate.objects.protocol.messages import (
     BatchResult,
     Call,
@@ -392,3 +394,32 @@ def test_thread_of_a_method_cannot_call_an_activity(tmp_path: Path) -> None:
             await harness.worker.stop()
 
     assert "cannot be called directly" in str(asyncio.run(call()).results[0].problem)
+
+
+@pytest.mark.integration
+def test_cached_states_fit_in_a_low_memory_limit(tmp_path: Path) -> None:
+    file = tmp_path / "votes.py"
+    file.write_text("""
+from quorate import EventualObject, crdt
+class Votes(EventualObject):
+    counts: crdt.Map[int, crdt.Map[int, crdt.Counter]]
+    def size(self) -> int:
+        return len(self.counts)
+""")
+    state = encode_entries({("me", number + 1): Tally(("counts", number, 0), 1) for number in range(10_000)})
+
+    async def scenario() -> None:
+        harness = WorkerHarness(file, time_limit_s=scaled(60))
+        await harness.start()
+        try:
+            for work_id in range(1, 20):
+                target = ObjectName("votes", str(work_id))
+                harness.worker.send(CallBatch(work_id, target, 1, state, (Call("size", b"{}"),), replica="me"))
+                response = await harness._received.get()
+                assert isinstance(response, BatchResult)
+                assert response.problem is None
+                assert response.results[0].value == b"10000"
+        finally:
+            await harness.worker.stop()
+
+    asyncio.run(scenario())

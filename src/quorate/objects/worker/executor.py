@@ -119,6 +119,8 @@ MAX_CACHED_OBJECTS: Final = 10_000
 """The maximum number of decoded instances that are cached between calls."""
 MAX_CACHED_BYTES: Final = 8 << 20
 """The maximum total size of their encoded states. Many small dicts take fifty times as much memory once decoded."""
+MEMORY_PER_CACHED_BYTE: Final = 128
+"""With this much of the worker's memory limit for each encoded byte, the cache uses less than half of the limit."""
 
 _BASE32_DIGITS: Final = "0123456789abcdefghjkmnpqrstvwxyz"
 
@@ -139,6 +141,8 @@ class WorkerEnvironment:
     """Runs activities. The simulator has no threads, so it runs them on the worker's event loop."""
     replaced_activities: Mapping[Callable[..., Any], Callable[..., Any]] = field(default_factory=dict)
     """The functions that a test runs in place of activities."""
+    max_cached_bytes: int = MAX_CACHED_BYTES
+    """Smaller under a low memory limit, because a `MemoryError` outside of user code ends the worker."""
 
 
 class _CachedObject:
@@ -382,7 +386,7 @@ class UserCodeExecutor:
     def _add_to_cache(self, target: ObjectName, cached: _CachedObject | _CachedEntries) -> None:
         self._cache[target] = cached
         self._cache_bytes += len(cached.state)
-        while len(self._cache) > MAX_CACHED_OBJECTS or self._cache_bytes > MAX_CACHED_BYTES:
+        while len(self._cache) > MAX_CACHED_OBJECTS or self._cache_bytes > self._environment.max_cached_bytes:
             oldest = next(iter(self._cache))
             self._cache_bytes -= len(self._cache.pop(oldest).state)
 

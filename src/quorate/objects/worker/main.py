@@ -17,6 +17,7 @@ import socket
 import sys
 import threading
 import traceback
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
@@ -29,7 +30,12 @@ from quorate.objects.protocol.messages import FromWorker, ToWorker
 from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
 from quorate.objects.worker.environment import real_environment
-from quorate.objects.worker.executor import UserCodeExecutor, WorkerEnvironment
+from quorate.objects.worker.executor import (
+    MAX_CACHED_BYTES,
+    MEMORY_PER_CACHED_BYTE,
+    UserCodeExecutor,
+    WorkerEnvironment,
+)
 from quorate.objects.worker.memory_limit import MemoryLimit, limit_library_threads
 from quorate.objects.worker.tracing import start_export
 
@@ -86,7 +92,9 @@ def _run_worker(file: Path, args: list[str]) -> NoReturn:
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         try:
             on_progress = marker.set_current_work if memory.is_enforced_by_kernel else check_and_set_work
-            runner.run(serve(code, real_environment(on_progress), marker, time_limit_s, _RealSystem(socket_fd, memory)))
+            max_cached_bytes = min(MAX_CACHED_BYTES, memory_bytes // MEMORY_PER_CACHED_BYTE)
+            environment = replace(real_environment(on_progress), max_cached_bytes=max_cached_bytes)
+            runner.run(serve(code, environment, marker, time_limit_s, _RealSystem(socket_fd, memory)))
         finally:
             # A task started by user code has stopped the loop. Exit before `asyncio.Runner` cancels all transactions,
             # which would report them as failed.
