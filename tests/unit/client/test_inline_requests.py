@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import itertools
 import signal
 import socket
 import ssl
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,13 +17,16 @@ from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from math import inf
 from pathlib import Path
+from types import ModuleType
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 import quorate
 from quorate.client.objects import inline_sender
+from quorate.net.failover import Health
 from tests.support.client.signals import is_interrupted
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
@@ -160,6 +165,14 @@ def test_lost_response_is_retried_with_the_same_id(client: quorate.Objects, node
     assert (first["quorate-attempt"], second["quorate-attempt"]) == ("1", "2")
 
 
+@pytest.mark.parametrize("node", ["plaintext"], indirect=True)
+def test_other_socket_error_is_retried(client: quorate.Objects) -> None:
+    connection: Any = client._wrapped._nodes.failover.nodes[0].client._idle[-1]
+    with connection._socket, socket.socket() as unconnected:
+        connection._socket = Mock(wraps=connection._socket, recv=unconnected.recv)
+        say(client)
+
+
 def test_closed_idle_connection_leaves_no_doubt(client: quorate.Objects, node: FakeNode) -> None:
     node.last_connection.shutdown(socket.SHUT_RDWR)
     idle = client._wrapped._nodes.failover.nodes[0].client._idle
@@ -190,7 +203,33 @@ def test_close_makes_the_outcome_unknown(client: quorate.Objects, node: FakeNode
         say(client)
 
 
-def test_signal_handler_may_call_and_raise(client: quorate.Objects, node: FakeNode) -> None:
+def test_late_callbacks_start_no_task_in_a_closed_client(client: quorate.Objects) -> None:
+    """They can run just before the loop stops, and asyncio would log that a pending task was destroyed."""
+    sender: Any = client._wrapped._sender
+    node = sender._nodes.failover.nodes[0]
+
+    async def close() -> None:
+        await sender.close()
+        tasks = asyncio.all_tasks()
+        sender._give_up(Mock(), node, inf)
+        node.health = Health.FAILED
+        sender._nodes.check(node)
+        assert asyncio.all_tasks() == tasks
+
+    client.portal.run(close())
+
+
+def test_gevent_may_be_imported_later(client: quorate.Objects, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Libraries import it in order to find out whether the program uses it."""
+    monkeypatch.setitem(sys.modules, "gevent.monkey", ModuleType("gevent.monkey"))
+    client.portal.run(client._wrapped._nodes.failover.nodes[0].client.close())
+    say(client, "opens a connection")
+    monkeypatch.setattr(client.portal, "run", None)
+    say(client, "inline")
+
+
+@pytest.mark.parametrize("args", [(), (errno.ETIMEDOUT, "too slow")])
+def test_signal_handler_may_call_and_raise(client: quorate.Objects, node: FakeNode, args: tuple[object, ...]) -> None:
     if threading.current_thread() is not threading.main_thread():
         pytest.skip("only the main thread handles signals")
     thread, signals, is_handled = threading.get_ident(), itertools.count(), threading.Event()
@@ -199,7 +238,7 @@ def test_signal_handler_may_call_and_raise(client: quorate.Objects, node: FakeNo
         if next(signals) == 0:
             is_handled.set()
             say(client, "nested")
-            raise TimeoutError
+            raise TimeoutError(*args)
 
     def interrupt(handler: Handler) -> None:
         while not is_handled.wait(0.01):  # A signal just before `poll` does not end the wait.

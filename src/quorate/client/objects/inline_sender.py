@@ -10,6 +10,8 @@ therefore takes no lock, and changes shared state only with single assignments a
 
 from __future__ import annotations
 
+import ssl
+import traceback
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, Final, cast
@@ -44,7 +46,7 @@ class _InlineExchange:
         except StopIteration as end:
             self.response = end.value
         except OSError as error:
-            if error.errno is None and not isinstance(error, ConnectionError):
+            if not _is_network_error(error):
                 raise  # A signal handler has raised it, typically as a `TimeoutError`.
             self._error = error
 
@@ -59,6 +61,13 @@ class _InlineExchange:
         if not self._is_awaited:
             self._coroutine.close()
         return not self._is_awaited
+
+
+def _is_network_error(error: OSError) -> bool:
+    """Return whether an error comes from the connection. Only its origin shows that for a `TimeoutError`."""
+    *_, (origin, _) = traceback.walk_tb(error.__traceback__)
+    is_from_socket = origin.f_globals.get("__name__") in ("ssl", InlineHttpClient.__module__)
+    return is_from_socket or isinstance(error, ConnectionError | ssl.SSLError)
 
 
 class InlineSender(RequestSender):
@@ -126,7 +135,7 @@ class InlineSender(RequestSender):
 
     def _give_up(self, exchange: _InlineExchange, node: ObjectsNode, started_s: float) -> None:
         """Clean up after an interrupted caller. Even if all calls end like this, the client must leave a dead node."""
-        if exchange.discard() and node in self._nodes.failover.nodes:
+        if exchange.discard() and node in self._nodes.failover.nodes and not self._nodes.is_closed:
             self._nodes.failover.report_unserved(node, started_s)
             self._nodes.failover.probe(node)
 

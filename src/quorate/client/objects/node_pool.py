@@ -178,7 +178,8 @@ class NodePool:
         """Return whether a node is healthy enough. If not, probe it now and then, so that requests can return to it."""
         if node.health >= required:
             return True
-        if (now_s := asyncio.get_running_loop().time()) >= node.next_recheck_s and node in self.failover.nodes:
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= node.next_recheck_s and node in self.failover.nodes and not self.is_closed:
             node.next_recheck_s = now_s + node.rechecks.next_delay_s()
             self.failover.probe(node)
         return False

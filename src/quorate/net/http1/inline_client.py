@@ -58,8 +58,8 @@ class InlineHttpClient(HttpClient):
 
     async def _open_connection(self) -> BaseConnection:
         loop = asyncio.get_running_loop()
-        # Windows has no `poll`, and uvloop's clock and gevent's sockets must not be used by another thread.
-        if type(loop) is not asyncio.SelectorEventLoop or not hasattr(select, "poll") or "gevent.monkey" in sys.modules:
+        # Once requests start inline, every connection must support that, even if gevent is imported later.
+        if self._loop_thread_id is None and not _supports_inline(loop):
             return await super()._open_connection()
         self.loop = loop
         self._loop_thread_id = threading.get_ident()
@@ -76,6 +76,11 @@ class InlineHttpClient(HttpClient):
             connection.close()
             raise
         return connection
+
+
+def _supports_inline(loop: asyncio.AbstractEventLoop) -> bool:
+    # Windows has no `poll`, and uvloop's clock and gevent's sockets must not be used by another thread.
+    return type(loop) is asyncio.SelectorEventLoop and hasattr(select, "poll") and "gevent.monkey" not in sys.modules
 
 
 class _SocketConnection(BaseConnection):
