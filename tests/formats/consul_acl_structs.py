@@ -62,4 +62,5 @@ ACL_SAMPLES: tuple[msgspec.Struct, ...] = (
     acl.Bootstrap(token=_TOKEN, is_configured=True),
     acl.ExpireTokens(),
     acl.SetAclMode(node=1, mode=acl_rows.Mode.DENY),
+    acl.Unchecked(node=1, command=b"b2"),
 )

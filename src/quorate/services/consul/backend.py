@@ -34,6 +34,7 @@ from quorate.services.api import (
 )
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.errors import NO_LEADER, NODE_STOPPING, ConsulError, OutcomeUnknownError, ServerError
+from quorate.services.consul.store.acl import Unchecked
 from quorate.services.consul.store.kv_rows import get_entry
 from quorate.services.consul.store.state import Command, Failure, encode
 from quorate.services.consul.store.store import ConsulStore
@@ -160,7 +161,13 @@ class Backend:
     # --- Writes --------------------------------------------------------------------------------
 
     async def submit(
-        self, command: Command, *, term: int | None = None, flow: Hashable = None, cost: Cost | None = None
+        self,
+        command: Command,
+        *,
+        term: int | None = None,
+        flow: Hashable = None,
+        cost: Cost | None = None,
+        is_unchecked: bool = False,
     ) -> Any:
         """Replicate a command and return its result. The store is then readable. See `propose` for the arguments.
 
@@ -169,7 +176,9 @@ class Backend:
             ConsulError: The command was rejected, or its result is a `Failure`.
         """
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self.propose(command, lambda result: None if future.done() else future.set_result(result), term, flow, cost)
+        self.propose(
+            command, lambda result: None if future.done() else future.set_result(result), term, flow, cost, is_unchecked
+        )
         result = await future
         await self.readable()
         if isinstance(result, ConsulError):
@@ -183,6 +192,7 @@ class Backend:
         term: int | None = None,
         flow: Hashable = None,
         cost: Cost | None = None,
+        is_unchecked: bool = False,
     ) -> None:
         """Replicate a command. Concurrent commands have no defined order.
 
@@ -192,12 +202,13 @@ class Backend:
             term: If given, the command is valid only while this node leads in this term (see `Group.submit`).
             flow: Identifies the client, for fair admission.
             cost: The work of an expensive command. It gets a flow of its own, so that it does not delay small ones.
+            is_unchecked: Whether the command is valid only while ACLs are disabled (see `Unchecked`).
         """
         adds_data = command.sets_rows() if isinstance(command, Transaction) else command.adds_data
         try:
             if adds_data:
                 self.check_quota()
-            data = self._encode(command)
+            data = self._encode(command, is_unchecked)
         except ConsulError as error:
             callback(error)
             return
@@ -238,7 +249,7 @@ class Backend:
         if len(value) > (0 if entry is None else len(entry.value)):
             self.check_quota()
 
-    def _encode(self, command: Command) -> bytes:
+    def _encode(self, command: Command, is_unchecked: bool) -> bytes:
         limits = self.config.limits
         if self._has_stopped:
             raise ServerError(*_REJECTIONS[RejectReason.STOPPING])
@@ -246,6 +257,8 @@ class Backend:
             data = encode(command)
         except (OverflowError, UnicodeEncodeError) as error:
             raise ConsulError(400, f"Request decode failed: {error}") from None
+        if is_unchecked:
+            data = encode(Unchecked(self.group.node_id, data))
         if len(data) > limits.max_request_bytes:
             raise ConsulError(413, f"Request too large, max size: {limits.max_request_bytes} bytes")
         return data

@@ -7,9 +7,10 @@ import json
 import pytest
 
 from quorate.lab.simulation.harness.cluster import node_host
+from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.acl.permissions import RuleAuthorizer
 from quorate.services.consul.config import ConsulConfig
-from quorate.services.consul.store import acl_rows
+from quorate.services.consul.store import acl, acl_rows, kv
 from quorate.services.consul.store.acl_rows import Rule
 from tests.support.consul.acl_helpers import ENFORCED, ROOT, create_token, secured_cluster
 from tests.support.consul_cluster import Cluster
@@ -129,6 +130,32 @@ def test_all_nodes_enforce_acls_until_the_last_one_disables_them(caplog: pytest.
     assert "because node 2 does" in caplog.text
     restart(ConsulConfig())
     assert cluster.put("/v1/kv/a", node=0).status == 200
+
+
+@pytest.mark.parametrize(
+    ("target", "body"),
+    [
+        ("/v1/kv/secret", b"forged"),
+        ("/v1/catalog/register", {"Node": "forged", "Address": "a"}),
+        ("/v1/txn", [{"KV": {"Verb": "set", "Key": "a"}}, {"KV": {"Verb": "get-tree", "Key": "s"}}]),
+    ],
+)
+def test_node_that_missed_the_enabling_of_acls_cannot_write(target: str, body: object) -> None:
+    cluster = Cluster()
+    cluster.sleep(2)
+    leader, lagging = cluster.leader, cluster.follower
+    cluster.simulation.network.cut(node_host(leader), node_host(lagging))
+    backend = cluster.frontend(leader).backend
+    backend.component(AccessControl)._own_mode = acl_rows.Mode.DENY  # A restart would cause an election.
+    for command in (acl.SetAclMode(leader, acl_rows.Mode.DENY), kv.SetKey("secret", b"new", 0, None)):
+        cluster.run(leader, backend.submit(command))
+    assert cluster.get("/v1/kv/secret", node=leader).status == 403
+    index = backend.store.index
+    cluster.simulation.network.heal(node_host(leader), node_host(lagging))
+    reply = cluster.put(target, body, node=lagging)
+    assert (reply.status, backend.store.index) == (500, index), reply.text
+    assert "ACLs have been enabled" in reply.text
+    assert cluster.put(target, body, node=lagging).status in (403, 409)
 
 
 def test_restoring_a_snapshot_restores_the_permissions() -> None:

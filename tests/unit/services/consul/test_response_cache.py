@@ -11,6 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 from quorate.common.runtime.memory import CACHE
+from quorate.services.consul.api.discovery import health
+from quorate.services.consul.api.discovery.json_forms import check_json
 from quorate.services.consul.api.discovery.listing import MAX_INLINE_ITEMS
 from quorate.services.consul.store import catalog_rows
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
@@ -111,6 +113,16 @@ def test_only_changed_instances_are_encoded_again(
     assert "".join(call.args[1].id for call in scan.call_args_list) == encoded_ids
     for target in (f"{HEALTH}?passing=0", f"{HEALTH}?passing"):
         assert cluster.get(target) == cluster.get(f"{target}&filter=Service.Port!=9")  # A filter needs the rows.
+
+
+def test_query_for_passing_instances_stops_at_the_first_failing_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, node = Cluster(node_count=1), {"Node": "n", "Address": "a"}
+    checks = [{"Name": f"c{number}", "Status": "critical"} for number in range(20)]
+    for name in "abc":
+        cluster.put("/v1/catalog/register", node | {"Service": {"Service": "web", "ID": name}, "Checks": checks})
+    monkeypatch.setattr(health, "check_json", convert := Mock(wraps=check_json))
+    assert cluster.get(f"{HEALTH}?passing").json == [] and not convert.called
+    assert [len(each["Checks"]) for each in cluster.get(HEALTH).json] == [20] * 3
 
 
 def test_instances_stay_within_the_budget() -> None:

@@ -5,7 +5,7 @@ index before it authorizes a request, so a revoked token works only for stale re
 
 One node with ACLs disabled would expose all data. Each node therefore records its own `Mode` in the store, and
 enforces the strictest one that any member has recorded. ACLs are in force as soon as one node enables them, and until
-the last node disables them.
+the last node disables them. `acl.Unchecked` covers the writes through a node that has yet to learn of the change.
 """
 
 from __future__ import annotations

@@ -311,12 +311,13 @@ class Request:
                 response = self.error_response(error)
             deferred.resolve(response)
 
-        self.backend.propose(command, on_result, None, self.http.client_host, cost)
+        self.backend.propose(command, on_result, None, self.http.client_host, cost, self._authorizer is ALLOW_ALL)
         return deferred
 
     async def submit(self, command: Command, cost: Cost | None = None) -> Any:
         """Replicate a command and return its result. See `Backend.submit`."""
-        return await self.backend.submit(command, flow=self.http.client_host, cost=cost)
+        is_unchecked = self._authorizer is ALLOW_ALL
+        return await self.backend.submit(command, flow=self.http.client_host, cost=cost, is_unchecked=is_unchecked)
 
     # --- Reads ---------------------------------------------------------------------------------
 

@@ -80,6 +80,16 @@ class SetAclMode(Command, frozen=True, tag=68):
     mode: Mode
 
 
+class Unchecked(Command, frozen=True, tag=69):
+    """Wraps a client's command that `node` has accepted without a permission check, because ACLs were disabled.
+
+    That node may lag, so the store refuses the command if another node has enabled ACLs.
+    """
+
+    node: int
+    command: bytes
+
+
 def put_policy(state: State, command: PutPolicy) -> Policy | Failure:
     policy = command.policy
     old, namesake = rows.get_policy(state, policy.id), rows.policy_by_name(state, policy.name)

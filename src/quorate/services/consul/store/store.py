@@ -15,8 +15,8 @@ from quorate.common.runtime import format_version
 from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
-from quorate.services.consul.store import acl, catalog, events, kv, kv_rows, restore, sessions, txn
-from quorate.services.consul.store.state import READ_BYTES_PER_WORK, Failure, Handlers, State, encode
+from quorate.services.consul.store import acl, acl_rows, catalog, events, kv, kv_rows, restore, sessions, txn
+from quorate.services.consul.store.state import READ_BYTES_PER_WORK, Command, Failure, Handlers, State, encode
 
 FORMAT_VERSION: Final = 1
 HANDLERS: Final[Handlers] = MappingProxyType(
@@ -30,8 +30,9 @@ HANDLERS: Final[Handlers] = MappingProxyType(
         **sessions.HANDLERS,
     }
 )
-AnyCommand: Final[Any] = reduce(operator.or_, HANDLERS)
-decode_command: Final = msgspec.msgpack.Decoder(AnyCommand).decode
+AnyCommand: Final[Any] = reduce(operator.or_, [*HANDLERS, acl.Unchecked])
+_decode_any: Final = msgspec.msgpack.Decoder(AnyCommand).decode
+_decode_wrapped: Final = msgspec.msgpack.Decoder(reduce(operator.or_, HANDLERS)).decode
 _DELETIONS: Final = (
     kv.DeleteKey,
     kv.DeleteTree,
@@ -50,6 +51,12 @@ _DELETIONS: Final = (
     restore.AbortRestore,
 )
 """`RemoveCriticalService` is not among them, because a full disk cannot record that the service has recovered."""
+
+
+def decode_command(data: bytes) -> tuple[Command, int | None]:
+    """Return a command and, if it was wrapped in `acl.Unchecked`, the node that has accepted it."""
+    command = _decode_any(data)
+    return (_decode_wrapped(command.command), command.node) if isinstance(command, acl.Unchecked) else (command, None)
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
@@ -109,15 +116,17 @@ class ConsulStore(State):
 
     def _start(self, data: bytes) -> Any:
         try:
-            command = decode_command(data)
+            command, node = decode_command(data)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             return Failure(500, f"invalid command: {error}")
+        if node is not None and acl_rows.get_modes(self).keys() - {node}:
+            return Failure(500, "the write was rejected: ACLs have been enabled in the meantime; retry")
         return HANDLERS[type(command)](self, command)
 
     def is_cleanup(self, data: bytes) -> bool:
         """Implement `ShrinkableStore`."""
         try:
-            command = decode_command(data)
+            command, _ = decode_command(data)
         except msgspec.MsgspecError:
             return False
         if isinstance(command, txn.Transaction):

@@ -45,9 +45,13 @@ def service(request: Request) -> HandlerResult:
                 yield ROW_WORK if instance is None else ROW_WORK + len(instance.json) // ENCODED_BYTES_PER_WORK
                 continue
             if instance is None:
-                item, is_passing, is_small = yield from _read_instance(listing, service, datacenter)
+                found = yield from _read_instance(listing, service, datacenter, only_passing)
+                if found is None:
+                    yield 3 * ROW_WORK
+                    continue
+                item, is_passing, is_small = found
                 if has_filter or not is_small:
-                    if (is_passing or not only_passing) and listing.is_selected(item):
+                    if listing.is_selected(item):
                         yield from listing.write_with_checks(item)
                     yield ROW_WORK
                     continue
@@ -60,14 +64,21 @@ def service(request: Request) -> HandlerResult:
     return read_instances(request, rows.health_index_key(name), name, write_instances)
 
 
-def _read_instance(listing: Listing, service: Service, datacenter: str) -> Steps[tuple[Json, bool, bool]]:
-    """Return an instance with its node and checks, whether all of these pass, and whether it is small."""
+def _read_instance(
+    listing: Listing, service: Service, datacenter: str, only_passing: bool
+) -> Steps[tuple[Json, bool, bool] | None]:
+    """Return an instance with its node and checks, whether all of these pass, and whether it is small.
+
+    With `only_passing`, return None at the first check that fails, because many instances may share many checks.
+    """
     stored = rows.scan_health(listing.source, service)
     node_data = next(stored)
     checks: list[Json] = []
     size_bytes, is_passing = len(node_data) + sum(map(len, service.tags)) + len(service.tags), True
     for data in stored:
         check = rows.decode_check(data)
+        if only_passing and check.status != PASSING:
+            return None
         checks.append(check_json(check))
         if check.service_id:  # Its copy of the tags takes ten times more memory than their encoding.
             checks[-1]["ServiceTags"] = service.tags
