@@ -158,6 +158,9 @@ class _CachedObject:
         self.is_pristine = is_pristine
         """Whether the instance was decoded from `state`, and no method has run on it since."""
 
+    def cost_bytes(self) -> int:
+        return len(self.state)
+
     def decode_again(self, object_type: ObjectType[Any]) -> None:
         """Replace the instance with the one that any other worker would decode from `state`."""
         self.instance = object_type.decode_state(self.instance._quorate_key, 0, self.state, self.formats)
@@ -180,6 +183,10 @@ class _CachedEntries:
 
     state: bytes
     store: EntryStore
+
+    def cost_bytes(self) -> int:
+        """Count the state four times. A store takes up to 40 times its size, so a full cache would take 300 MB."""
+        return 4 * len(self.state)
 
 
 class UserCodeExecutor:
@@ -380,15 +387,15 @@ class UserCodeExecutor:
     def _take_from_cache(self, target: ObjectName) -> _CachedObject | _CachedEntries | None:
         cached = self._cache.pop(target, None)
         if cached is not None:
-            self._cache_bytes -= len(cached.state)
+            self._cache_bytes -= cached.cost_bytes()
         return cached
 
     def _add_to_cache(self, target: ObjectName, cached: _CachedObject | _CachedEntries) -> None:
         self._cache[target] = cached
-        self._cache_bytes += len(cached.state)
+        self._cache_bytes += cached.cost_bytes()
         while len(self._cache) > MAX_CACHED_OBJECTS or self._cache_bytes > self._environment.max_cached_bytes:
             oldest = next(iter(self._cache))
-            self._cache_bytes -= len(self._cache.pop(oldest).state)
+            self._cache_bytes -= self._cache.pop(oldest).cost_bytes()
 
     def _run_call(
         self,

@@ -118,7 +118,8 @@ class KeyLister:
         Return the count, the position after which to continue or empty bytes at the end, and the consistency.
         """
         clock_s = asyncio.get_running_loop().time
-        start_s, count, results = clock_s(), 0, []
+        start_s, count = clock_s(), 0
+        results: list[RequestResult] = []
         for _ in range(MAX_COUNT_SCANS):
             request = ScanKeys(*query.range_after(after), MAX_PAGE_SIZE, options, query)
             scanned = await self._scan_after(results, request, start_s + timeout_s)
