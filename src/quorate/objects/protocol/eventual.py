@@ -10,8 +10,13 @@ so that a write decodes, encodes and hashes only the chunks that it changes.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Iterator
-from typing import Final
+from functools import reduce
+from hashlib import blake2b
+from itertools import accumulate, pairwise
+from operator import xor
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -37,95 +42,123 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The dots of the entries that the object had before the batch, and that are gone."""
 
 
+class _LargeState(NamedTuple):
+    """A state that is divided into chunks. Decoding it neither decodes nor copies them."""
+
+    entry_count: int
+    hash: int
+    """The XOR of the hashes of the chunks."""
+    chunks: list[memoryview]
+
+    @classmethod
+    def decode(cls, state: bytes) -> _LargeState:
+        if len(state) < _HEADER.size:
+            raise msgspec.DecodeError(f"a large state needs at least {_HEADER.size} bytes, got {len(state)}")
+        _, entry_count, state_hash, *sizes = _HEADER.unpack_from(state)
+        view, offsets = memoryview(state), accumulate(sizes, initial=_HEADER.size)
+        return cls(entry_count, state_hash, [view[start:end] for start, end in pairwise(offsets)])
+
+    def encode(self) -> bytes:
+        header = _HEADER.pack(_LARGE_STATE_MARKER, self.entry_count, self.hash, *map(len, self.chunks))
+        return b"".join([header, *self.chunks])
+
+
+_LARGE_STATE_MARKER: Final = b"\xc1"
+"""No MessagePack value starts with this byte."""
+_HEADER: Final = struct.Struct(f">cIQ{CHUNK_COUNT}I")
+"""Precedes the chunks of a large state: the marker, the entry count, the hash, and the size of each chunk."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_chunk: Final = msgspec.msgpack.Decoder(Entries).decode
-_decode_large_state: Final = msgspec.msgpack.Decoder(tuple[int, list[bytes]]).decode
-"""Returns the number of entries, and the chunks, which stay encoded."""
-_PAIR_MARKER: Final = b"\x92"
 decode_changes: Final = msgspec.msgpack.Decoder(Changes).decode
 
 
 def is_large(state: bytes) -> bool:
     """Return whether a state is divided into chunks."""
-    return state.startswith(_PAIR_MARKER)
+    return state.startswith(_LARGE_STATE_MARKER)
 
 
-def chunks_of(state: bytes) -> list[bytes]:
-    """Return the encoded chunks of a state. A small state is its own only chunk."""
-    return _decode_large_state(state)[1] if is_large(state) else [state]
-
-
-def differing_chunks(old_state: bytes, new_state: bytes) -> list[tuple[bytes, bytes]]:
-    """Return the old and the new version of each chunk in which two large states differ."""
-    return [(old, new) for old, new in zip(chunks_of(old_state), chunks_of(new_state), strict=True) if old != new]
+def fingerprint(state: bytes) -> bytes:
+    """Return the bytes to hash in place of a state: a small state itself, or the header of a large one."""
+    return state[: _HEADER.size] if is_large(state) else state
 
 
 def encode_entries(entries: Entries) -> bytes:
     """Encode an object's entries. Equal entries produce equal bytes, so replicas can compare them by their hashes."""
     if len(entries) <= MAX_SMALL_ENTRIES:
         return _encode(entries if len(entries) < 2 else dict(sorted(entries.items())))
-    return _encode((len(entries), [*_encode_chunks(entries, range(CHUNK_COUNT)).values()]))
+    chunks = [*_encode_chunks(entries, range(CHUNK_COUNT)).values()]
+    return _LargeState(len(entries), reduce(xor, map(_hash_chunk, chunks)), chunks).encode()
 
 
 def decode_entries(state: bytes) -> Entries:
     """Decode the result of `encode_entries`."""
-    return _decode_chunks(chunks_of(state)) if is_large(state) else _decode_chunk(state)
+    return _decode_chunks(_LargeState.decode(state).chunks) if is_large(state) else _decode_chunk(state)
 
 
 def iterate_entries(state: bytes) -> Iterator[Entry]:
     """Decode a state's entries one chunk at a time, for a search that may end early."""
-    for chunk in chunks_of(state):
+    for chunk in _LargeState.decode(state).chunks if is_large(state) else [state]:
         yield from _decode_chunk(chunk).values()
 
 
 def differing_entries(old_state: bytes, new_state: bytes) -> dict[Dot, Entry | None]:
     """Return the entries in which a large state differs from an earlier large one, with None for those removed."""
     differences: dict[Dot, Entry | None] = {}
-    for old_chunk, new_chunk in differing_chunks(old_state, new_state):
-        old, new = _decode_chunk(old_chunk), _decode_chunk(new_chunk)
-        differences |= {dot: None for dot in old if dot not in new}
-        differences |= {dot: entry for dot, entry in new.items() if old.get(dot) != entry}
+    old_chunks, new_chunks = _LargeState.decode(old_state).chunks, _LargeState.decode(new_state).chunks
+    for old_chunk, new_chunk in zip(old_chunks, new_chunks, strict=True):
+        if old_chunk.tobytes() != new_chunk.tobytes():  # much faster than comparing the views
+            old, new = _decode_chunk(old_chunk), _decode_chunk(new_chunk)
+            differences |= {dot: None for dot in old if dot not in new}
+            differences |= {dot: entry for dot, entry in new.items() if old.get(dot) != entry}
     return differences
 
 
 class StatePart:
     """The part of an encoded state that a delta can change, which is all of it if the state is small."""
 
-    __slots__ = ("_chunks", "_count", "_indexes", "entries")
+    __slots__ = ("_indexes", "_large_state", "entries")
 
     def __init__(self, state: bytes, delta: Entries, context: CausalContext) -> None:
         """Decode at least the entries whose dots are in the delta or in its context."""
-        self._chunks: list[bytes] | None = None
+        self._large_state: _LargeState | None = None
         if is_large(state) and context.dot_count() < CHUNK_COUNT:
-            self._count, self._chunks = _decode_large_state(state)
+            self._large_state = _LargeState.decode(state)
             self._indexes = sorted({number % CHUNK_COUNT for _, number in (*delta, *context.dots())})
-            self.entries = _decode_chunks([self._chunks[index] for index in self._indexes])
+            self.entries = _decode_chunks([self._large_state.chunks[index] for index in self._indexes])
         else:
             self.entries = decode_entries(state)
 
     def replaced_with(self, entries: Entries) -> bytes:
         """Return the whole state, with `entries` in place of this part. Their new dots must be in the delta."""
-        if self._chunks is None:
+        old = self._large_state
+        if old is None:
             return encode_entries(entries)
-        count, chunks = self._count + len(entries) - len(self.entries), self._chunks.copy()
+        count, new_hash, chunks = old.entry_count + len(entries) - len(self.entries), old.hash, old.chunks.copy()
         for index, chunk in _encode_chunks(entries, self._indexes).items():
+            new_hash ^= _hash_chunk(chunks[index]) ^ _hash_chunk(chunk)
             chunks[index] = chunk
-        return _encode((count, chunks)) if count > MAX_SMALL_ENTRIES else encode_entries(_decode_chunks(chunks))
+        if count <= MAX_SMALL_ENTRIES:
+            return encode_entries(_decode_chunks(chunks))
+        return _LargeState(count, new_hash, chunks).encode()
 
 
-def _encode_chunks(entries: Entries, indexes: Iterable[int]) -> dict[int, bytes]:
+def _encode_chunks(entries: Entries, indexes: Iterable[int]) -> dict[int, memoryview]:
     """Distribute entries over the chunks that have these indexes, and encode each in the order of its dots."""
     chunks: dict[int, Entries] = {index: {} for index in indexes}
     for dot, entry in entries.items():
         chunks[dot[1] % CHUNK_COUNT][dot] = entry
-    return {index: _encode(dict(sorted(chunk.items()))) for index, chunk in chunks.items()}
+    return {index: memoryview(_encode(dict(sorted(chunk.items())))) for index, chunk in chunks.items()}
 
 
-def _decode_chunks(chunks: list[bytes]) -> Entries:
+def _decode_chunks(chunks: list[memoryview]) -> Entries:
     entries: Entries = {}
     for chunk in chunks:
         entries |= _decode_chunk(chunk)
     return entries
+
+
+def _hash_chunk(chunk: memoryview) -> int:
+    return int.from_bytes(blake2b(chunk, digest_size=8).digest())
 
 
 def encode_changes(originals: dict[Dot, Entry | None], entries: Entries) -> bytes | None:

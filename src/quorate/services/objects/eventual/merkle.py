@@ -14,7 +14,7 @@ from hashlib import blake2b
 from typing import Final, TypeAlias
 from zlib import crc32
 
-from quorate.objects.protocol.eventual import chunks_of, differing_chunks, is_large
+from quorate.objects.protocol.eventual import fingerprint
 from quorate.services.objects.store.commands import object_slot
 
 KEY_HASH_BITS: Final = 30
@@ -43,25 +43,8 @@ def span_of(start_slot: int, end_slot: int) -> Span:
 
 
 def row_hash(key: bytes, state: bytes) -> int:
-    """Return a 62-bit hash of an object, which is the XOR of the hashes of its chunks."""
-    result = 0
-    for chunk in chunks_of(state):
-        result ^= _chunk_hash(key, chunk)
-    return result
-
-
-def _updated_hash(key: bytes, old: Row | None, state: bytes) -> int:
-    """Return `row_hash(key, state)`, without hashing the chunks that the old row has too."""
-    if old is None or not (is_large(state) and is_large(old[0])):
-        return row_hash(key, state)
-    result = old[2]
-    for old_chunk, new_chunk in differing_chunks(old[0], state):
-        result ^= _chunk_hash(key, old_chunk) ^ _chunk_hash(key, new_chunk)
-    return result
-
-
-def _chunk_hash(key: bytes, chunk: bytes) -> int:
-    return int.from_bytes(blake2b(len(key).to_bytes(4) + key + chunk, digest_size=8).digest()) >> 2
+    """Return a 62-bit hash of an object."""
+    return int.from_bytes(blake2b(len(key).to_bytes(4) + key + fingerprint(state), digest_size=8).digest()) >> 2
 
 
 def split_span(span: Span) -> list[Span]:
@@ -121,7 +104,7 @@ class MerkleTree:
         old = node.rows.pop(key, None)
         hash_change, count_change = (0, 0) if old is None else (old[2], -1)
         if state is not None:
-            new_hash = _updated_hash(key, old, state)
+            new_hash = row_hash(key, state)
             node.rows[key] = (state, position, new_hash)
             hash_change, count_change = hash_change ^ new_hash, count_change + 1
         for ancestor in path:
