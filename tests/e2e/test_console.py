@@ -905,6 +905,7 @@ def test_page_reports_unreachable_node(up: UpCommand, operator: Page, errors: li
     assert process is not None
     os.kill(int(process[1]), signal.SIGKILL)
     operator.get_by_role("heading", name="Node 2 is unreachable").wait_for()
-    operator.locator(".events").get_by_text("Node 2 disconnected", exact=True).wait_for()
+    # The cluster is shared, so its history may have an earlier disconnection too.
+    operator.locator(".events").get_by_text("Node 2 disconnected", exact=True).first.wait_for()
     assert operator.locator(".machine.down").count() == 1
     assert not errors
