@@ -301,7 +301,8 @@ class WorkloadClient:
     async def _read_cell(self, key: str, level: ConsistencyLevel) -> None:
         random, world, history = self._world.random, self._world, self._history
         max_age_ms = random.choice([0, 50, 500, 5000])
-        started_s = world.now_s()
+        # A session covers the responses that precede the read, and not those of the client's concurrent requests.
+        started_s, seen_versions = world.now_s(), self._seen_versions.copy()
         try:
             max_age_s = max_age_ms / 1000 if level is ConsistencyLevel.BOUNDED else None
             response = await self._objects.get_response(Cell, key, level.value, max_age_s)
@@ -315,7 +316,7 @@ class WorkloadClient:
             ConsistencyLevel.STRONG: history.latest_observed_version(lineage, started_s),
             ConsistencyLevel.EVENTUAL: 0,
         }
-        min_versions[ConsistencyLevel.SESSION] = self._seen_versions.get(lineage, 0)
+        min_versions[ConsistencyLevel.SESSION] = seen_versions.get(lineage, 0)
         min_versions[ConsistencyLevel.BOUNDED] = history.latest_observed_version(
             lineage, started_s - CLOCK_DRIFT_FACTOR * max_age_ms / 1000
         )
