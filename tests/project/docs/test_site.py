@@ -50,6 +50,12 @@ def test_links_to_code_lead_to_published_copies(site: Path) -> None:
     assert (site / "source" / "src" / "quorate" / "consensus" / "raft").is_dir()
 
 
+def test_source_page_keeps_its_line_breaks(browser: Browser, site_url: str) -> None:
+    with browser.new_page() as page:
+        page.goto(f"{site_url}source/src/quorate/consensus/raft/replica.py/")
+        expect(page.locator("article pre > code").first).to_have_css("white-space", "pre")
+
+
 def test_every_concepts_page_has_a_player_for_each_diagram(site: Path) -> None:
     pages = [*site.glob("concepts/*/index.html"), *site.glob("zh/concepts/*/index.html")]
     pages = [page for page in pages if page.parent.name != "exercises"]  # That page has no demo.
