@@ -156,6 +156,8 @@ class ObjectsBrowser:
         if size_bytes is None:
             return None
         result = await self._frontend.call(target, "", b"{}", read_options=LOCAL_READ)
+        if result.problem is None:
+            size_bytes = len(result.value)  # The console compares this with the value, to tell whether that was cut.
         value = as_text(result.value[:MAX_VALUE_BYTES]) if with_value and result.problem is None else None
         return KeyDetails(as_text(path), size_bytes, value, {"revision": result.revision})
 

@@ -297,6 +297,7 @@ def test_listing_has_each_key_once_while_slots_move(cluster: TwoShards) -> None:
     assert len(cluster.run(node, browser.entries(b"", b"", b"cell/")).entries) == len(CELLS) - 1
     details = cluster.run(node, browser.item(f"cell/{cluster.moving[1].key}".encode(), True))
     assert details is not None and details.value is not None
+    assert details.size_bytes == len(details.value)
 
 
 def test_full_idempotency_cache_affects_only_its_shard() -> None:
