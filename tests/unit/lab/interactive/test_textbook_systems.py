@@ -36,6 +36,11 @@ def test_paxos_keeps_its_value_when_all_nodes_restart() -> None:
     assert committed(run) == ["A"] * 3
 
 
+def test_repeated_order_commits_until_the_balance_is_used_up() -> None:
+    run = play("two-phase-commit", ",".join(["write:apple=10,step:30"] * 3))
+    assert [entry.label for entry in run.system.view(2).log] == ["apple=10", "apple=10", "✗apple=10"]
+
+
 def test_transaction_aborts_if_a_participant_is_down() -> None:
     run = play("two-phase-commit", "crash:3,write,step:40")
     assert [entry.label for entry in run.system.view(2).log] == ["✗A"]

@@ -1,6 +1,6 @@
 """Two-phase commit in the laboratory. Node 1 is the coordinator, and the other nodes are participants.
 
-A write is a transaction that creates a key of that name at every participant. The last participant also holds an
+A write is a transaction that creates a new key at every participant. The last participant also holds an
 account. A write such as `apple=30` charges it that price, so this participant votes no if the balance is too low.
 """
 
@@ -145,12 +145,11 @@ class TwoPhaseCommit(System):
             return Text("The write fails, because the coordinator is down and no other node can replace it.")
         if max(map(self._open_count, self.run.nodes)) >= MAX_OPEN_TRANSACTIONS:
             return Text("Too many transactions are open. Let some of them finish first.")
-        value = write.value
-        create, price = Create(value, 1), value.partition("=")[2]
+        value, number = write.value, coordinator.next_number
+        create, price = Create(f"order {number}", 1), value.partition("=")[2]
         operations = {self.name(each): encode_operation(create) for each in self.run.nodes if each != COORDINATOR}
         if price.isdecimal():
             operations[self.name(self.run.nodes[-1])] = encode_operation(create, Add(ACCOUNT, -int(price)))
-        number = coordinator.next_number
         self._transactions[number] = _Transaction(len(self._transactions) + 1, write)
         self._entries[COORDINATOR][number] = self._transactions[number].entry("volatile")
         self._step(COORDINATOR, Begin(number, "client", operations))
