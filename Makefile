@@ -95,7 +95,7 @@ peers:
 	scripts/install-from-conda.sh
 	@$(MAKE) --no-print-directory node_modules/.package-lock.json
 
-# Biome and TypeScript, which check the browser code. npm writes this file after it has installed them.
+# Biome, TypeScript and axe-core, which check the browser code. npm writes this file after it has installed them.
 node_modules/.package-lock.json: package-lock.json
 	npm ci --ignore-scripts --no-audit --no-fund
 
