@@ -34,7 +34,7 @@ from quorate.lab.interactive.link import (
 from quorate.lab.interactive.run import Rule
 from quorate.lab.interactive.session import Session
 from quorate.lab.interactive.systems import PROTOCOLS
-from quorate.lab.player.frames import Frame, digest_of
+from quorate.lab.player.frames import Frame, TranscriptLine, digest_of
 from quorate.lab.player.page import PLAYER_DIR
 from quorate.lab.player.text import Text, to_json
 from quorate.net.http1.messages import BadRequestError, HandlerResult, Request, Response, text_response
@@ -72,6 +72,8 @@ class ViewRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     link: str
     action: str = ""
     """`step` replays the next action after a rewind. Anything else replaces the actions that were rewound."""
+    transcript_from: int = 0
+    """The page already has the transcript before this position."""
 
 
 class View(msgspec.Struct, frozen=True):
@@ -92,6 +94,7 @@ class View(msgspec.Struct, frozen=True):
     broken: bool = False
     conclusion: Text | str = ""
     """Set at the end of a scenario."""
+    transcript: Sequence[TranscriptLine] = ()
 
 
 class Laboratory:
@@ -123,7 +126,17 @@ class Laboratory:
         length = link.at if session.has_violation else len(link.actions)
         can_step = not session.has_violation and (link.at < length or not session.is_idle)
         frames, timers_held = [run.frame() for run in session.runs], session.runs[0].timers_held
-        return View(str(link), frames, link.at, length, can_step, session.digest(), link.settings, timers_held)
+        return View(
+            str(link),
+            frames,
+            link.at,
+            length,
+            can_step,
+            session.digest(),
+            link.settings,
+            timers_held,
+            transcript=[*session.transcript],
+        )
 
     def _session_at(self, link: Link) -> Session:
         actions = [*link.actions[: link.at]]
@@ -170,6 +183,10 @@ class Laboratory:
             scenario=name,
             broken=broken,
             conclusion=outcome.conclusion if at == length else "",
+            transcript=[
+                TranscriptLine(index, frame.time_ms, frame.sentence, frame.caption)
+                for index, frame in enumerate(outcome.frames[: at + 1])
+            ],
         )
 
 
@@ -220,9 +237,11 @@ class LabServer:
 
     def _respond(self, request: ViewRequest) -> Response:
         try:
-            return _json_response(self._laboratory.view(request.link, request.action))
+            view = self._laboratory.view(request.link, request.action)
         except InvalidLink as error:
             return text_response(f"{error}\n", HTTPStatus.BAD_REQUEST)
+        new_lines = [line for line in view.transcript if line.at >= request.transcript_from]
+        return _json_response(msgspec.structs.replace(view, transcript=new_lines))
 
 
 def _json_response(value: object) -> Response:

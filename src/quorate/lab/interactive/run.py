@@ -20,7 +20,9 @@ from string import ascii_uppercase
 from typing import Any, Final, NamedTuple, ParamSpec
 
 from quorate.lab.interactive.actions import Action
+from quorate.lab.interactive.message_fields import view_content
 from quorate.lab.player.frames import (
+    ContentView,
     Frame,
     MessageKind,
     MessageView,
@@ -95,6 +97,9 @@ class System(ABC):
     def view(self, node: int) -> StateView:
         """Describe a running or crashed node, without changing anything."""
 
+    def view_content(self, message: Any) -> ContentView:
+        return view_content(message)
+
 
 @dataclass(frozen=True, slots=True)
 class Rule:
@@ -137,6 +142,8 @@ class Envelope:
     sent_ms: int
     arrival_ms: int
     trace_number: int
+    content: ContentView | None = None
+    """Formatted when a frame first shows the message."""
 
 
 class Run:
@@ -418,7 +425,10 @@ class Run:
 
     def _view_message(self, envelope: Envelope) -> MessageView:
         progress = round(min((self.now_ms - envelope.sent_ms) / (envelope.arrival_ms - envelope.sent_ms), 1), 2)
-        return MessageView(envelope.id, envelope.sender, envelope.receiver, envelope.label, envelope.kind, progress)
+        envelope.content = envelope.content or self.system.view_content(envelope.message)
+        return MessageView(
+            envelope.id, envelope.sender, envelope.receiver, envelope.label, envelope.kind, progress, envelope.content
+        )
 
     def digest(self) -> str:
         """Return a hash of all steps so far and of the current state."""

@@ -12,6 +12,7 @@ from quorate.lab.interactive.actions import STEP, Action
 from quorate.lab.interactive.link import Settings
 from quorate.lab.interactive.run import Run
 from quorate.lab.interactive.systems import PROTOCOLS
+from quorate.lab.player.frames import TranscriptLine
 
 
 class Session:
@@ -23,6 +24,8 @@ class Session:
             Run(PROTOCOLS[name], settings.nodes, settings.seed, settings.off) for name in settings.protocols
         ]
         self.actions: Final[list[Action]] = []
+        self.transcript: Final[list[TranscriptLine]] = []
+        self._transcribe(self.runs)
 
     @property
     def has_violation(self) -> bool:
@@ -48,7 +51,13 @@ class Session:
         for run in self.runs:
             run.now_ms = now_ms
         self.actions.append(action)
+        self._transcribe(affected)
         return affected
+
+    def _transcribe(self, runs: list[Run]) -> None:
+        for run in runs:
+            caption = run.protocol.title if len(self.runs) > 1 else ""
+            self.transcript.append(TranscriptLine(len(self.actions), run.now_ms, run.sentence, caption))
 
     def digest(self) -> str:
         return "-".join(run.digest() for run in self.runs)

@@ -6,7 +6,7 @@ A field of type `Text | str` holds a plain string for a name or value that is th
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -26,16 +26,35 @@ class EntryView(msgspec.Struct, frozen=True):
     term: str = ""
 
 
+class TallyView(msgspec.Struct, frozen=True):
+    """The votes, promises or acknowledgements that a node has counted."""
+
+    name: Text | str
+    needed: int
+    granted: Sequence[int]
+    refused: Sequence[int] = ()
+
+
+class ProgressView(msgspec.Struct, frozen=True):
+    """A leader's record of one follower's log."""
+
+    node: int
+    next_index: int
+    match_index: int
+
+
 class StateView(msgspec.Struct, frozen=True):
     """A node's protocol state. For a crashed node, it shows what is on the disk."""
 
     role: Text | str = ""
     term: Text | str = ""
-    """The term, ballot, epoch or round with its name, such as "term 3"."""
+    """The term, ballot, epoch or round with its name, such as "term 3". The number selects its color."""
     detail: Text | str = ""
     """A few more words, such as "voted for 2"."""
     log: Sequence[EntryView] = ()
     emphasis: Literal["leader", "candidate", "none"] = "none"
+    tallies: Sequence[TallyView] = ()
+    followers: Sequence[ProgressView] = ()
 
 
 class NodeView(msgspec.Struct, frozen=True):
@@ -53,6 +72,13 @@ class NodeView(msgspec.Struct, frozen=True):
     """Nodes on different sides of a partition cannot reach each other."""
 
 
+class ContentView(msgspec.Struct, frozen=True):
+    """The class of a message and its formatted fields."""
+
+    name: str
+    fields: Mapping[str, str]
+
+
 class MessageView(msgspec.Struct, frozen=True):
     """A message in flight."""
 
@@ -63,6 +89,8 @@ class MessageView(msgspec.Struct, frozen=True):
     kind: MessageKind
     progress: float
     """From 0 at the sender to 1 at the receiver."""
+    content: ContentView | None = None
+    """None in a recording of a trace, which keeps only the labels."""
 
 
 class ViolationView(msgspec.Struct, frozen=True):
@@ -99,6 +127,16 @@ class Frame(msgspec.Struct, frozen=True):
     statistics: Statistics | None = None
     caption: Text | str = ""
     """What a scenario is showing in this part of the run."""
+
+
+class TranscriptLine(msgspec.Struct, frozen=True):
+    """The explanation of the step that led to position `at` of a run."""
+
+    at: int
+    time_ms: float
+    sentence: Text | str
+    caption: Text | str = ""
+    """The scenario's caption, or the protocol in a comparison."""
 
 
 class Recording(msgspec.Struct, frozen=True):

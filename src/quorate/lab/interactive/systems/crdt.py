@@ -17,7 +17,7 @@ from quorate.crdt.context import context_of
 from quorate.crdt.entries import Element
 from quorate.lab.interactive.checkers import ConvergenceChecker
 from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
-from quorate.lab.player.frames import EntryView, StateView
+from quorate.lab.player.frames import ContentView, EntryView, StateView
 from quorate.lab.player.text import Text
 
 ANTI_ENTROPY_INTERVAL_MS: Final = (150, 250)
@@ -158,6 +158,11 @@ class ReplicatedSet(System):
 
     def _next_deadline_ms(self, node: int) -> int:
         return self.run.clock_ms(node) + self.run.random.randint(*ANTI_ENTROPY_INTERVAL_MS)
+
+    def view_content(self, message: _Changes | bytes) -> ContentView:
+        if isinstance(message, bytes):
+            return ContentView("Hash", {"sha256": message.hex()})
+        return super().view_content(message.state)
 
     def view(self, node: int) -> StateView:
         """Show the entries with their dots. An entry is committed as soon as it is durable."""

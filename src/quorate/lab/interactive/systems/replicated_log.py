@@ -35,8 +35,9 @@ from quorate.consensus.api.replica import (
     Tick,
 )
 from quorate.lab.interactive.run import Rule, Run, System, Write
+from quorate.lab.interactive.systems.inspection import election_tallies, replication_progress, role_of
 from quorate.lab.interactive.systems.replica_step import Command, ReplicaStep, label_entry
-from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView
+from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView, TallyView
 from quorate.lab.player.text import Text
 from quorate.lab.simulation.invariants.common import GroupInvariants, NodeView
 from quorate.lab.simulation.invariants.durable_log import LogModel
@@ -116,6 +117,8 @@ class Process:
     applied: list[Entry] = field(default_factory=list)
     value: str = ""
     """The state of the state machine."""
+    winning_tallies: list[TallyView] = field(default_factory=list)
+    """The result of the last election that the node won, which the replica itself forgets."""
 
     @property
     def applied_values(self) -> list[str]:
@@ -320,6 +323,7 @@ class ReplicatedLog(System):
     def _step(self, node: int, event: Event) -> ReplicaStep:
         """Pass an event to a replica. The effects are checked last, so that the frame of a violation shows them."""
         process, run = self.processes[node], self.run
+        role = role_of(process.replica)
         try:
             effects = process.replica.step(event, run.clock_ms(node))
         except AssertionError as error:
@@ -330,6 +334,7 @@ class ReplicatedLog(System):
         saved = [record.entry for record in effects.records if isinstance(record, SaveEntry)]
         step = ReplicaStep(node, before, process.status, effects, saved, self.describe_term(process.status.term))
         if step.is_elected:
+            process.winning_tallies = election_tallies(role)
             run.note(node, "role", f"leader, {step.term}")
         for record in effects.records:
             if isinstance(record, TruncateFrom):
@@ -394,10 +399,11 @@ class ReplicatedLog(System):
             return StateView("", term, detail, log)
         if status.leader is not None and process.applied:
             detail = Text("value: {value}", value=process.value) if process.value else Text("no value")
-        if status.role is Role.FOLLOWER:
-            return StateView(self.describe_role(status), term, detail, log)
+        name, role = self.describe_role(status), role_of(process.replica)
+        if status.role is Role.LEADER:
+            return StateView(name, term, detail, log, "leader", process.winning_tallies, replication_progress(role))
         return StateView(
-            self.describe_role(status), term, detail, log, "leader" if status.role is Role.LEADER else "candidate"
+            name, term, detail, log, "none" if status.role is Role.FOLLOWER else "candidate", election_tallies(role)
         )
 
     def _view_entry(self, node: int, entry: Entry) -> EntryView:

@@ -15,6 +15,7 @@ from quorate.consensus.api.quorums import Majority
 from quorate.consensus.api.replica import Message, NodeId, Send
 from quorate.lab.interactive.checkers import ChosenValueChecker
 from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
+from quorate.lab.interactive.systems.inspection import paxos_tallies
 from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView
 from quorate.lab.player.text import Text
 from quorate.lab.textbook.single_decree_paxos import Acceptor, Learner, Proposer
@@ -274,15 +275,16 @@ class SingleDecreePaxos(System):
             mark: EntryState = "durable" if accepted == disk.accepted else "volatile"
             mark = "committed" if accepted.value == chosen else mark
             log.append(EntryView(1, accepted.value.decode(), mark, _format_ballot(accepted.ballot)))
+        tallies = [] if process is None else paxos_tallies(process.proposer, process.learner)
         if process is None or process.proposer.phase is Phase.IDLE:
             detail = "" if chosen is None else Text("{value} is chosen", value=chosen.decode())
-            return StateView(Text("acceptor"), term, detail, log)
+            return StateView(Text("acceptor"), term, detail, log, tallies=tallies)
         role, ballot = Text("proposer"), _format_ballot(process.proposer.ballot)
         if process.proposer.phase is Phase.PREPARE:
-            return StateView(role, term, Text("phase 1 of {ballot}", ballot=ballot), log, "candidate")
+            return StateView(role, term, Text("phase 1 of {ballot}", ballot=ballot), log, "candidate", tallies)
         if process.proposer.phase is Phase.ACCEPT:
-            return StateView(role, term, Text("phase 2 of {ballot}", ballot=ballot), log, "leader")
-        return StateView(role, term, Text("backing off"), log)
+            return StateView(role, term, Text("phase 2 of {ballot}", ballot=ballot), log, "leader", tallies)
+        return StateView(role, term, Text("backing off"), log, tallies=tallies)
 
 
 def _explain_response(node: int, request: ToAcceptor, promised: Ballot, effects: Effects) -> Text:

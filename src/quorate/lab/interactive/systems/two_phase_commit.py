@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 
 from quorate.lab.interactive.checkers import DecisionChecker
 from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
-from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView
+from quorate.lab.interactive.systems.inspection import yes_votes
+from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView, TallyView
 from quorate.lab.player.text import Text
 from quorate.lab.textbook.two_phase_commit import (
     Coordinator,
@@ -263,10 +264,23 @@ class TwoPhaseCommit(System):
     def view(self, node: int) -> StateView:
         log, count = [entry for _, entry in sorted(self._entries[node].items())], self._open_count(node)
         if node == COORDINATOR:
-            return StateView(Text("coordinator"), "", Text("{count} open", count=count) if count else "", log, "leader")
+            detail = Text("{count} open", count=count) if count else ""
+            return StateView(Text("coordinator"), "", detail, log, "leader", self._view_votes())
         if count:
             return StateView(Text("participant"), "", Text("in doubt, locked"), log, "candidate")
         return StateView(Text("participant"), log=log)
+
+    def _view_votes(self) -> list[TallyView]:
+        coordinator = self.machines.get(COORDINATOR)
+        votes = yes_votes(coordinator) if isinstance(coordinator, Coordinator) else {}
+        return [
+            TallyView(
+                Text("votes on {value}", value=self._transactions[number].value),
+                len(self.run.nodes) - 1,
+                sorted(self._nodes_by_name[name] for name in names),
+            )
+            for number, names in votes.items()
+        ]
 
 
 def _messages(effects: Effects) -> list[AnyMessage]:
