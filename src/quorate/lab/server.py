@@ -169,6 +169,9 @@ class Laboratory:
         if action not in ("", "step"):
             if link is None:
                 raise InvalidLink(f"the scenario {name} is a recording: pick a protocol to control a run")
+            # A script holds the timers. Without them, the reader's crash of a leader would cause no election.
+            if self._session_at(link).runs[0].timers_held and action not in ("hold-timers", "release-timers"):
+                action = f"release-timers,{action}"
             return self._view(link, action)
         session = None if link is None else self._session_at(link)
         return View(

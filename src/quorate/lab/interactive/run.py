@@ -37,6 +37,12 @@ from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace
 
 NETWORK_DELAY_MS: Final = (9, 12)
+FAR_DELAY_MS: Final = 20
+"""The additional delay between nodes on opposite sides of the ring.
+
+It makes one trip to a far node slower than a round trip to a near one, so a reader sees that a commit does not wait
+for every node. All nodes have equally many far peers, so no leader has an advantage.
+"""
 DISK_DELAY_MS: Final = 2
 EXTRA_DELAY_MS: Final = 100
 """The time that the action `delay` adds."""
@@ -183,6 +189,12 @@ class Run:
     def are_partitioned(self, first: int, second: int) -> bool:
         return (first in self._isolated) != (second in self._isolated)
 
+    @property
+    def delivered_label(self) -> Text | str:
+        """The label of the message that arrives in this step."""
+        assert self._delivered is not None
+        return self.sent[self._delivered - 1].label
+
     def clock_ms(self, node: int) -> int:
         return self.now_ms + self._clock_offsets_ms[node]
 
@@ -191,7 +203,7 @@ class Run:
         if self.violation is not None:
             return
         link, name = (sender, receiver), self.system.name
-        arrival_ms = max(self.now_ms + self.random.randint(*NETWORK_DELAY_MS), self._last_arrival_ms.get(link, 0))
+        arrival_ms = max(self.now_ms + self._delay_ms(sender, receiver), self._last_arrival_ms.get(link, 0))
         self._last_arrival_ms[link] = arrival_ms
         number = self.trace.send(name(sender), self.now_ms / 1000, name(receiver), str(label))
         self._add(Envelope(0, sender, receiver, message, label, kind, self.now_ms, arrival_ms, number))
@@ -215,6 +227,12 @@ class Run:
                 checker(*arguments, **keywords)
             except Violation as violation:
                 self.violation = violation
+
+    def _delay_ms(self, sender: int, receiver: int) -> int:
+        size = len(self.nodes)
+        distance = min((sender - receiver) % size, (receiver - sender) % size)
+        is_far = distance > 1 and distance == size // 2
+        return self.random.randint(*NETWORK_DELAY_MS) + (FAR_DELAY_MS if is_far else 0)
 
     def _add(self, envelope: Envelope) -> None:
         self.sent.append(envelope)

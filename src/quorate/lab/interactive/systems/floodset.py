@@ -18,7 +18,7 @@ from quorate.lab.player.text import Text
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.floodset.floodset import FloodSet
 
-ROUND_MS: Final = 20
+ROUND_MS: Final = 40
 """The bound on the message delay that the algorithm assumes."""
 
 EXTRA_ROUND: Final = Rule("extra-round", Text("To tolerate f crashes, the nodes run f + 1 rounds, not f."), "floodset")

@@ -11,7 +11,7 @@ import msgspec
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus import raft
 from quorate.consensus.api.records import RecoveredState
-from quorate.consensus.api.replica import Message, ReplicaConfig, Role
+from quorate.consensus.api.replica import Event, Message, ReplicaConfig, Role
 from quorate.consensus.raft.hard_state import decode_hard_state
 from quorate.consensus.raft.leader import Leader
 from quorate.consensus.raft.messages import (
@@ -117,6 +117,13 @@ class RaftLog(ReplicatedLog):
                 return (Text("vote granted"), "response") if message.granted else (Text("vote refused"), "rejection")
         assert isinstance(message, Commit), message
         return f"Commit {message.commit_index}", "request"
+
+    def describe_sent(self, message: Message, cause: Event, step: ReplicaStep) -> tuple[Text | str, MessageKind]:
+        label, kind = super().describe_sent(message, cause, step)
+        if isinstance(message, AppendEntriesResponse) and kind == "response" and not step.saved:
+            # The response to a repeated entry confirms only that entry, even if the follower has later ones.
+            return Text("already received"), kind
+        return label, kind
 
     def explain_message(self, step: ReplicaStep, sender: int, message: Message) -> Text | None:
         assert isinstance(message, RaftMessage), message

@@ -167,6 +167,17 @@ class ReplicatedLog(System):
     @abstractmethod
     def describe_message(self, message: Message) -> tuple[Text | str, MessageKind]: ...
 
+    def describe_sent(self, message: Message, cause: Event, step: ReplicaStep) -> tuple[Text | str, MessageKind]:
+        """Describe a message that a node sends because of `cause`.
+
+        A reply to a heartbeat can confirm a lower index than an earlier reply. Its label omits the index, which would
+        look like lost data.
+        """
+        label, kind = self.describe_message(message)
+        if kind == "response" and isinstance(cause, Receive) and self.describe_message(cause.message)[1] == "heartbeat":
+            return Text("heartbeat reply"), "heartbeat"
+        return label, kind
+
     def describe_role(self, status: Status) -> Text:
         if status.role is Role.CANDIDATE:
             return Text("pre-candidate") if status.protocol_state["state"] == "pre-candidate" else Text("candidate")
@@ -216,11 +227,10 @@ class ReplicatedLog(System):
                 sender=sender,
             )
         elif sentence is None:
-            label = self.describe_message(message)[0]
             sentence = Text(
                 "Node {node} has moved on, and no longer needs “{label}” from node {sender}.",
                 node=node,
-                label=label,
+                label=self.run.delivered_label,
                 sender=sender,
             )
         return self._retry_writes(node, sentence)
@@ -229,7 +239,7 @@ class ReplicatedLog(System):
         node, effects = write.node, write.effects
         for record in effects.records:
             self._disks[node].write(record)
-        self._send(node, effects.messages_after_persist, cause)
+        self._send(write, effects.messages_after_persist, cause)
         step = self._step(node, Persisted(effects.ticket))
         if isinstance(cause, Propose) and SYNCHRONOUS_REPLICATION in self.rules_off:
             value = Command.decode(cause.payload).value
@@ -240,7 +250,7 @@ class ReplicatedLog(System):
                 node=node,
                 value=value,
             )
-        labels = (self.describe_message(send.message)[0] for send in effects.messages_after_persist)
+        labels = (self.describe_sent(send.message, cause, write)[0] for send in effects.messages_after_persist)
         return self._retry_writes(node, step.explain_disk_write(write.saved, next(labels, None)))
 
     # --- the client --------------------------------------------------------------------------
@@ -346,20 +356,14 @@ class ReplicatedLog(System):
             run.persist(node, partial(self._on_durable, event, step))
         for entry in effects.committed:
             self._apply(node, entry)
-        self._send(node, effects.messages, event)
+        self._send(step, effects.messages, event)
         run.check(self.check_step, node, event, effects)
         return step
 
-    def _send(self, node: int, sends: list[Send], cause: Event) -> None:
+    def _send(self, step: ReplicaStep, sends: list[Send], cause: Event) -> None:
         for send in sends:
-            label, kind = self.describe_message(send.message)
-            if (
-                kind == "response"
-                and isinstance(cause, Receive)
-                and self.describe_message(cause.message)[1] == "heartbeat"
-            ):
-                kind = "heartbeat"
-            self.run.send(node, send.to, send.message, label, kind)
+            label, kind = self.describe_sent(send.message, cause, step)
+            self.run.send(step.node, send.to, send.message, label, kind)
 
     def _apply(self, node: int, entry: Entry) -> None:
         process = self.processes[node]

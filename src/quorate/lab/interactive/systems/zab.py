@@ -5,6 +5,7 @@ Messages have their names from the paper, and a zxid is shown as (epoch, index).
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from quorate.consensus import zab
@@ -29,6 +30,16 @@ DISCARD_LEFTOVERS: Final = Rule(
 )
 
 
+class LabZabReplica(ZabReplica):
+    """A ZAB replica that waits for a whole election timeout after its start, as Raft and Multi-Paxos do.
+
+    A real one waits for at most a quarter of it. In a comparison, that head start would look like a faster protocol.
+    """
+
+    def _initial_role(self) -> Follower:
+        return Follower(self._state, self._read_nonce)
+
+
 class UnsafeFollower(Follower):
     """A follower that responds to TRUNC by moving its leftover entries into the new epoch."""
 
@@ -40,7 +51,7 @@ class UnsafeFollower(Follower):
             state.append_all([Entry(entry.index, state.accepted_epoch, entry.payload) for entry in leftovers])
 
 
-class UnsafeZabReplica(ZabReplica):
+class UnsafeZabReplica(LabZabReplica):
     """A ZAB replica that keeps its leftover entries whenever it follows a leader."""
 
     def _follow_established(self, sender: int) -> Follower | None:
@@ -52,7 +63,7 @@ class UnsafeZabReplica(ZabReplica):
 class ZabLog(ReplicatedLog):
     """A log that ZAB replicates."""
 
-    protocol = zab.PROTOCOL
+    protocol = replace(zab.PROTOCOL, build=LabZabReplica)
 
     def unsafe_replica_factory(self) -> ReplicaFactory:
         return UnsafeZabReplica
