@@ -34,6 +34,33 @@ def elect(log: ReplicatedLog) -> int:
     return leader
 
 
+def test_acknowledged_index_in_labels_never_decreases(log: ReplicatedLog) -> None:
+    run = log.run
+    elect(log)
+    for _ in range(3):  # The heartbeat leaves before the leader knows that the entry has arrived.
+        run.apply(Action("write"))
+        run.apply(Action("timeout", (log.leader() or 0,)))
+        elect(log)
+    for node in set(run.nodes) - {log.leader()}:
+        labels = [str(each.label) for each in run.sent if each.sender == node]
+        indexes = [int(each.split()[-1]) for each in labels if each.startswith(("stored up to ", "Accepted ", "ACK "))]
+        assert indexes == sorted(indexes) and indexes[-1] == 4
+        assert "heartbeat reply" in labels
+
+
+@pytest.mark.parametrize("log", ["raft"], indirect=True)
+def test_response_to_a_repeated_entry_names_no_lower_index(log: ReplicatedLog) -> None:
+    run = log.run
+    elect(log)
+    run.apply(Action("write"))
+    append = run.sent[-1]
+    run.apply(Action("duplicate", (append.id,)))
+    run.apply(Action("write"))
+    elect(log)
+    labels = [str(each.label) for each in run.sent if each.sender == append.receiver and each.kind == "response"]
+    assert labels[-3:] == ["stored up to 2", "stored up to 3", "already received"]
+
+
 def test_follower_does_not_redirect_a_client_across_a_partition(log: ReplicatedLog) -> None:
     follower = (elect(log) % 3 + 1,)
     for name in ("partition", "write", "heal", "write"):

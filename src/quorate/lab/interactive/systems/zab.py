@@ -31,13 +31,14 @@ DISCARD_LEFTOVERS: Final = Rule(
 
 
 class LabZabReplica(ZabReplica):
-    """A ZAB replica that waits for a whole election timeout after its start, as Raft and Multi-Paxos do.
+    """A ZAB replica that waits for a whole election timeout when the run begins, as Raft and Multi-Paxos do.
 
     A real one waits for at most a quarter of it. In a comparison, that head start would look like a faster protocol.
     """
 
     def _initial_role(self) -> Follower:
-        return Follower(self._state, self._read_nonce)
+        is_restart = self._state.now_ms > 0
+        return super()._initial_role() if is_restart else Follower(self._state, self._read_nonce)
 
 
 class UnsafeFollower(Follower):
