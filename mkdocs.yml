@@ -42,8 +42,9 @@ hooks:
 
 plugins:
   - search:
-      # Split at punctuation, and at the zero-width spaces that jieba inserts between Chinese words.
-      separator: '[\s\u200b\-,:;!?=\[\]()"/、。，：；！？（）“”]+|\.(?!\d)'
+      # Split at punctuation, and at the zero-width spaces that jieba inserts between Chinese words. A query such as
+      # "Paxos算法" has no such spaces, so also split where Latin and Chinese characters meet.
+      separator: '[\s\u200b\-,:;!?=\[\]()"/、。，：；！？（）“”]+|\.(?!\d)|(?<=\w)(?=[\u4e00-\u9fff])|(?<=[\u4e00-\u9fff])(?=\w)'
       jieba_dict_user: scripts/docs/jieba_terms.txt
   - mkdocstrings:
       handlers:
