@@ -36,6 +36,7 @@ extra_css:
   - style.css
 
 hooks:
+  - scripts/docs/chinese_search.py
   - scripts/docs/players.py
   - scripts/docs/reference.py
   - scripts/docs/source_pages.py

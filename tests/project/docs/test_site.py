@@ -95,6 +95,16 @@ def search_page(browser: Browser, site_url: str) -> Iterator[Page]:
         yield page
 
 
+def search(page: Page, query: str) -> list[str]:
+    """Return the URLs of the pages that a query finds, best first."""
+    field, links = page.locator(".md-search__input"), page.locator(SEARCH_RESULTS)
+    for text in ("", query):
+        field.fill(text)
+        field.press("End")  # The search starts when a key is released.
+        expect(links.first).to_be_attached(attached=bool(text))
+    return [url.partition("?")[0] for url in links.evaluate_all("links => links.map(a => a.href)")]
+
+
 @pytest.mark.parametrize(
     ("query", "expected"),
     [
@@ -110,10 +120,31 @@ def search_page(browser: Browser, site_url: str) -> Iterator[Page]:
     ],
 )
 def test_search_ranks_the_page_in_the_top_three(search_page: Page, site_url: str, query: str, expected: str) -> None:
-    field, links = search_page.locator(".md-search__input"), search_page.locator(SEARCH_RESULTS)
-    for text in ("", query):
-        field.fill(text)
-        field.press("End")  # The search starts when a key is released.
-        expect(links.first).to_be_attached(attached=bool(text))
-    top_three = [url.partition("?")[0] for url in links.evaluate_all("links => links.map(a => a.href)")[:3]]
-    assert site_url + expected in top_three
+    assert site_url + expected in search(search_page, query)[:3]
+
+
+@pytest.mark.parametrize(
+    ("query", "lesson"),
+    [
+        ("Paxos算法", "zh/concepts/paxos/"),
+        ("paxos算法", "zh/concepts/paxos/"),
+        ("Paxos 算法", "zh/concepts/paxos/"),
+        ("Multi-Paxos算法", "zh/concepts/paxos/"),
+        ("Raft算法", "zh/concepts/raft/"),
+        ("raft协议", "zh/concepts/raft/"),
+        ("Raft选举", "zh/concepts/raft/"),
+        ("CAP定理", "zh/concepts/cap/"),
+        ("cap 理论", "zh/concepts/cap/"),
+        ("ZAB协议", "zh/concepts/zab/"),
+        ("两阶段提交", "zh/concepts/two-phase-commit/"),
+        ("二阶段提交", "zh/concepts/two-phase-commit/"),
+        ("一致性模型", "zh/concepts/consistency-models/"),
+        ("逻辑时钟", "zh/concepts/logical-clocks/"),
+        ("同步共识", "zh/concepts/failure-detection/"),
+        ("故障转移", "zh/concepts/failure-detection/"),
+        ("Raft", "concepts/raft/"),
+        ("Multi-Paxos", "concepts/paxos/"),
+    ],
+)
+def test_search_for_a_subject_ranks_its_lesson_first(search_page: Page, site_url: str, query: str, lesson: str) -> None:
+    assert search(search_page, query)[0] == site_url + lesson
