@@ -7,6 +7,7 @@ not import the server code that `quorate node` needs.
 from __future__ import annotations
 
 import importlib
+import sys
 from difflib import get_close_matches
 from types import MappingProxyType
 from typing import Any
@@ -57,6 +58,14 @@ _SUBPACKAGES = MappingProxyType(
 """Maps each command to the subpackage of `quorate.cli` that contains its module."""
 
 
+def _keep_summaries_whole(command: click.Command) -> None:
+    """Set the summary of a command and its subcommands. Click wraps an explicit summary, but cuts off a derived one."""
+    command.short_help = command.get_short_help_str(limit=sys.maxsize)
+    if isinstance(command, click.Group):
+        for subcommand in command.commands.values():
+            _keep_summaries_whole(subcommand)
+
+
 class LazyGroup(click.Group):
     """A click group that imports a command's module only when the command is used."""
 
@@ -71,6 +80,7 @@ class LazyGroup(click.Group):
         module = importlib.import_module(f"quorate.cli.{_SUBPACKAGES[cmd_name]}.{name}")
         command = getattr(module, "compile_" if name == "compile" else name)
         assert isinstance(command, click.Command)
+        _keep_summaries_whole(command)
         return command
 
     def resolve_command(
@@ -106,11 +116,10 @@ class LazyGroup(click.Group):
             raise CliError(f"cannot use {error.filename}: {error.strerror}") from error
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        width = formatter.width - 6 - max(map(len, COMMANDS))
         for heading, names in SECTIONS.items():
             with formatter.section(heading):
                 commands = [(name, self.get_command(ctx, name)) for name in names]
-                formatter.write_dl([(name, command.get_short_help_str(width)) for name, command in commands if command])
+                formatter.write_dl([(name, command.get_short_help_str()) for name, command in commands if command])
 
 
 EPILOG = """\b

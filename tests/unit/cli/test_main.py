@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import click
 import pytest
 from click.testing import CliRunner
 
@@ -42,6 +43,22 @@ def test_help_of_every_command_has_examples(command: str) -> None:
     assert f"  quorate {command}" in result.output
     text = result.output.replace(f"quorate {command}", "").replace(f"Usage: main {command}", "")
     assert "import " not in text, "the help text contains source code"
+
+
+@pytest.mark.parametrize("width", [40, 60, 78])
+def test_no_summary_is_cut_off(width: int) -> None:
+    def check(group: click.Group, *path: str) -> None:
+        output = CliRunner().invoke(main, [*path, "--help"], terminal_width=width).output
+        context = click.Context(group)
+        for name in group.list_commands(context):
+            command = group.get_command(context, name)
+            assert command is not None and command.help
+            summary = command.help.partition("\n\n")[0]
+            assert "".join([name, *summary.split()]) in "".join(output.split()), (*path, name)
+            if isinstance(command, click.Group):
+                check(command, *path, name)
+
+    check(main)
 
 
 def test_unknown_command_suggests_similar_one() -> None:
