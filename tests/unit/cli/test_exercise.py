@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -158,6 +159,39 @@ def test_error_names_the_line(code: str, message: str, at_import: bool, monkeypa
 )
 def test_output_helps_to_debug(old: str, new: str, message: str) -> None:
     assert message in check(edit(starter(LOCK), (old, new)))
+
+
+def check_result(name: str, method: str, result: str) -> str:
+    """Check a solution in which `method` returns the expression `result`."""
+    return check(re.sub(rf"def {method}\(.*\n", lambda line: f"{line[0]}        return {result}\n", reference(name)))
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("name", "method"), [(PAXOS, "on_prepare"), (RAFT, "can_vote"), (TWO_PHASE, "on_prepare"), (LOCK, "on_grant")]
+)
+@pytest.mark.parametrize(
+    ("result", "message"),
+    [
+        ("None", "must return .*, not None"),
+        ("[{}]", "must return"),
+        ("True, ((1, 1), chr(0xD800))", "must return"),
+        ("10**5000", "(must return|Exceeds the limit)"),
+        ("True, ((10**5000, 1), 'A')", "(must return|Exceeds the limit)"),
+        ("print(chr(0xD800))", "must return"),
+        ("__import__('sys').stdout.close()", "must return"),
+        ("missing", "raised NameError"),
+        ("exec('raise ValueError(chr(0xD800))')", "raised ValueError"),
+        ("__import__('sys').exit()", "called sys.exit"),
+    ],
+)
+def test_bad_result_names_the_method(name: str, method: str, result: str, message: str) -> None:
+    assert re.search(rf"mine.py, line \d+: .*{method}\(.* {message}", check_result(name, method, result))
+
+
+def test_result_that_breaks_the_protocol_is_reported() -> None:
+    output = check_result(PAXOS, "on_prepare", "True, ((1, 1), type('Odd', (str,), {'encode': None})())")
+    assert "mine.py: the check cannot continue with your code's results: TypeError" in output
 
 
 @pytest.mark.integration

@@ -13,7 +13,7 @@ from itertools import product
 from typing import Final, Literal
 
 from quorate.lab.checking.serializability import RecordedTransaction, find_cycle
-from quorate.lab.exercises.solution import BOOL, Instance, ReturnType, Solution
+from quorate.lab.exercises.solution import BOOL, Instance, ReturnType, Solution, is_int
 from quorate.lab.exercises.trial import Exercise, Trial
 from quorate.lab.interactive.run import System, Write
 from quorate.lab.player.frames import EntryView, MessageKind, StateView
@@ -23,7 +23,7 @@ from quorate.lab.simulation.runtime.violation import Violation
 LOCK, STORAGE, ANN, BOB = 1, 2, 3, 4
 TTL_MS: Final = 2_000
 EDITS_PER_HOLDER: Final = 2
-_TOKEN: Final = ReturnType("an int", lambda value: type(value) is int)
+_TOKEN: Final = ReturnType("an int", is_int)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from random import Random
 from typing import Final
 
 from quorate.consensus.api.replica import Send
-from quorate.lab.exercises.solution import BOOL, Instance, ReturnType, Solution
+from quorate.lab.exercises.solution import BOOL, Instance, ReturnType, Solution, is_int
 from quorate.lab.exercises.trial import Exercise, Trial, of_type
 from quorate.lab.interactive.systems.single_decree_paxos import PAXOS, SingleDecreePaxos
 from quorate.lab.player.text import Text
@@ -31,8 +31,10 @@ from quorate.lab.textbook.single_decree_paxos.proposer import Phase
 
 def _is_promise(value: object) -> bool:
     match value:
-        case (False, _) | (True, None | ((int(), int()), str())):
+        case (False, _) | (True, None):
             return True
+        case (True, ((round_, proposer), str(text))):
+            return is_int(round_) and is_int(proposer) and text.isprintable()
     return False
 
 

@@ -33,6 +33,8 @@ CALL_LIMIT_S: Final = 15
 """Ends a call that sleeps or waits. It is generous because, unlike CPU time, it depends on the machine's load."""
 CHECK_LIMIT_S: Final = 180
 MAX_OUTPUT_LENGTH: Final = 2_000
+MAX_INT_BITS: Final = 14_000
+"""Python refuses to print an integer of more than 4,300 digits."""
 
 _MODULE: Final = "quorate_solution"
 _FILE: Final = "<solution>"
@@ -43,7 +45,7 @@ class SolutionError(Violation):
     """The reader's code cannot be run. As a violation, it ends a run, so the steps that led to it can be shown."""
 
     def __init__(self, text: str) -> None:
-        super().__init__("error", text)
+        super().__init__("error", _escape_surrogates(text))
 
     def __reduce__(self) -> tuple[type[SolutionError], tuple[str]]:
         return SolutionError, (self.text,)
@@ -56,8 +58,22 @@ class ReturnType(NamedTuple):
     matches: Callable[[Any], bool]
 
 
+def is_int(value: object) -> bool:
+    """Return whether a value is an integer that is short enough to print. A bool does not count."""
+    return type(value) is int and value.bit_length() <= MAX_INT_BITS
+
+
 BOOL: Final = ReturnType("True or False", lambda value: isinstance(value, bool))
 NOTHING: Final = ReturnType("nothing", lambda value: value is None)
+
+
+def _escape_surrogates(text: str) -> str:
+    """Return text from the reader's code in a form that can be encoded for the terminal and the player."""
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _describe_exception(error: BaseException) -> str:
+    return traceback.format_exception_only(error)[-1].strip()[:300]
 
 
 class _Output(io.StringIO):
@@ -66,6 +82,9 @@ class _Output(io.StringIO):
     def write(self, text: str) -> int:
         super().write(text[: MAX_OUTPUT_LENGTH - self.tell()])
         return len(text)
+
+    def close(self) -> None:
+        """Stay open, because later calls print here too."""
 
 
 class Solution:
@@ -102,7 +121,7 @@ class Solution:
             return call()
         except BaseException as error:
             lines = [at for frame, at in traceback.walk_tb(error.__traceback__) if frame.f_code.co_filename == _FILE]
-            problem = f"raised {traceback.format_exception_only(error)[-1].strip()[:300]}"
+            problem = f"raised {_describe_exception(error)}"
             if isinstance(error, SystemExit):
                 problem = "called sys.exit(), but it must return"
             raise self.error(f"{describe()} {problem}", lines[::-1] or [line]) from error
@@ -115,7 +134,7 @@ class Solution:
         """Return what the code has printed since the last call."""
         text = self._output.getvalue()
         self._output.truncate(self._output.seek(0))
-        return text
+        return _escape_surrogates(text)
 
     def error(self, problem: str, lines: Sequence[int] = ()) -> SolutionError:
         """Return an error that quotes the lines of a stack, starting with the innermost."""
@@ -161,6 +180,9 @@ class Solution:
             sender.send(work())
         except SolutionError as error:
             sender.send(error)
+        except Exception as error:
+            # The protocols trust their own parts, so a result of the right type can still make them raise.
+            sender.send(self.error(f"the check cannot continue with your code's results: {_describe_exception(error)}"))
 
     def _explain_exit(self, exit_code: int | None, stack: str) -> SolutionError:
         problem = f"the process that ran your code ended with exit code {exit_code} before the check was complete"
@@ -208,7 +230,7 @@ class Instance:
         if not returns.matches(result):
             if inspect.iscoroutine(result):
                 result.close()
-            shown = run(module, lambda: reprlib.repr(result), describe, line)
+            shown = run(module, lambda: reprlib.repr(result), lambda: f"printing the result of {describe()}", line)
             raise self._solution.error(f"{describe()} must return {returns.description}, not {shown}", [line])
         if self._has_disk:
             self.saved_disk = run(
