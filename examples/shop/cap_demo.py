@@ -149,6 +149,7 @@ def main() -> None:
         create_page_server(cluster, options.page) as server,
     ):
         fill_shop(cluster)
+        print(f"{cluster.console} is the cluster's console.")
         print(f"http://localhost:{server.server_port} shows the shop. Press Ctrl-C to stop.", flush=True)
         server.serve_forever()
 

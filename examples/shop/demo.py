@@ -183,6 +183,8 @@ class Cluster:
         while "Ctrl-C stops" not in (line := await self._read_line()):
             if not line:
                 sys.exit("the cluster did not start")
+            if line.startswith("Console: "):
+                print(f"{line.split()[1]} is the cluster's console.")
 
     async def monitor(self) -> None:
         """Collect the cluster's output and poll the status of its nodes, until cancelled."""

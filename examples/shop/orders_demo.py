@@ -62,6 +62,7 @@ def main() -> None:
             shop.call(Stock.add, "apples", 20, price=150)
 
         print(f"{os.environ['PAYMENTS_URL']}/ledger lists the payments.")
+        print(f"{cluster.console} is the cluster's console.")
         print(f"{origins[0]} shows the shop. Press Ctrl-C to stop.", flush=True)
         server.serve_forever()
 

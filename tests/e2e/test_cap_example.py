@@ -12,7 +12,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from tests.support.deadlines import scaled
-from tests.support.e2e.browser import chromium
+from tests.support.e2e.browser import assert_usable_on_phone, chromium
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes
@@ -73,6 +73,7 @@ def test_minority_rejects_purchases_and_carts_merge_after_healing(tmp_path: Path
                 page.on("pageerror", lambda error: errors.append(error))
                 page.goto(url)
                 shop_during_partition(page)
+                assert_usable_on_phone(page)
                 page.get_by_role("button", name="Partition the network").click()
                 expect_text(page, "#switch", "Heal the network")
                 demo.send_signal(signal.SIGINT)

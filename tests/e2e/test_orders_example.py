@@ -22,7 +22,7 @@ from playwright.sync_api import Page, expect
 
 import quorate
 from tests.support.deadlines import scaled
-from tests.support.e2e.browser import chromium
+from tests.support.e2e.browser import assert_usable_on_phone, chromium
 from tests.support.e2e.cluster import Cluster, Node, eventually, running
 from tests.support.e2e.json_requests import request_json
 from tests.support.e2e.shards import change, shard_list, wait_until_healthy
@@ -80,7 +80,7 @@ def buy(page: Page, customer: str, count: int, card: str) -> None:
 def test_page_follows_orders_and_a_late_charge_is_refused(tmp_path: Path) -> None:
     errors: list[object] = []
     with start("orders_demo.py", "--page", "0") as urls, chromium() as browser:
-        ledger_url, url = next(urls), next(urls)
+        ledger_url, console_url, url = next(urls), next(urls), next(urls)
         buyer, observer = browser.new_page(), browser.new_page()
         for page in (buyer, observer):
             page.on("pageerror", lambda error: errors.append(error))
@@ -103,6 +103,9 @@ def test_page_follows_orders_and_a_late_charge_is_refused(tmp_path: Path) -> Non
         expect_text(observer, "#declined li", ["Dan", "Bob"])
         expect_text(observer, "#paying li", [])
         buyer.screenshot(path=tmp_path / "orders.png")
+        assert_usable_on_phone(buyer)
+        observer.goto(f"{console_url}#/data/objects/stock%2Fapples")
+        expect_text(observer, "pre.value", '"sold": 4')
 
         eventually(lambda: [*request_json(ledger_url).values()][-1]["charge_requests"], "Dan's charge arrives")
         ledger = [(payment["status"], payment["cents"]) for payment in request_json(ledger_url).values()]

@@ -159,6 +159,7 @@ def test_shop_demo_totals_are_consistent_only_with_transactions(request: pytest.
         r"bought [1-9][0-9]*, refused [1-9][0-9]*: (.*)", output
     )
     assert with_transactions == "the sums add up"
+    assert re.search(r"http://\S+#\S+ is the cluster's console", output)
     assert "goods are missing" in second_verdict
     assert "goods are missing" in third_verdict
 

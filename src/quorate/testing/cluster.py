@@ -141,6 +141,11 @@ class Cluster:
         """Each node's URL for `quorate.Objects`, as "http://127.0.0.1:PORT". Empty if the cluster serves no objects."""
         return [f"http://{node.config.listen['objects']}" for node in self._nodes if self._code is not None]
 
+    @property
+    def console(self) -> str:
+        """The URL of node 0's web console, as "http://127.0.0.1:PORT/"."""
+        return f"http://{self._nodes[0].config.listen.admin}/"
+
     # --- Fault injection -------------------------------------------------------------------------------
 
     def leader(self, service: str = "etcd") -> int:

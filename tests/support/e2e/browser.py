@@ -1,4 +1,4 @@
-"""Starts Chromium for the tests of web pages."""
+"""Starts Chromium for the tests of web pages, and checks a page at phone width."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
-from playwright.sync_api import Browser, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from tests.support.accessibility import assert_accessible
 from tests.support.e2e.cluster import READY_TIMEOUT_S
 from tests.support.programs import require_program
 
@@ -22,3 +23,15 @@ def chromium(*options: str) -> Iterator[Browser]:
         closing(driver.chromium.launch(executable_path=program, args=["--disable-gpu", *options])) as browser,
     ):
         yield browser
+
+
+def assert_usable_on_phone(page: Page) -> None:
+    """Fail unless the page fits a phone's width and is accessible there, where its tables also have to scroll."""
+    original = page.viewport_size
+    assert original is not None
+    page.set_viewport_size({"width": 390, "height": 844})
+    try:
+        assert_accessible(page)
+        assert page.evaluate("document.documentElement.scrollWidth - innerWidth") <= 0, f"{page.url} is too wide"
+    finally:
+        page.set_viewport_size(original)
