@@ -26,13 +26,15 @@ import quorate
 from quorate.net.wire.admin import ShardNodeStatus
 from quorate.node.config.config import render_config
 from quorate.node.monitoring.conditions import DISK_FULL
+from quorate.node.monitoring.event_log import ClusterEvent
 from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, MAX_VALUE_BYTES
 from quorate.services.common.shard_map import MoveObstacle
+from tests.support.accessibility import assert_accessible
 from tests.support.consul.client_agents import client_agent
 from tests.support.consul_http import call_consul
 from tests.support.deadlines import scaled
 from tests.support.e2e import bank
-from tests.support.e2e.browser import chromium
+from tests.support.e2e.browser import assert_usable_on_phone, chromium
 from tests.support.e2e.cart_cluster import call, start_cluster, start_nodes
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, running, succeed
 from tests.support.e2e.up_command import UpCommand
@@ -85,6 +87,7 @@ def operator(up: UpCommand, browser: Browser, errors: list[object]) -> Page:
     second_page = browser.new_context(locale="en-GB").new_page()
     second_page.goto(link[0])
     second_page.get_by_text("This login link has expired or was already used.").wait_for()
+    assert_usable_on_phone(second_page)
     second_page.context.close()
     return page
 
@@ -128,6 +131,62 @@ def test_all_views_render_and_escape_html_in_both_languages(
     assert operator.locator("img[src=x]").count() == 0
     assert operator.get_by_role("link", name="Eventual").count() == 0
     assert not errors
+
+
+def test_views_and_editor_are_accessible(operator: Page, client: quorate.Client) -> None:
+    for replicas in (1, 2):
+        client.put("settings/web", json.dumps({"image": "web:1.4", "replicas": replicas}))
+    with client.lock("scanner"), client.semaphore("licenses", limit=2):
+        for view, content in (
+            ("cluster", ".strip i"),
+            ("shards", ".unsharded"),
+            ("locks", ".chip.semaphore"),
+            ("sessions", ".sessions a"),
+            ("data/etcd/settings%2Fweb", ".history"),
+        ):
+            open_view(operator, view)
+            operator.locator(content).first.wait_for()
+            assert_usable_on_phone(operator)
+    assert_accessible(operator)
+    operator.get_by_role("button", name="Edit").click()
+    assert_usable_on_phone(operator)
+    operator.get_by_role("dialog", name="settings/web").get_by_role("button", name="Cancel").click()
+
+
+def test_charts_have_a_time_axis(operator: Page) -> None:
+    open_view(operator, "cluster")
+    expect(operator.locator(".plot .time-axis")).to_have_text([re.compile(r"^(\d\d:\d\d:(00|15|30|45)){2,5}$")] * 2)
+
+
+def describe_history(page: Page, events: dict[str, list[ClusterEvent]]) -> Any:
+    """Return the console's sentences for the events that each node has observed, oldest first."""
+    script = """async (events) => {
+        const [{ state }, history] = await Promise.all([import("/-/state.js"), import("/-/history.js")]);
+        const real = state.events;
+        state.events = events;
+        const sentences = history.mergedEvents().map(history.describeEvent);
+        state.events = real;
+        return sentences;
+    }"""
+    return page.evaluate(script, msgspec.to_builtins(events))
+
+
+def test_history_names_a_previous_leader_that_a_new_node_never_saw(operator: Page) -> None:
+    events = {
+        "2": [ClusterEvent(1, "leader_elected", "etcd", node=1, term=2, reason="first_leader")],
+        "0": [ClusterEvent(2, "leadership_transferred", "etcd", node=1, term=2, reason="request")],
+    }
+    assert describe_history(operator, events) == [
+        "Node 1 became leader of etcd: node 0 transferred leadership because an operator requested it"
+    ]
+
+
+def test_history_lists_each_outage_once(operator: Page) -> None:
+    lost, back = (partial(ClusterEvent, kind=kind, node=2) for kind in ("peer_disconnected", "peer_connected"))
+    assert describe_history(operator, {"0": [lost(1)], "1": [lost(9_000)]}) == ["Node 2 disconnected"]
+    twice = [lost(1), back(1_000), lost(2_000)]
+    expected = ["Node 2 disconnected", "Node 2 reconnected", "Node 2 disconnected"]
+    assert describe_history(operator, {"0": twice, "1": twice}) == expected
 
 
 def test_cluster_of_100_nodes_is_summarized(operator: Page) -> None:
@@ -472,6 +531,7 @@ def test_objects_are_queried_in_both_pages(make_cluster: MakeCluster, browser: B
     page.get_by_label("where is_valid").fill("true")
     page.get_by_role("button", name="query").click()
     expect(page.locator("td button")).to_have_text(["good"])
+    assert_usable_on_phone(page)
 
     page.goto(f"http://{listen.admin}/#/data/objects")
     page.get_by_role("tree", name="objects").wait_for()
@@ -479,6 +539,7 @@ def test_objects_are_queried_in_both_pages(make_cluster: MakeCluster, browser: B
     expect(page.get_by_role("treeitem")).to_have_text([re.compile("invoice/bad")])
     page.get_by_role("searchbox").fill("invoice?is_paid=true")
     page.get_by_text("Invoice.is_paid has no index").wait_for()
+    assert_usable_on_phone(page)
     page.context.close()
 
 
@@ -509,6 +570,7 @@ def test_operator_retries_and_cancels_tasks(make_cluster: MakeCluster, browser: 
     expect(pending).to_have_count(2)
     failed.first.locator("summary").click()
     failed.first.get_by_text("Scheduled by").wait_for()
+    assert_usable_on_phone(page)
     assert invoke("1/fix").ok
     failed.filter(has_text="/invoice/1/").get_by_role("button", name="Retry").click()
     page.get_by_role("button", name="Retry task").click()
@@ -601,6 +663,7 @@ def test_unlock_releases_only_the_displayed_holder(operator: Page, client: quora
     token = lock.acquire()
     confirm.click()
     operator.get_by_role("dialog").get_by_text("nothing was released").wait_for()
+    assert_usable_on_phone(operator)
     operator.get_by_role("dialog").get_by_role("button", name="Close").click()
     assert lock.held
     operator.locator(".line").get_by_text(f"token {token}").wait_for()
@@ -640,6 +703,7 @@ def test_operator_transfers_leadership(operator: Page) -> None:
     follower = operator.locator(".machine").filter(has_not_text="etcd").first
     node = follower.get_attribute("data-key")
     follower.get_by_role("button", name="Actions for node").click()
+    assert_usable_on_phone(operator)
     operator.get_by_role("dialog").get_by_role("button", name="Transfer leadership of etcd").click()
     operator.locator(f".machine[data-key='{node}']").get_by_text("etcd").wait_for()
     operator.locator(".events").get_by_text("because an operator requested it").first.wait_for()
@@ -714,6 +778,7 @@ def test_consul_services_keys_and_locks(up: UpCommand, operator: Page, errors: l
         web.get_by_text(f"critical {XSS_PAYLOAD}", exact=True).wait_for()
     operator.get_by_role("button", name="Unhealthy").click()
     expect(operator.locator(".catalog h2")).to_have_text(["web"])
+    assert_usable_on_phone(operator)
 
     open_view(operator, "sessions")
     operator.get_by_role("link", name="app/leader").click()
@@ -723,6 +788,7 @@ def test_consul_services_keys_and_locks(up: UpCommand, operator: Page, errors: l
     open_view(operator, "locks")
     operator.locator(".line", has_text="deployer").get_by_role("button", name="Unlock").click()
     operator.get_by_role("dialog").get_by_text("lock delay").wait_for()
+    assert_usable_on_phone(operator)
     operator.get_by_role("dialog").get_by_role("button", name="Release lock").click()
     expect(operator.locator(".line", has_text="deployer")).to_have_count(0)
     assert operator.locator("img[src=x]").count() == 0 and not errors
@@ -750,6 +816,7 @@ def test_consul_agents(up: UpCommand, operator: Page, errors: list[object], tmp_
     operator.get_by_role("searchbox").fill("SHOP")
     operator.get_by_role("heading", name="1 agent").wait_for()
     rows.get_by_text("failed", exact=True).wait_for(timeout=scaled(90_000))
+    assert_usable_on_phone(operator)
     assert operator.locator("img[src=x]").count() == 0 and not errors
 
     def observe(path: str) -> str:
@@ -842,6 +909,7 @@ def test_observer_follows_a_reshard_and_a_failure(
     for name in ("Incoming replica", "Leader, Outgoing replica"):
         expect(grid.locator("tr[data-key='0']").get_by_role("cell", name=name)).to_be_visible()
     page.get_by_text(f"Slots cannot leave shard 0 yet: a disk of shard {shards} is full.").wait_for()
+    assert_usable_on_phone(page)
     page.unroute("**/shards")
 
     page.locator("header select").select_option("zh")
@@ -868,11 +936,14 @@ def test_eventual_view_works_without_a_quorum(make_cluster: MakeCluster, browser
 
     for node in cluster.nodes:
         node.kill()
+    page.locator("#alert p").wait_for()
+    assert_usable_on_phone(page)
     start_nodes(cluster, first)
     call(first, "bob/add", item="milk")
     page.get_by_role("heading", name="Nodes 1 and 2 are unreachable").wait_for()
     expect(rows.first.locator("td").first).to_have_text("2")
     expect(rows.first.locator("td").nth(2)).to_have_class("figure warn")
+    assert_usable_on_phone(page)
 
     start_nodes(cluster, *others)
     page.get_by_role("heading", name="All replicas have converged").wait_for()
@@ -905,7 +976,9 @@ def test_page_reports_unreachable_node(up: UpCommand, operator: Page, errors: li
     assert process is not None
     os.kill(int(process[1]), signal.SIGKILL)
     operator.get_by_role("heading", name="Node 2 is unreachable").wait_for()
-    # The cluster is shared, so its history may have an earlier disconnection too.
-    operator.locator(".events").get_by_text("Node 2 disconnected", exact=True).first.wait_for()
+    # A stall of the shared cluster may have caused an earlier outage, so only the newest event counts.
+    events = operator.locator(".events").get_by_text(re.compile("^Node 2 (dis|re)connected"))
+    expect(events.first).to_have_text("Node 2 disconnected")
     assert operator.locator(".machine.down").count() == 1
+    assert_usable_on_phone(operator)
     assert not errors

@@ -179,8 +179,9 @@ class StatusStream:
             return  # A faulty peer must not stop this node. The console treats it like a peer that did not respond.
         if report.samples:
             self._samples[node] = report.samples
-        if report.events:
-            self._events_by_node.setdefault(node, deque(maxlen=MAX_EVENTS)).extend(report.events)
+        # A slow peer gets several requests for the same events before its first response arrives.
+        if events := [event for event in report.events if event.at_ms > self._last_event_ms(node)]:
+            self._events_by_node.setdefault(node, deque(maxlen=MAX_EVENTS)).extend(events)
             self._has_new_events = True
 
     # --- peer messages -----------------------------------------------------------------------

@@ -340,6 +340,18 @@ def test_every_translation_key_is_defined_and_used(page: str) -> None:
     )
 
 
+def test_event_in_two_responses_of_a_slow_peer_is_published_once() -> None:
+    cluster = ZooKeeperCluster(3)
+    cluster.start_all()
+    page = ConsolePage(cluster, 0)
+    page.next_event("now")
+    stall = event_log.ClusterEvent(2**50, event_log.EVENT_STALL)
+    for _ in range(2):
+        cluster.nodes[0].status_stream.on_message(1, StatusResponse(b"{}", [stall], b""))
+    assert [event["at_ms"] for event in page.next_event("events")["1"]].count(stall.at_ms) == 1
+    page.close()
+
+
 @pytest.mark.parametrize("status", [b"{", b"[" * 100_000], ids=["truncated", "too deep"])
 def test_malformed_status_from_a_peer_is_ignored(status: bytes) -> None:
     cluster = ZooKeeperCluster(3)

@@ -63,6 +63,8 @@ export function bytes(count) {
   return `${number(count / 1000 ** step)} ${names[step]}`;
 }
 
+export const timeOfDay = (ms) => formatter("DateTimeFormat", { timeStyle: "medium", hourCycle: "h23" }).format(ms);
+
 export function time(ms) {
   const date = new Date(ms);
   const isToday = date.toDateString() === new Date().toDateString();

@@ -57,7 +57,7 @@ function card({ agents, count, failed_count: failed }) {
     ),
     make(
       "div",
-      { className: "scrolls" },
+      { className: "scrolls", tabIndex: 0 },
       make(
         "table",
         {},

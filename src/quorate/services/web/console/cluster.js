@@ -455,14 +455,14 @@ function timeline() {
                   make(
                     "i",
                     {
-                      className: period.node < 0 ? "none" : `n${period.node % 7}`,
+                      className: period.node === null ? "none" : `n${period.node % 7}`,
                       style: `left: ${offset(period.from)}; width: ${width(period.from, period.until)}`,
                       title:
-                        period.node < 0
+                        period.node === null
                           ? t("past.nobody", { time: duration(period.until - period.from) })
                           : t("past.led", { node: period.node, from: time(period.from) }),
                     },
-                    period.node < 0 ? "" : String(period.node),
+                    period.node === null ? "" : String(period.node),
                   ),
                 ),
             ),
@@ -539,7 +539,7 @@ export function showCluster() {
       make("h2", {}, t("services")),
       make(
         "div",
-        { className: "scrolls" },
+        { className: "scrolls", tabIndex: 0 },
         make(
           "table",
           {},

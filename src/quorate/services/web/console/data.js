@@ -276,7 +276,7 @@ function detail() {
       canModify() && make("button", { type: "button", onclick: remove }, t("delete")),
     ),
     version.value === null
-      ? make("p", { className: "quiet" }, t("data.hidden"))
+      ? make("p", { className: "quiet" }, t(canModify() ? "data.unreadable" : "data.hidden"))
       : [
           make(
             "div",

@@ -6,6 +6,7 @@ import { t } from "./words.js";
 function openDialog(...content) {
   const dialog = /** @type {HTMLDialogElement} */ ($("dialog"));
   dialog.replaceChildren(...content.flat());
+  dialog.ariaLabel = dialog.querySelector("h2").textContent;
   dialog.showModal();
   return dialog;
 }

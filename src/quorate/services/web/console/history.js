@@ -4,6 +4,7 @@ import { services, state } from "./state.js";
 import { duration, t } from "./words.js";
 
 const DUPLICATE_WINDOW_MS = 5_000;
+const OUTAGE_WINDOW_MS = 60_000; // a stalled node, or one that waits for a timeout, notices a lost peer much later
 const REASON_PRIORITY = [
   "transferred",
   "leader_stopped",
@@ -15,6 +16,8 @@ const REASON_PRIORITY = [
 ]; // most specific first
 const SEVERITIES = { peer_disconnected: "bad", stall: "warn", member_removed: "warn" };
 
+const electionKey = (event) => `${event.service} ${event.term ?? 0}`;
+
 /** Return the deduplicated events of all nodes, oldest first. */
 export function mergedEvents() {
   const all = Object.entries(state.events).flatMap(([by, events]) =>
@@ -23,21 +26,22 @@ export function mergedEvents() {
   all.sort((a, other) => a.at_ms - other.at_ms);
   const merged = [];
   const electionsByTerm = new Map();
-  const transferReasons = new Map();
-  for (const event of all)
-    if (event.kind === "leadership_transferred") transferReasons.set(`${event.service} ${event.term}`, event.reason);
+  const transfers = new Map();
+  for (const event of all) if (event.kind === "leadership_transferred") transfers.set(electionKey(event), event);
   // Ignore connection events during cluster startup.
   const firstElectionMs = all.find((event) => event.kind === "leader_elected")?.at_ms ?? 0;
-  const disconnected = new Set();
+  const outages = new Map(); // absent node -> the events that reported its absence
   for (const event of all) {
     if (event.at_ms < firstElectionMs) continue;
     if (event.kind === "leadership_transferred" || (event.service && !services().includes(event.service.split("/")[0])))
       continue;
     if (event.kind === "leader_elected") {
-      const key = `${event.service} ${event.term ?? 0}`;
+      const key = electionKey(event);
       const existing = electionsByTerm.get(key);
-      if (transferReasons.has(key))
-        Object.assign(event, { reason: "transferred", transferReason: transferReasons.get(key) });
+      const transfer = transfers.get(key);
+      // The node that saw the election first may have just started, and then it knows of no previous leader.
+      if (transfer)
+        Object.assign(event, { reason: "transferred", transferReason: transfer.reason, previous_leader: transfer.by });
       if (!existing) {
         electionsByTerm.set(key, event);
         merged.push(event);
@@ -50,24 +54,22 @@ export function mergedEvents() {
       }
       continue;
     }
-    const isAboutPeer = event.kind !== "stall";
-    if (
-      isAboutPeer &&
-      merged.some(
-        (other) =>
-          other.kind === event.kind && other.node === event.node && event.at_ms - other.at_ms < DUPLICATE_WINDOW_MS,
-      )
-    )
-      continue;
-    if (event.kind === "peer_connected" && !disconnected.delete(event.node)) continue;
-    if (event.kind === "peer_disconnected" || event.kind === "peer_stopping") disconnected.add(event.node);
+    const repeats = (other, windowMs) =>
+      other.kind === event.kind && other.node === event.node && event.at_ms - other.at_ms < windowMs;
+    if (event.kind === "peer_connected") {
+      if (!outages.delete(event.node)) continue;
+    } else if (event.kind === "peer_disconnected" || event.kind === "peer_stopping") {
+      const reported = outages.get(event.node) ?? [];
+      if (reported.some((other) => repeats(other, OUTAGE_WINDOW_MS))) continue;
+      outages.set(event.node, [...reported, event]);
+    } else if (event.kind !== "stall" && merged.some((other) => repeats(other, DUPLICATE_WINDOW_MS))) continue;
     merged.push(event);
   }
   for (const event of merged) event.severity = SEVERITIES[event.kind] ?? "";
   return merged;
 }
 
-/** Return a service's leadership periods as [{ node, from, until }]. `node` is -1 for a period without a leader. */
+/** Return a service's leadership periods as [{ node, from, until }]. `node` is null for a period without a leader. */
 export function leaderPeriods(service, all) {
   // Until the first reshard, shard 0 has the name of its service.
   const elections = all.filter(
@@ -78,10 +80,10 @@ export function leaderPeriods(service, all) {
     const previous = periods.at(-1);
     if (previous) {
       previous.until = event.at_ms - (event.duration_ms ?? 0);
-      if (event.duration_ms) periods.push({ node: -1, from: previous.until, until: event.at_ms });
+      if (event.duration_ms) periods.push({ node: null, from: previous.until, until: event.at_ms });
     }
     periods.push({
-      node: event.node ?? -1,
+      node: event.node,
       from: event.at_ms,
       until: index === elections.length - 1 ? state.at : event.at_ms,
     });
@@ -89,16 +91,7 @@ export function leaderPeriods(service, all) {
   return periods;
 }
 
-export function describeEvent({
-  kind,
-  service,
-  node = -1,
-  previous_leader = -1,
-  reason,
-  transferReason,
-  duration_ms,
-  by,
-}) {
+export function describeEvent({ kind, service, node, previous_leader, reason, transferReason, duration_ms, by }) {
   if (kind === "stall") return t(`event.stall.${reason}`, { by, time: duration(duration_ms) });
   if (kind !== "leader_elected") return t(`event.${kind}`, { node });
   const cause = t(`election.${reason}`, { previous_leader, reason: transferReason && t(`reason.${transferReason}`) });

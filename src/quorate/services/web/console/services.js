@@ -85,7 +85,7 @@ function card({ name, counts, instances }) {
     ),
     make(
       "div",
-      { className: "scrolls" },
+      { className: "scrolls", tabIndex: 0 },
       make(
         "table",
         {},

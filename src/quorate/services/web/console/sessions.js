@@ -9,10 +9,12 @@ import { duration, number, t } from "./words.js";
 const link = (service, path) =>
   make("a", { className: "mono", href: `#/data/${service}/${encodeURIComponent(path)}` }, readable(path));
 
+const hasNode = (session) => session.node !== null;
+
 function table(columns, rows) {
   return make(
     "div",
-    { className: "scrolls" },
+    { className: "scrolls", tabIndex: 0 },
     make(
       "table",
       {},
@@ -46,14 +48,14 @@ export function showSessions() {
         make("h2", {}, t("sessions.of", { service, count })),
         sessions.length > 0 &&
           table(
-            ["session", "timeout", ...(sessions.some((session) => session.node !== null) ? ["node"] : []), "hangs"],
+            ["session", "timeout", ...(sessions.some(hasNode) ? ["node"] : []), "hangs"],
             sessions.map((session) =>
               make(
                 "tr",
                 { "data-key": session.session },
                 make("td", { className: "mono" }, session.session),
                 make("td", {}, session.timeout_ms ? duration(session.timeout_ms) : t("nothing")),
-                session.node !== null && make("td", {}, nodeName(session.node)),
+                sessions.some(hasNode) && make("td", {}, hasNode(session) ? nodeName(session.node) : "–"),
                 make(
                   "td",
                   {},

@@ -132,10 +132,11 @@ function slotBar({ shards }) {
     const count = last - first + 1;
     const style = `${colorOf(shard)}; left: ${(first / SLOT_COUNT) * 100}%; width: ${(count / SLOT_COUNT) * 100}%`;
     const title = t("slots.owned", { shard: shard.shard, ranges: `${first}–${last}` });
+    const isDimmed = Boolean(selected) && shard !== selected;
     return make(
       "i",
-      { className: selected && shard !== selected ? "dimmed" : "", style, title },
-      count >= MIN_LABELED_SLOTS && String(shard.shard),
+      { className: isDimmed ? "dimmed" : "", style, title },
+      !isDimmed && count >= MIN_LABELED_SLOTS && String(shard.shard),
     );
   };
   const ranges = selected?.slots.map(([first, last]) => `${first}–${last}`).join(", ") || t("nothing");

@@ -121,7 +121,11 @@ function card(taskState) {
     make("h2", {}, t(`tasks.${taskState}`)),
     list.problem && make("p", { className: "bad", role: "alert" }, t("shards.failed", { problem: list.problem })),
     list.tasks.length > 0 &&
-      make("div", { className: "scrolls" }, make("table", {}, make("thead", {}, head), tableBody(list.tasks))),
+      make(
+        "div",
+        { className: "scrolls", tabIndex: 0 },
+        make("table", {}, make("thead", {}, head), tableBody(list.tasks)),
+      ),
     list.tasks.length === 0 &&
       !list.next &&
       !list.problem &&

@@ -162,7 +162,7 @@ function queryForm(orders, onQuery) {
 }
 
 function objectTable(section, typeName) {
-  const table = make("table");
+  const table = make("table", { tabIndex: 0 });
   let firstPath = `/${typeName}?limit=20`;
   let path = firstPath;
   async function load() {

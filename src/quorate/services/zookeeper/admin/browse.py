@@ -43,6 +43,7 @@ from quorate.services.zookeeper.admin.changes import close_session, create, dele
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Permission
+from quorate.services.zookeeper.store.session import NO_OWNER
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.znode import CZXID_INDEX, Znode
 
@@ -254,8 +255,9 @@ class ZnodeBrowser:
         for session in islice(sessions.values(), MAX_SESSIONS):
             paths = ephemerals.get(session.session_id, {})
             keys = [*map(as_text, sorted(islice(paths, MAX_KEYS_PER_SESSION)))]
+            node = None if session.owner == NO_OWNER else session.owner
             listed.append(
-                SessionView(_format_session_id(session.session_id), session.timeout_ms, keys, len(paths), session.owner)
+                SessionView(_format_session_id(session.session_id), session.timeout_ms, keys, len(paths), node)
             )
         tables = self._watches.tables
         watcher_counts: Counter[bytes] = Counter()

@@ -25,7 +25,7 @@ from quorate.services.zookeeper.backup.data_tree import (
 from quorate.services.zookeeper.backup.errors import DataDirError
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES
-from quorate.services.zookeeper.store.session import Session
+from quorate.services.zookeeper.store.session import NO_OWNER, Session
 from quorate.services.zookeeper.store.snapshot import (
     FORMAT_VERSION,
     ContainersChunk,
@@ -39,8 +39,6 @@ from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, RESERVED_PATHS
 from quorate.services.zookeeper.store.znode import MAX_PATH_BYTES, is_valid_path
 
-_NO_NODE: Final = -1
-"""The owner of an imported session, until its client connects."""
 _PASSWORD_SEED_MASK: Final = 0xB3415C00
 _LCG_MULTIPLIER: Final = 0x5DEECE66D
 _LCG_MASK: Final = (1 << 48) - 1
@@ -60,7 +58,7 @@ def build_store(state: ReplayedState) -> ZooKeeperStore:
 
     zxid = (state.epoch + 1) << EPOCH_SHIFT
     sessions = [
-        Session(session, timeout_ms, session_password(session), _NO_NODE, zxid)
+        Session(session, timeout_ms, session_password(session), NO_OWNER, zxid)
         for session, timeout_ms in tree.sessions.items()
     ]
     containers = [path for path, node in tree.nodes.items() if node.owner == CONTAINER_OWNER]

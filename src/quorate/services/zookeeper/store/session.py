@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
+
+NO_OWNER: Final = -1
+"""The owner of an imported session, until its client connects."""
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True, gc=False):

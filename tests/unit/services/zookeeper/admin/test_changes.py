@@ -1,4 +1,4 @@
-"""Tests for the console's conditional edit of a znode."""
+"""Tests for the console's conditional edit of a znode, and its list of sessions."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 from quorate.net.wire.zookeeper.protocol import Create, Delete, Op, pack_multi
 from quorate.services.common.browse import KEY_CHANGED
 from quorate.services.zookeeper.store.commands import write
+from quorate.services.zookeeper.store.session import NO_OWNER, Session
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
@@ -41,5 +42,16 @@ def test_edit_keeps_a_znode_that_is_recreated_during_the_write(monkeypatch: pyte
             item = await browser.item(b"/key", True)
             assert item is not None and item.value == "theirs"
             assert await browser.update(b"/key", b"merged", int(item.revision)) is None
+
+    on_simulated_loop(work)
+
+
+def test_imported_session_is_listed_without_a_node() -> None:
+    async def work() -> None:
+        async with Cluster(2) as cluster:
+            await create_znode(cluster)
+            cluster.nodes[1].store.sessions[7] = Session(7, 10_000, b"", NO_OWNER, 0)
+            overview = await cluster.nodes[1].frontend.data_browser().sessions()
+            assert [session.node for session in overview.sessions] == [1, None]
 
     on_simulated_loop(work)
