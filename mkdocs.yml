@@ -12,16 +12,18 @@ validation:
 theme:
   name: material
   font: false # Use system fonts, so that the site makes no request to a third party.
-  icon:
-    logo: material/vector-triangle
+  logo: assets/logo.svg # scripts/docs/theme.py publishes the console's logo here.
+  favicon: assets/logo.svg
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
-      primary: indigo
+      primary: custom
+      accent: custom
       toggle: { icon: material/weather-night, name: Switch to dark mode }
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
-      primary: indigo
+      primary: custom
+      accent: custom
       toggle: { icon: material/weather-sunny, name: Switch to light mode }
   features:
     - content.code.copy
@@ -35,11 +37,15 @@ theme:
 extra_css:
   - style.css
 
+extra_javascript:
+  - accessibility.js
+
 hooks:
   - scripts/docs/chinese_search.py
   - scripts/docs/players.py
   - scripts/docs/reference.py
   - scripts/docs/source_pages.py
+  - scripts/docs/theme.py
 
 plugins:
   - search:

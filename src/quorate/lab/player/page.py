@@ -6,6 +6,7 @@ fragments are also valid XML.
 
 from __future__ import annotations
 
+import base64
 import html
 import re
 from importlib.resources import files
@@ -13,6 +14,7 @@ from typing import Final
 
 from quorate.lab.player.frames import Recording
 from quorate.lab.player.text import to_json
+from quorate.services.web import LOGO
 
 PLAYER_DIR: Final = files("quorate.lab.player") / "static"
 
@@ -24,6 +26,10 @@ for (const element of document.querySelectorAll(".quorate-recording")) {
 }
 """
 
+_ICON_SCRIPT: Final = """
+document.head.append(Object.assign(document.createElement("link"), {{ rel: "icon", href: "{url}" }}));
+"""
+
 _PAGE: Final = """<!DOCTYPE html>
 <html lang="en">
 <head>
@@ -33,11 +39,19 @@ _PAGE: Final = """<!DOCTYPE html>
 <style>
 :root {{ color-scheme: light dark; }}
 body {{ font: 14px/1.45 system-ui, sans-serif; max-width: 900px; margin: 0 auto; padding: 16px; }}
+body > header {{ display: flex; align-items: center; gap: 8px; margin-bottom: 12px; font-size: 18px; }}
+body > header svg {{ width: 28px; }}
 </style>
 </head>
 <body>
+<header>{logo}<b>Quorate</b></header>
 <noscript><h1>{title}</h1><ol>{steps}</ol><p>{conclusion}</p></noscript>
 {player}
+<script>
+// The player has chosen the browser's language, and it is the only content of this page.
+document.documentElement.lang = document.querySelector(".quorate-player").lang;
+document.title = document.querySelector(".qp-title").textContent;
+</script>
 </body>
 </html>
 """
@@ -48,6 +62,7 @@ def render_page(recording: Recording) -> str:
     steps = [f"{frame.sentence} {frame.violation.explanation if frame.violation else ''}" for frame in recording.frames]
     return _PAGE.format(
         title=html.escape(str(recording.title)),
+        logo=LOGO.read_text(encoding="utf-8"),
         steps="".join(f"<li>{html.escape(step.strip())}</li>" for step in steps),
         conclusion=html.escape(str(recording.conclusion)),
         player=render_player(recording),
@@ -55,11 +70,12 @@ def render_page(recording: Recording) -> str:
 
 
 def render_player(recording: Recording) -> str:
-    """Return the HTML for a page's only player, including its style sheet and script."""
+    """Return the HTML for a page's only player, including its style sheet, its script and the page's icon."""
+    set_icon = _ICON_SCRIPT.format(url=f"data:image/svg+xml;base64,{base64.b64encode(LOGO.read_bytes()).decode()}")
     return (
         f"<style>/*<![CDATA[*/\n{player_style()}/*]]>*/</style>\n"
         f"{render_recording(recording)}\n"
-        f"<script>/*<![CDATA[*/\n{player_script()}/*]]>*/</script>"
+        f"<script>/*<![CDATA[*/\n{player_script()}{set_icon}/*]]>*/</script>"
     )
 
 

@@ -20,6 +20,8 @@ from typing import Final
 from quorate.net.http1.messages import Response
 
 WEB_DIR: Final = files("quorate.services.web")
+LOGO: Final = WEB_DIR / "base" / "icon.svg"
+"""The only copy of the logo. The documentation site and the exported players use it too."""
 CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
