@@ -275,6 +275,7 @@ def test_language_and_theme_are_applied_and_remembered(page: Page) -> None:
     click(page, "Theme: light")
     page.get_by_label("Language").select_option("zh")
     page.get_by_role("button", name="播放").wait_for()
+    assert page.get_attribute("html", "lang") == "zh"
     page.reload()
     assert "节点" in page.inner_text(".qp-sentence")
     assert page.evaluate("getComputedStyle(document.querySelector('.qp-story')).backgroundColor") == "rgb(15, 19, 24)"

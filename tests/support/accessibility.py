@@ -14,10 +14,13 @@ AXE: Final = ROOT / "node_modules" / "axe-core" / "axe.min.js"
 THEMES: Final[tuple[Literal["light", "dark"], ...]] = ("light", "dark")
 MAX_ELEMENTS_PER_RULE: Final = 8
 
-APPLY_THEME: Final = """(theme) => {
-  // The site reads the system's preference only while it loads. In the console, the user's choice overrides it.
+APPLY_THEME: Final = """async (theme) => {
+  // A stored choice overrides the system's preference. The site restores its choice in the frame after a change.
   const [site, root] = [document.body.dataset, document.documentElement.dataset];
-  if (site.mdColorScheme) site.mdColorScheme = theme === "dark" ? "slate" : "default";
+  if (site.mdColorScheme) {
+    await new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)));
+    site.mdColorScheme = theme === "dark" ? "slate" : "default";
+  }
   if (root.scheme) root.scheme = theme;
   // Contrast must not be measured halfway through a fade. The end of a transition can start others, by inheritance.
   const running = () => document.getAnimations().filter((animation) => animation instanceof CSSTransition);

@@ -1,4 +1,4 @@
-"""Tests that the documentation site builds without warnings, that its players work, and that its search is useful."""
+"""Tests that the documentation site builds without warnings, is accessible, and has working players and search."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
+from quorate.services.web import LOGO
+from tests.support.accessibility import assert_accessible
 from tests.support.e2e.browser import chromium
 from tests.support.paths import ROOT
 
@@ -45,15 +47,85 @@ def browser() -> Iterator[Browser]:
         yield browser
 
 
+@pytest.fixture
+def page(browser: Browser) -> Iterator[Page]:
+    """A page without search, which would spend seconds on building its index."""
+    with browser.new_page(color_scheme="light") as page:
+        page.route("**/workers/search.*.js", lambda route: route.fulfill(content_type="text/javascript", body=""))
+        yield page
+
+
+def assert_usable_on_phone_and_desktop(page: Page) -> None:
+    for width in (390, 1280):
+        page.set_viewport_size({"width": width, "height": 720})
+        assert_accessible(page)
+        expect(page.locator("html")).to_have_js_property("scrollWidth", width)
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        # A short page of each kind, because axe-core's time grows with the number of elements.
+        "index.html",
+        "getting-started/replace-etcd-or-zookeeper/",
+        "guides/service-discovery/",
+        "concepts/cap/",
+        "zh/concepts/replication/",
+        "reference/python/crdt/",
+        "reference/conditions/",
+        "reference/benchmarks/",
+        "source/src/quorate/net/port_reservation.py/",
+        "source/src/quorate/net/",
+        "404.html",
+    ],
+)
+def test_page_is_accessible_and_fits_the_screen(page: Page, site_url: str, path: str) -> None:
+    response = page.goto(site_url + path)
+    assert response is not None
+    assert response.ok
+    assert_usable_on_phone_and_desktop(page)
+
+
+def test_accessibility_check_reaches_the_dark_theme(page: Page, site_url: str) -> None:
+    page.goto(f"{site_url}404.html")
+    page.add_style_tag(content="h1 { color: black !important }")
+    with pytest.raises(AssertionError, match="dark theme, color-contrast"):
+        assert_accessible(page)
+
+
+def test_every_page_declares_its_language_and_uses_the_logo(site: Path) -> None:
+    assert (site / "assets" / "logo.svg").read_bytes() == LOGO.read_bytes()
+    for path in [site / "404.html", *site.rglob("index.html")]:
+        head, _, body = path.read_text(encoding="utf-8").partition("</head>")
+        assert f'<html lang="{"zh" if path.is_relative_to(site / "zh") else "en"}"' in head, path
+        assert "assets/logo.svg" in head, path
+        assert "assets/logo.svg" in body, path
+
+
+def test_reader_can_browse_below_a_linked_directory(page: Page, site_url: str) -> None:
+    page.goto(f"{site_url}source/src/quorate/net/")
+    expect(page.get_by_role("row", name="http1/")).to_contain_text("HTTP/1.1")
+    for link, heading in [("http1/", "http1/"), ("messages.py", "messages.py"), ("net", "net/")]:
+        page.get_by_role("link", name=link, exact=True).click()
+        expect(page.locator("h1 code")).to_have_text(heading)
+
+
+def test_linked_readme_is_rendered_and_leads_to_its_code(page: Page, site_url: str) -> None:
+    page.goto(f"{site_url}source/examples/tcp_lock/README.md/")
+    page.get_by_role("link", name="server.py").first.click()
+    expect(page.locator("h1 code")).to_have_text("server.py")
+    source = (ROOT / "examples" / "tcp_lock" / "server.py").read_text(encoding="utf-8")
+    expect(page.locator("article pre > code")).to_have_js_property("textContent", source)
+
+
 def test_links_to_code_lead_to_published_copies(site: Path) -> None:
     assert "source/src/quorate/" in (site / "concepts" / "raft" / "index.html").read_text(encoding="utf-8")
     assert (site / "source" / "src" / "quorate" / "consensus" / "raft").is_dir()
 
 
-def test_source_page_keeps_its_line_breaks(browser: Browser, site_url: str) -> None:
-    with browser.new_page() as page:
-        page.goto(f"{site_url}source/src/quorate/consensus/raft/replica.py/")
-        expect(page.locator("article pre > code").first).to_have_css("white-space", "pre")
+def test_source_page_keeps_its_line_breaks(page: Page, site_url: str) -> None:
+    page.goto(f"{site_url}source/src/quorate/consensus/raft/replica.py/")
+    expect(page.locator("article pre > code").first).to_have_css("white-space", "pre")
 
 
 def test_every_concepts_page_has_a_player_for_each_diagram(site: Path) -> None:
@@ -66,18 +138,17 @@ def test_every_concepts_page_has_a_player_for_each_diagram(site: Path) -> None:
 
 
 @pytest.mark.parametrize(("directory", "explanation"), [("concepts", "overwritten"), ("zh/concepts", "覆盖")])
-def test_player_follows_language_and_theme(browser: Browser, site_url: str, directory: str, explanation: str) -> None:
-    with browser.new_page(color_scheme="light") as page:
-        page.goto(f"{site_url}{directory}/leases/")
-        normal, broken = page.locator(".quorate-player").all()
-        expect(page.locator("img[src$='leases.svg']")).to_be_hidden()
-        for player in (normal, broken):
-            player.press("End")
-        expect(broken.get_by_role("alert")).to_contain_text(explanation)
-        expect(normal.get_by_role("alert")).to_have_count(0)
-        expect(normal).to_have_css("background-color", "rgb(255, 255, 255)")
-        page.get_by_title("Switch to dark mode").click()
-        expect(normal).not_to_have_css("background-color", "rgb(255, 255, 255)")
+def test_player_follows_language_and_theme(page: Page, site_url: str, directory: str, explanation: str) -> None:
+    page.goto(f"{site_url}{directory}/leases/")
+    normal, broken = page.locator(".quorate-player").all()
+    expect(page.locator("img[src$='leases.svg']")).to_be_hidden()
+    for player in (normal, broken):
+        player.press("End")
+    expect(broken.get_by_role("alert")).to_contain_text(explanation)
+    expect(normal.get_by_role("alert")).to_have_count(0)
+    expect(normal).to_have_css("background-color", "rgb(255, 255, 255)")
+    page.get_by_title("Switch to dark mode").click()
+    expect(normal).not_to_have_css("background-color", "rgb(255, 255, 255)")
 
 
 def test_diagram_is_shown_without_javascript(browser: Browser, site_url: str) -> None:
@@ -148,3 +219,9 @@ def test_search_ranks_the_page_in_the_top_three(search_page: Page, site_url: str
 )
 def test_search_for_a_subject_ranks_its_lesson_first(search_page: Page, site_url: str, query: str, lesson: str) -> None:
     assert search(search_page, query)[0] == site_url + lesson
+
+
+def test_open_search_is_accessible(search_page: Page) -> None:
+    search(search_page, "blpop")  # It has few results, and they contain code.
+    expect(search_page.locator(".md-search-result pre").first).to_be_visible()
+    assert_usable_on_phone_and_desktop(search_page)
