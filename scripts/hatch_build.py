@@ -1,4 +1,4 @@
-"""A Hatch build hook that adds precompiled modules to a wheel. See scripts/build-dist.sh for how they are built.
+"""A Hatch build hook that adds the course and precompiled modules (see scripts/build-dist.sh) to a wheel.
 
 `pip install .` and all other builds leave `QUORATE_COMPILED_MODULES` unset and produce a pure-Python wheel.
 """
@@ -11,11 +11,16 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
+COURSE_PATHS = ("docs/concepts", "docs/zh/concepts", "docs/images/concepts", "docs/images/shop-partition.png")
+"""The files that `quorate.lab.reading` serves. An editable installation reads them from the clone."""
 
-class CompiledModulesHook(BuildHookInterface):  # type: ignore[type-arg]
-    """Adds the directory named by `QUORATE_COMPILED_MODULES` to the wheel and marks the wheel as platform-specific."""
+
+class WheelHook(BuildHookInterface):  # type: ignore[type-arg]
+    """Adds the course, and the directory named by `QUORATE_COMPILED_MODULES`, which makes a wheel platform-specific."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if version != "editable":
+            build_data["force_include"].update({path: f"quorate/lab/{path}" for path in COURSE_PATHS})
         modules_dir = os.environ.get("QUORATE_COMPILED_MODULES")
         if modules_dir:
             build_data["force_include"][modules_dir] = f"quorate/common/compilation/built/{Path(modules_dir).name}"

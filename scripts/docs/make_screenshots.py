@@ -285,7 +285,8 @@ async def record_laboratory(directory: Path) -> None:
         page = await browser.new_page(viewport={"width": 940, "height": 760}, locale="en-GB", bypass_csp=True)
         await page.goto(f"{url}#{LAB_LINK}")
         await page.add_style_tag(
-            content="#runs { padding: 6px 12px 12px; } #panels, .qp-message[inert] { display: none; }"
+            content="#runs { padding: 6px 12px 12px; } "
+            "#side > *, .reading, .qp-message[inert] { display: none !important; }"
         )
         # Stop the animation clock, so that the pictures do not depend on the speed of this machine.
         await (await page.context.new_cdp_session(page)).send("Animation.setPlaybackRate", {"playbackRate": 0})

@@ -12,10 +12,12 @@ from click.testing import CliRunner
 from playwright.sync_api import Page, Route, ViewportSize
 
 from quorate.cli.lab.lab import lab
-from quorate.lab.demos.api import DEMO_NAMES
+from quorate.lab.demos.api import DEMO_NAMES, load_demo
 from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.player.frames import Frame, MessageView, NodeView, Recording, StateView, ViolationView
+from quorate.lab.player.page import render_page
 from quorate.lab.player.text import to_json
+from tests.support.accessibility import assert_accessible
 from tests.support.deadlines import scaled
 from tests.support.e2e.browser import chromium
 
@@ -315,3 +317,142 @@ def test_players_of_a_large_trace_are_independent_and_escape_html(page: Page) ->
     assert page.locator("img[src=x]").count() == 0
     press(page, "ArrowLeft")
     assert page.locator(".qp-sentence").all_inner_texts() == ["first", "first"]
+
+
+def open_player(page: Page, url: str, demo: str, broken: bool = False) -> None:
+    outcome = load_demo(demo).run(broken)
+    html = render_page(Recording(demo, outcome.frames, outcome.conclusion))
+    page.route(f"{url}player", lambda route: route.fulfill(body=html, content_type="text/html"))
+    page.goto(f"{url}player")
+    at = max(range(len(outcome.frames)), key=lambda index: len(outcome.frames[index].messages))
+    page.get_by_role("slider").fill(str(at))
+
+
+def test_fields_votes_indexes_and_term_colors_are_shown(page: Page) -> None:
+    paste(page, "nodes=3&actions=hold-timers,timeout:1")
+    assert "pre-votes: 1 (needs 2)" in page.inner_text(".qp-counts")
+    press(page, "m", "Enter")
+    assert page.inner_text(".qp-content").split()[:5] == ["RequestVote", "term", "1", "last_index", "0"]
+    paste(page, "nodes=3&actions=hold-timers,timeout:1,step:40,crash:3,write,step:20")
+    assert page.locator(".qp-next").all_inner_texts() == ["–", "3", "3"]
+    assert page.locator(".qp-match").all_inner_texts() == ["–", "2", "1"]
+    paste(page, "scenario=raft")
+    press(page, "End")
+    read_colors = "all => all.map(each => `${each.lastChild.textContent}:${getComputedStyle(each).backgroundColor}`)"
+    terms, colors = zip(
+        *(each.split(":") for each in {*page.eval_on_selector_all(".qp-logs .qp-committed", read_colors)}), strict=True
+    )
+    assert sorted(terms) == ["1", "2"] and len({*colors}) == 2
+
+
+def test_transcript_follows_a_rewind_and_survives_a_reload(page: Page) -> None:
+    lines, sentences = page.locator(".qp-lines span"), [page.inner_text(".qp-sentence")]
+    for key in ("w", "ArrowRight", "ArrowRight"):
+        press(page, key)
+        sentences.append(page.inner_text(".qp-sentence"))
+    assert lines.all_inner_texts() == sentences
+    page.locator(".qp-lines button").nth(1).click()
+    press(page, "h")
+    sentences[2:] = [page.inner_text(".qp-sentence")]
+    assert lines.all_inner_texts() == sentences
+    page.reload()
+    settle(page)
+    assert lines.all_inner_texts() == sentences
+
+
+def test_tour_follows_the_reader_and_stays_closed(page: Page) -> None:
+    click(page, "Submit a write")
+    assert "Press Play" in page.inner_text("#tour")
+    click(page, "Next")
+    press(page, "ArrowRight", "m", "Enter")
+    page.get_by_role("heading", name="Guided tour 4 / 5").wait_for()
+    press(page, "Escape")
+    click(page, "Close the tour")
+    page.reload()
+    settle(page)
+    assert page.is_hidden("#tour")
+    click(page, "Guided tour")
+    assert "1 / 5" in page.inner_text("#tour")
+
+
+def test_shortcuts_work_after_each_kind_of_control(page: Page) -> None:
+    def check_shortcuts() -> None:
+        settle(page)
+        press(page, "Home", "w", "ArrowRight")
+        assert page.inner_text(".qp-position") == "2 / 2"
+        press(page, "Space")
+        assert page.inner_text(".qp-do-play") == "Pause"
+        press(page, "Space")
+
+    for control in ("#protocol", "#nodes", ".qp-speed", ".qp-slider", "#seed"):
+        before = page.input_value(control)
+        page.press(control, "ArrowDown" if control == ".qp-slider" else "ArrowUp")
+        settle(page)
+        assert page.input_value(control) != before, control
+        check_shortcuts()
+    for control in ("#copy", "#actions [role=switch]", ".qp-toggle", ".qp-disc"):
+        page.click(control)
+        check_shortcuts()
+    page.press("#value", "Escape")
+    check_shortcuts()
+    page.focus("#value")
+    press(page, "Tab", "Home", "Space", "Space")  # Space still presses a button that the keyboard has reached.
+    assert page.inner_text(".qp-position") == "2 / 2" and page.inner_text(".qp-do-play") == "Play"
+
+
+def test_lesson_and_source_open_in_a_new_tab(page: Page) -> None:
+    for name, text in (("Lesson", "Leader election"), ("Source", "class RaftReplica")):
+        with page.expect_popup() as popup:
+            page.get_by_role("link", name=name).click()
+        popup.value.wait_for_load_state()
+        assert text in popup.value.inner_text("main")
+        popup.value.close()
+
+
+def test_player_shows_fields_and_keeps_its_keys_when_the_message_is_gone(page: Page, url: str) -> None:
+    open_player(page, url, "paxos")
+    page.locator(".qp-message").first.press("Enter")
+    assert "Ballot(round=" in page.inner_text(".qp-inspector")
+    for key in ("Home", "ArrowRight", "ArrowRight"):
+        page.keyboard.press(key)
+    assert page.is_hidden(".qp-inspector")
+    page.get_by_role("button", name="Transcript").click()
+    assert page.locator(".qp-lines span").all_inner_texts()[2:] == [page.inner_text(".qp-sentence")]
+
+
+@pytest.mark.needs("node")
+class TestAccessibility:
+    @pytest.mark.parametrize("protocol", PROTOCOLS)
+    def test_protocol(self, page: Page, protocol: str) -> None:
+        paste(page, f"protocol={protocol}&nodes=3&actions=write,step:45,crash:2,partition:3,write,timeout:3,step")
+        assert_accessible(page)
+
+    @pytest.mark.parametrize(
+        ("link", "keys"),
+        [
+            ("compare=zab&actions=timeout:1", "m Enter"),
+            ("scenario=figure-8&broken=1", "End"),
+            ("scenario=cap&at=5", "?"),
+        ],
+    )
+    def test_menus_and_scenarios_on_a_phone(self, page: Page, link: str, keys: str) -> None:
+        page.set_viewport_size(PHONE)
+        paste(page, link)
+        press(page, *keys.split())
+        assert_accessible(page)
+
+    @pytest.mark.parametrize(
+        "demo", ["paxos", "quorums", "raft", "zab", "floodset", "two-phase-commit", "crdts", "cap"]
+    )
+    def test_player(self, page: Page, url: str, demo: str) -> None:
+        open_player(page, url, demo, broken=True)
+        page.get_by_role("button", name="Transcript").click()
+        page.locator(".qp-message").first.dispatch_event("click")
+        assert_accessible(page)
+
+    @pytest.mark.parametrize("path", ["docs/zh/concepts/paxos.md", "src/quorate/lab/textbook/floodset/floodset.py"])
+    def test_lesson_and_source(self, page: Page, url: str, path: str) -> None:
+        page.set_viewport_size(PHONE)
+        page.goto(url + path)
+        assert page.evaluate(FIND_LAYOUT_PROBLEMS) == []
+        assert_accessible(page)

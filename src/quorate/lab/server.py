@@ -2,6 +2,7 @@
 
     GET  /-/catalog    the protocols, their rules and the scenarios (`Catalog`)
     POST /-/view       a `ViewRequest`, to which the response is a `View`, or 400 with a line of text
+    GET  /docs, /src   the lessons and source files below these paths (see `reading`)
 
 Every request carries the whole link, so the server keeps only a cache. A link is that of `interactive.link`, or names
 a demo, as in `scenario=raft&broken=1&at=12`. It can only select from fixed lists, and never contains code.
@@ -37,6 +38,7 @@ from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.player.frames import Frame, TranscriptLine, digest_of
 from quorate.lab.player.page import PLAYER_DIR
 from quorate.lab.player.text import Text, to_json
+from quorate.lab.reading import ReadingLinks, read_page, reading_links
 from quorate.net.http1.messages import BadRequestError, HandlerResult, Request, Response, text_response
 from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.http1.server import HttpOptions, HttpServer
@@ -56,6 +58,7 @@ class ProtocolInfo(msgspec.Struct, frozen=True):
     fault_model: Text
     rules: Sequence[Rule]
     write_hint: Text | str
+    counts_votes: bool
 
 
 class Catalog(msgspec.Struct, frozen=True):
@@ -64,6 +67,8 @@ class Catalog(msgspec.Struct, frozen=True):
     protocols: Sequence[ProtocolInfo]
     scenarios: Mapping[str, Text]
     """The summary of each demo, by name."""
+    reading: Mapping[str, ReadingLinks]
+    """The links of each protocol and demo, by name."""
 
 
 class ViewRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -202,10 +207,11 @@ class LabServer:
         # Some demos run the simulator, which needs a thread without an event loop, and one run at a time.
         self._thread = ThreadPoolExecutor(1)
         protocols = [
-            ProtocolInfo(each.name, each.title, each.fault_model, each.rules, each.write_hint)
+            ProtocolInfo(each.name, each.title, each.fault_model, each.rules, each.write_hint, each.counts_votes)
             for each in PROTOCOLS.values()
         ]
-        catalog = Catalog(protocols, {name: load_demo(name).summary for name in DEMO_NAMES})
+        reading = {name: reading_links(name) for name in (*PROTOCOLS, *DEMO_NAMES)}
+        catalog = Catalog(protocols, {name: load_demo(name).summary for name in DEMO_NAMES}, reading)
         self._pages = {**load_page(LAB_DIR, PLAYER_DIR), "/-/catalog": _json_response(catalog)}
         options = HttpOptions(max_connections=64, max_body_bytes=4 * MAX_LINK_LENGTH, keep_alive_s=60)
         self._server = HttpServer(self._handle, options)
@@ -229,6 +235,8 @@ class LabServer:
             read_query(request)
             if request.method in ("GET", "HEAD") and request.path in self._pages:
                 return self._pages[request.path]
+            if request.method in ("GET", "HEAD") and request.path.startswith(("/docs/", "/src/")):
+                return asyncio.get_running_loop().run_in_executor(self._thread, read_page, request.path)
             if (request.method, request.path) != ("POST", "/-/view"):
                 return text_response("not found: the laboratory is at /\n", HTTPStatus.NOT_FOUND)
             if request.headers.get("content-type", "").partition(";")[0] != "application/json":

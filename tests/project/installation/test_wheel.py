@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorate.common.compilation.finder import BUILD_DIR, BuildState, build_state
+from quorate.lab.reading import COURSE_FILES
 from tests.support.installation import smoke_check
 from tests.support.paths import ROOT
 from tests.support.programs import report_missing
@@ -20,6 +21,10 @@ from quorate.common.compilation.finder import use_compiled
 print(use_compiled().name)
 import quorate.node.replication.driver
 print(quorate.node.replication.driver.__file__)
+"""
+LESSON_SCRIPT = """
+from quorate.lab.reading import read_page
+assert read_page("/docs/zh/concepts/raft.md").status == read_page("/src/quorate/crdt/replica.py").status == 200
 """
 
 
@@ -49,6 +54,9 @@ def test_node_runs_from_a_wheel(tmp_path: Path) -> None:
     state_name, file = output.split()
     assert state_name == (BuildState.CURRENT if compiled else BuildState.MISSING).name
     assert Path(file).is_relative_to(install_dir)
+    for file_pattern in COURSE_FILES:
+        assert any((install_dir / "quorate/lab/docs").glob(file_pattern)), file_pattern
+    subprocess.run([sys.executable, "-c", LESSON_SCRIPT], check=True, env=environment, cwd=tmp_path)
     check_result = subprocess.run(
         [sys.executable, smoke_check.__file__], capture_output=True, text=True, env=environment
     )

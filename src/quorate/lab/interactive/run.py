@@ -133,6 +133,8 @@ class LabProtocol:
     """The actions that are outside the fault model, and may cause a violation although all rules are on."""
     write_hint: Text | str = ""
     """Tells the reader which values have a special effect."""
+    counts_votes: bool = True
+    """Whether the page reserves room for `StateView.tallies`."""
 
 
 @dataclass(slots=True)

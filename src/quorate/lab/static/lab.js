@@ -14,6 +14,7 @@ import {
 } from "./panels.js";
 import { applyPreferences, preferenceControls } from "./preferences.js";
 import { act, back, hasViolation, isBusy, open, pause, seek, start, state, step, togglePlay } from "./session.js";
+import { advanceTour, restartTour } from "./tour.js";
 import { duration, language, number, t } from "./words.js";
 
 const COPY_NOTICE_MS = 2500;
@@ -28,6 +29,7 @@ const SHORTCUTS = {
   heal: ["H"],
   timers: ["T"],
   copy: ["C"],
+  leave: ["Esc"],
   help: ["?"],
 };
 const KEYS = {
@@ -50,6 +52,8 @@ const KEYS = {
 };
 
 const controls = new globalThis.QuoratePlayer.Controls({ play: togglePlay, step: () => step(), back, seek });
+// On a narrow screen, an open transcript would push the panels far from the stage.
+const transcript = new globalThis.QuoratePlayer.Transcript({ seek, isOpen: matchMedia("(width > 60rem)").matches });
 const lastInputs = new Map();
 let runs = [];
 let copyLabel = "copy";
@@ -164,13 +168,32 @@ function statistics({ messages, heartbeats, writes, commits, mean_commit_ms }) {
   );
 }
 
+function readingLinks(view, protocol) {
+  const { reading } = state.catalog;
+  const link = (label, href) => make("a", { href, target: "_blank", title: t("new-tab") }, label);
+  return make(
+    "div",
+    { className: "reading" },
+    link(t("lesson"), say(reading[view.scenario || protocol.name].lesson)),
+    link(t("source"), reading[protocol?.name ?? view.scenario].source),
+  );
+}
+
 function createRuns(view) {
   runs = view.frames.map((_, run) => {
+    const hasCounts = protocolsOf(view)[run]?.counts_votes;
     const onMessage = (message, anchor) => openMessageMenu(message, run, anchor);
     return {
       heading: make("header"),
       stage: new globalThis.QuoratePlayer.Stage(
-        view.settings ? { onNode: openNodeMenu, onMessage } : { hasLogs: false, hasTimers: false },
+        view.settings
+          ? {
+              onNode: openNodeMenu,
+              onMessage,
+              hasCounts,
+              hasTerms: hasCounts && view.frames[run].nodes[0].state.term !== "",
+            }
+          : { hasLogs: false, hasTimers: false },
       ),
     };
   });
@@ -192,7 +215,7 @@ function renderRuns(view, durationMs) {
       say(protocol?.title ?? view.scenario),
       isBroken && make("span", { className: "bad" }, t("unsafe")),
     );
-    update(runs[run].heading, title, frame.statistics && statistics(frame.statistics));
+    update(runs[run].heading, title, readingLinks(view, protocol), frame.statistics && statistics(frame.statistics));
     runs[run].stage.show(frame, { language, durationMs, conclusion, isPlaying: state.isPlaying });
   });
 }
@@ -218,22 +241,22 @@ function render(durationMs = 0) {
   update(
     $("footer"),
     make("span", { className: `hint ${hint(view)}` }, t(`hint.${hint(view)}`)),
+    !view.scenario && button(t("tour"), restartTour, { className: "plain" }),
     make("span", { title: t("digest.title") }, t("digest"), " ", make("code", { id: "digest" }, view.digest)),
   );
   renderRuns(view, durationMs);
+  transcript.show(view.transcript, language);
+  advanceTour();
 }
 
 await applyPreferences();
 $("controls").append(controls.element);
-addEventListener(
-  "keydown",
-  (event) => state.view && !$("menu").matches(":popover-open") && controls.onKey(event, KEYS),
-);
+$("transcript").append(transcript.element);
+controls.listen(window, {
+  moreKeys: KEYS,
+  isReady: () => Boolean(state.view),
+  onShortcut: () => $("menu").hidePopover(),
+});
 addEventListener("hashchange", () => $("menu").hidePopover());
-// After a click with the mouse, the space bar should play or pause instead of repeating the click.
-$("main").addEventListener(
-  "click",
-  (event) => event.detail > 0 && /** @type {Element} */ (event.target).closest("button")?.blur(),
-  { capture: true },
-);
+$("menu").addEventListener("toggle", () => $("menu").matches(":popover-open") && advanceTour());
 start({ render, durationMs: (before, after) => controls.durationMs(before, after) });

@@ -175,7 +175,7 @@ function actionsPanel(view) {
     Object.keys(NODE_ACTIONS).map((name) =>
       make(
         "div",
-        { className: "per-node" },
+        { className: "per-node", "data-key": name },
         make("span", {}, t(`action.${name}`)),
         nodes.map((node) => nodeButton(name, node)),
       ),
@@ -197,7 +197,6 @@ function messagesPanel(view) {
       { "data-key": `${run}:${message.id}` },
       button(label, (event) => openMessageMenu(message, run, event.currentTarget), {
         className: message.kind,
-        disabled: !canAct(view),
       }),
     );
   };
@@ -240,11 +239,12 @@ export function openMessageMenu(message, run, anchor) {
     anchor,
     describeMessage(message),
     MESSAGE_ACTIONS.map((name) => [t(`message.${name}`), () => act(`${name}:${message.id}${run ? ":2" : ""}`)]),
+    [make("div", { className: "quorate-player" }, globalThis.QuoratePlayer.drawContent(message.content))],
   );
 }
 
-function openMenu(anchor, title, choices) {
-  if (!canAct(state.view)) return;
+function openMenu(anchor, title, choices, details = []) {
+  if (!canAct(state.view) && details.length === 0) return;
   const menu = $("menu");
   menu.hidePopover();
   const buttons = choices.map(([label, choose]) =>
@@ -254,23 +254,15 @@ function openMenu(anchor, title, choices) {
         menu.hidePopover();
         choose();
       },
-      { autofocus: true },
+      { autofocus: true, disabled: !canAct(state.view) },
     ),
   );
-  menu.replaceChildren(make("b", { id: "menu-title" }, title), ...buttons);
+  menu.replaceChildren(make("b", { id: "menu-title" }, title), ...details, ...buttons);
   menu.onkeydown = (event) => {
     const by = { ArrowDown: 1, ArrowUp: -1 }[event.key];
     if (!by) return;
     event.preventDefault();
     buttons.at((buttons.indexOf(event.target) + by) % buttons.length).focus();
   };
-  menu.showPopover();
-  const { left, top, bottom } = anchor.getBoundingClientRect();
-  const { clientWidth, clientHeight } = document.documentElement;
-  const within = (start, room) => `${Math.max(8, Math.min(start, room - 8))}px`;
-  menu.style.left = within(left, clientWidth - menu.offsetWidth);
-  menu.style.top = within(
-    bottom + menu.offsetHeight + 14 < clientHeight ? bottom + 6 : top - menu.offsetHeight - 6,
-    clientHeight - menu.offsetHeight,
-  );
+  globalThis.QuoratePlayer.showBeside(menu, anchor);
 }

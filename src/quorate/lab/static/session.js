@@ -115,6 +115,9 @@ async function execute({ kind, isNewEntry, request }) {
   const body = (before || kind === "open") && request(before);
   if (!body) return 0;
   if (isNewEntry && addressTimer) replaceAddress();
+  // An action only adds to the transcript, except that taking over a scenario renumbers the steps.
+  const kept = body.action && !before.scenario ? before.transcript : [];
+  body.transcript_from = kept.length > 0 ? before.at + 1 : 0;
   try {
     state.catalog ??= await call("/-/catalog");
     state.view = await call("/-/view", {
@@ -132,6 +135,7 @@ async function execute({ kind, isNewEntry, request }) {
     });
     return 0;
   }
+  state.view.transcript = [...kept, ...state.view.transcript];
   state.error = null;
   if (hasEnded(state.view) && queue.length === 1) state.isPlaying = false;
   if (isNewEntry || (before?.scenario && !state.view.scenario)) history.pushState(null, "", `#${state.view.link}`);

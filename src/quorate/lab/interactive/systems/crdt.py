@@ -201,4 +201,5 @@ CRDT: Final = LabProtocol(
         )
     },
     write_hint=Text("A write adds its value to a set. To remove a value, write it to a node that has it."),
+    counts_votes=False,
 )

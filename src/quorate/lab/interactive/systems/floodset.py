@@ -177,4 +177,5 @@ FLOODSET: Final = LabProtocol(
         )
     },
     unsafe_actions=("drop", "delay", "partition", "timeout"),
+    counts_votes=False,
 )

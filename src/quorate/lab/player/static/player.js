@@ -11,11 +11,17 @@ globalThis.QuoratePlayer = (() => {
     back: { en: "Step back", zh: "后退一步" },
     clock: { en: "clock", zh: "时钟" },
     committed: { en: "committed", zh: "已提交" },
+    counts: { en: "Votes and progress", zh: "计票与进度" },
     crashed: { en: "crashed", zh: "已崩溃" },
     durable: { en: "durable", zh: "已持久化" },
+    granted: { en: "granted", zh: "同意" },
     heartbeat: { en: "heartbeat", zh: "心跳" },
     lamport: { en: "clock = Lamport clock", zh: "时钟 = Lamport 逻辑时钟" },
     logs: { en: "State and log", zh: "状态与日志" },
+    match: { en: "match index", zh: "匹配索引 match" },
+    needed: { en: "needs", zh: "需要" },
+    next: { en: "next index", zh: "下一索引 next" },
+    noCounts: { en: "No node is counting votes.", zh: "目前没有节点在计票。" },
     partitioned: { en: "partitioned", zh: "已分区" },
     pause: { en: "Pause", zh: "暂停" },
     play: { en: "Play", zh: "播放" },
@@ -28,7 +34,10 @@ globalThis.QuoratePlayer = (() => {
     speed: { en: "Speed", zh: "速度" },
     state: { en: "State", zh: "状态" },
     step: { en: "Step", zh: "单步" },
+    terms: { en: "color = term, ballot or epoch", zh: "颜色 = 任期、提案编号或 epoch" },
     timer: { en: "timer", zh: "计时器" },
+    transcript: { en: "Transcript", zh: "解说记录" },
+    uncounted: { en: "not counted", zh: "未计入" },
     violation: { en: "Violation", zh: "违反保证" },
     volatile: { en: "in memory", zh: "仅在内存" },
   };
@@ -51,6 +60,7 @@ globalThis.QuoratePlayer = (() => {
   const HEARTBEAT_STEP_MS = 110;
   const MOVE_MS = 600;
   const MAX_RING_NODES = 7;
+  const TERM_COLORS = 7;
   const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
 
   /** Return a `Text | str` in one language. */
@@ -83,11 +93,40 @@ globalThis.QuoratePlayer = (() => {
       draw("path", { d: path }),
     );
   const messageIcon = (kind) => icon(MESSAGE_SHAPES[kind], `qp-${kind}`);
-  const appearance = (node) => `qp-${node.is_up ? node.state.emphasis : "crashed"}`;
+  const part = (role, className, ...children) => Object.assign(make("div", className, ...children), { role });
+  const formatTime = (ms) => `${Math.round(ms).toLocaleString("en")} ms`;
+  const appearance = ({ is_up, state }) => (is_up ? `qp-${state.emphasis} ${termColor(state.term)}` : "qp-crashed");
   /** Return a name that says more than the node's number, or "". */
   const ownName = ({ name }) => (/^node-\d+$/.test(name) ? "" : name);
   /** Shorten "node-3" to "3", and "client-3" to "C3". */
   const initials = (node) => ownName(node).charAt(0).toUpperCase() + (/\d{1,2}$/.exec(node.name)?.[0] ?? "");
+  const badge = (node) => make("span", `qp-badge ${appearance(node)}`, initials(node));
+
+  /** Return the class that colors a text such as "3", "term 3" or "ballot 2.1". Ballots of one round all differ. */
+  function termColor(term) {
+    const [, round, node = 0] = /^(?:\w+ )?([1-9]\d*)(?:\.(\d+))?$/.exec(translate(term, "en")) ?? [];
+    return round ? `qp-term-${(Number(round) + 2 * Number(node)) % TERM_COLORS}` : "";
+  }
+
+  /** Draw a `ContentView`: the class of a message and its fields. */
+  function drawContent({ name, fields }) {
+    const rows = Object.entries(fields).flatMap(([field, value]) => [make("dt", "", field), make("dd", "", value)]);
+    return make("div", "qp-content", make("b", "", name), make("dl", "", rows));
+  }
+
+  /** Open a popover below or above an element, within the window. */
+  function showBeside(popover, anchor) {
+    popover.style.left = "0"; // Its last position must not limit its width.
+    popover.showPopover();
+    const { left, top, bottom } = anchor.getBoundingClientRect();
+    const { clientWidth, clientHeight } = document.documentElement;
+    const within = (start, room) => `${Math.max(8, Math.min(start, room - 8))}px`;
+    popover.style.left = within(left, clientWidth - popover.offsetWidth);
+    popover.style.top = within(
+      bottom + popover.offsetHeight + 14 < clientHeight ? bottom + 6 : top - popover.offsetHeight - 6,
+      clientHeight - popover.offsetHeight,
+    );
+  }
 
   // --- Geometry, in pixels. Nothing is scaled, so text is as readable on a phone as on a laptop. ---
 
@@ -147,6 +186,7 @@ globalThis.QuoratePlayer = (() => {
     #links = draw("svg", { class: "qp-links", "aria-hidden": true });
     #network = make("div", "qp-network", this.#links);
     #logs = Object.assign(make("div", "qp-logs"), { role: "table", tabIndex: 0 });
+    #counts = Object.assign(part("table", "qp-counts"), { tabIndex: 0 });
     #caption = make("div", "qp-caption");
     #time = make("span", "qp-time");
     #sentence = make("span", "qp-sentence");
@@ -168,10 +208,10 @@ globalThis.QuoratePlayer = (() => {
       const hasTable = this.#options.hasLogs || this.#options.hasDetails;
       this.element = make(
         "div",
-        `qp-stage ${hasTable ? "qp-with-table" : ""}`,
+        `qp-stage ${hasTable ? "qp-with-table" : ""} ${options.hasCounts ? "qp-with-counts" : ""}`,
         this.#network,
         this.#story,
-        hasTable && this.#logs,
+        hasTable && make("div", "qp-tables", this.#logs, this.#counts),
         this.#legend,
       );
       new ResizeObserver(() => {
@@ -185,22 +225,22 @@ globalThis.QuoratePlayer = (() => {
       this.#frame = frame;
       this.#language = language;
       this.#options.hasLogs ||= frame.nodes.some((node) => node.state.log.length > 0);
+      this.#options.hasTerms ||= frame.nodes.some((node) => termColor(node.state.term));
+      this.element.classList.toggle("qp-with-terms", this.#options.hasTerms);
       this.#story.ariaLive = isPlaying ? "off" : "polite";
       this.element.classList.toggle("qp-violated", Boolean(frame.violation));
       this.element.classList.toggle("qp-crowded", frame.nodes.length > MAX_RING_NODES);
       this.element.style.setProperty("--qp-count", frame.nodes.length);
       setText(this.#caption, this.#say(frame.caption));
-      setText(this.#time, `${Math.round(frame.time_ms).toLocaleString("en")} ms`);
+      setText(this.#time, formatTime(frame.time_ms));
       setText(this.#sentence, this.#say(frame.sentence));
       this.#fill(this.#ending, [frame.violation, conclusion], () => this.#drawEnding(conclusion));
-      this.#fill(this.#legend, this.#options.hasLogs, () => this.#drawLegend());
+      this.#fill(this.#legend, this.#options, () => this.#drawLegend());
       const logs = this.#logs;
       const followsEnd = logs.scrollLeft + logs.clientWidth >= logs.scrollWidth - 4;
-      this.#fill(
-        logs,
-        frame.nodes.map((node) => [node.name, node.is_up, node.state]),
-        () => this.#drawLogs(),
-      );
+      const states = frame.nodes.map((node) => [node.name, node.is_up, node.state]);
+      this.#fill(logs, states, () => this.#drawLogs());
+      this.#fill(this.#counts, states, () => this.#drawCounts());
       if (followsEnd) logs.scrollLeft = logs.scrollWidth;
       this.#drawNetwork(reducedMotion.matches ? 0 : Math.min(durationMs, MOVE_MS));
     }
@@ -217,6 +257,7 @@ globalThis.QuoratePlayer = (() => {
     #drawEnding(conclusion) {
       const { violation } = this.#frame;
       const report = violation?.report && make("div", "qp-report", `${this.#say(WORDS.report)}: ${violation.report}`);
+      if (report) report.tabIndex = 0; // A long report scrolls.
       return [
         violation &&
           Object.assign(
@@ -236,7 +277,7 @@ globalThis.QuoratePlayer = (() => {
 
     #drawLegend() {
       const item = (sample, word) => make("span", "", sample, this.#say(WORDS[word]));
-      const { hasLogs, hasTimers } = this.#options;
+      const { hasLogs, hasTerms, hasTimers } = this.#options;
       return [
         make(
           "div",
@@ -250,6 +291,7 @@ globalThis.QuoratePlayer = (() => {
             "div",
             "",
             ["volatile", "durable", "committed"].map((state) => item(make("span", `qp-entry qp-${state}`), state)),
+            hasTerms && item(make("span", "qp-palette"), "terms"),
           ),
       ];
     }
@@ -259,10 +301,9 @@ globalThis.QuoratePlayer = (() => {
       const indexes = [...new Set(nodes.flatMap((node) => node.state.log.map((entry) => entry.index)))].sort(
         (a, b) => a - b,
       );
-      const part = (role, className, ...children) => Object.assign(make("div", className, ...children), { role });
       const drawEntry = ({ label, term, state }) =>
         describe(
-          part("cell", `qp-entry qp-${state}`, make("b", "", label), term && make("span", "", term)),
+          part("cell", `qp-entry qp-${state} ${termColor(term)}`, make("b", "", label), term && make("span", "", term)),
           [label, term, this.#say(WORDS[state])].filter(Boolean).join(", "),
         );
       const drawRow = (node) => {
@@ -271,7 +312,7 @@ globalThis.QuoratePlayer = (() => {
         const heading = part(
           "rowheader",
           "qp-owner",
-          make("span", `qp-badge ${appearance(node)}`, initials(node)),
+          badge(node),
           make("span", "qp-detail", [ownName(node), detail].filter(Boolean).join(": ")),
         );
         return part(
@@ -295,6 +336,51 @@ globalThis.QuoratePlayer = (() => {
           indexes.map((index) => part("columnheader", "qp-index", String(index))),
         ),
         ...nodes.map(drawRow),
+      ];
+    }
+
+    /** Draw a row for each tally and for a leader's indexes, with a column for each node. */
+    #drawCounts() {
+      const { nodes } = this.#frame;
+      const row = (owner, title, cellOf) =>
+        part(
+          "row",
+          "qp-row",
+          part("rowheader", "qp-owner", badge(owner), make("span", "qp-detail", title)),
+          nodes.map(({ id }) => cellOf(id)),
+        );
+      const mark = (sign, word) => describe(part("cell", `qp-mark-${word}`, sign), this.#say(WORDS[word]));
+      const tallyRow = (owner, { name, needed, granted, refused }) =>
+        row(
+          owner,
+          [`${this.#say(name)}: `, make("b", "", String(granted.length)), ` (${this.#say(WORDS.needed)} ${needed})`],
+          (id) => {
+            if (granted.includes(id)) return mark("✓", "granted");
+            return refused.includes(id) ? mark("✗", "rejection") : mark("·", "uncounted");
+          },
+        );
+      const indexRow = (owner, name) =>
+        row(owner, this.#say(WORDS[name]), (id) =>
+          part(
+            "cell",
+            `qp-${name}`,
+            String(owner.state.followers.find(({ node }) => node === id)?.[`${name}_index`] ?? "–"),
+          ),
+        );
+      const rows = nodes.flatMap((node) => [
+        ...node.state.tallies.map((tally) => tallyRow(node, tally)),
+        ...(node.state.followers.length > 0 ? [indexRow(node, "next"), indexRow(node, "match")] : []),
+      ]);
+      this.#counts.ariaLabel = this.#say(WORDS.counts);
+      return [
+        part(
+          "row",
+          "qp-row",
+          part("columnheader", "qp-owner", this.#counts.ariaLabel),
+          nodes.map((node) => part("columnheader", "", badge(node))),
+        ),
+        ...rows,
+        rows.length === 0 && part("row", "qp-row", part("cell", "qp-empty", this.#say(WORDS.noCounts))),
       ];
     }
 
@@ -340,11 +426,13 @@ globalThis.QuoratePlayer = (() => {
         );
         this.#nodes.set(
           node.id,
-          this.#network.appendChild(make("div", "", timer, make(onNode ? "button" : "div", ""), make("div", ""))),
+          this.#network.appendChild(
+            make("div", "", timer, make(onNode ? "button" : "div", ""), make("div", ""), make("div", "qp-tally")),
+          ),
         );
       }
       const element = this.#nodes.get(node.id);
-      const [timer, disc, label] = element.children;
+      const [timer, disc, label, score] = element.children;
       element.className = `qp-node ${node.id === this.#frame.active_node ? "qp-active" : ""} ${node.side ? "qp-isolated" : ""}`;
       element.style.translate = translation(place);
       timer.style.strokeDashoffset = 1 - (node.timeout_ms ?? 0) / this.#longestTimeoutMs;
@@ -367,12 +455,15 @@ globalThis.QuoratePlayer = (() => {
           .filter(Boolean)
           .join(", "),
       );
+      if (!onNode) disc.role = "img";
+      const [tally] = node.state.tallies;
+      setText(score, tally && tally.granted.length < tally.needed ? `${tally.granted.length}/${tally.needed}` : "");
       label.title = disc.title;
       if (onNode) disc.onclick = () => onNode(node, disc);
     }
 
     #drawMessages(places, moveMs) {
-      const { onMessage } = this.#options;
+      const { onMessage, onNode } = this.#options;
       const previous = this.#messages;
       const area = this.#network.getBoundingClientRect();
       const nodeBoxes = [...this.#network.querySelectorAll(".qp-disc, .qp-label")]
@@ -395,7 +486,10 @@ globalThis.QuoratePlayer = (() => {
         element.firstChild.style.rotate = message.kind === "rejection" ? "" : `${point.angle}rad`;
         setText(element.lastChild, this.#say(message.label));
         describe(element, this.#say(message.label));
-        if (onMessage) Object.assign(element, { tabIndex: -1, onclick: () => onMessage(message, element) });
+        // The laboratory has a list of the messages for the keyboard.
+        if (onMessage)
+          Object.assign(element, { tabIndex: onNode ? -1 : 0, onclick: () => onMessage(message, element) });
+        else element.role = "img";
         if (!previous.delete(message.id)) {
           this.#network.append(element);
           if (moveMs)
@@ -449,6 +543,66 @@ globalThis.QuoratePlayer = (() => {
         element.lastChild.style.translate = translation({ x: box.x - point.x, y: box.y - point.y });
       }
     }
+  }
+
+  /** Lists the explanations of all steps so far. A click on a step's time returns to that step. */
+  class Transcript {
+    #title = make("span", "");
+    #toggle = make("button", "qp-toggle", icon(ICONS.play), this.#title);
+    #list = Object.assign(make("div", "qp-lines"), { role: "list", tabIndex: 0 });
+    #lines = [];
+    #language;
+    #seek;
+
+    constructor({ seek, isOpen = false }) {
+      this.#seek = seek;
+      this.#toggle.onclick = () => this.#setOpen(this.#list.hidden);
+      this.#setOpen(isOpen);
+      this.element = make("div", "qp-transcript", this.#toggle, this.#list);
+    }
+
+    #setOpen(isOpen) {
+      this.#toggle.ariaExpanded = String(isOpen);
+      this.#list.hidden = !isOpen;
+      this.#list.scrollTop = this.#list.scrollHeight;
+    }
+
+    /** Show a list of `TranscriptLine`. Only new lines are drawn, because a run can have thousands. */
+    show(lines, language) {
+      const list = this.#list;
+      const followsEnd = list.scrollTop + list.clientHeight >= list.scrollHeight - 4;
+      const isSame = (a, b) => a === b || JSON.stringify(a) === JSON.stringify(b);
+      let kept = 0;
+      while (language === this.#language && kept < lines.length && isSame(lines[kept], this.#lines[kept])) kept += 1;
+      for (const item of [...list.children].slice(kept)) item.remove();
+      this.#lines = lines;
+      this.#language = language;
+      list.append(...lines.slice(kept).map((line, index) => this.#drawLine(line, lines[kept + index - 1])));
+      list.ariaLabel = translate(WORDS.transcript, language);
+      setText(this.#title, list.ariaLabel);
+      if (followsEnd) list.scrollTop = list.scrollHeight;
+    }
+
+    #drawLine({ at, time_ms, sentence, caption }, previous) {
+      const say = (text) => translate(text, this.#language);
+      return part(
+        "listitem",
+        "",
+        say(caption) !== say(previous?.caption) && make("b", "", say(caption)),
+        Object.assign(make("button", "", formatTime(time_ms)), { tabIndex: -1, onclick: () => this.#seek(at) }),
+        make("span", "", say(sentence)),
+      );
+    }
+  }
+
+  /** Return whether a control needs a key. `isInUse` is false after a click on it, or once its value is chosen. */
+  function needsKey(control, key, isInUse) {
+    if (control.matches("input[type=number]")) return /^\d$/.test(key) || (isInUse && key.length > 1);
+    if (control.matches("input:not([type=range], [type=checkbox])")) return true;
+    if (!isInUse) return false;
+    if (key === " ") return control.matches("button, select, [type=checkbox]");
+    if (key === "Home" || key === "End") return control.matches("select, .qp-lines");
+    return key.startsWith("Arrow") && control.matches(".qp-logs") && control.scrollWidth > control.clientWidth;
   }
 
   /** The buttons, slider and keys that move through a run. */
@@ -510,19 +664,26 @@ globalThis.QuoratePlayer = (() => {
       setText(this.#position, `${at} / ${length}`);
     }
 
-    /** Handle a key, unless the browser or the focused control needs it. */
-    onKey(event, moreKeys = {}) {
-      const handler = this.#keys[event.key] ?? moreKeys[event.key];
-      const isTaken =
-        event.target.matches("select, input:not([type=range])") ||
-        (event.key === " " && event.target.matches("button, summary"));
-      const scrollsLogs =
-        event.key.startsWith("Arrow") &&
-        event.target.matches(".qp-logs") &&
-        event.target.scrollWidth > event.target.clientWidth;
-      if (!handler || isTaken || scrollsLogs || event.ctrlKey || event.metaKey || event.altKey) return;
-      event.preventDefault();
-      handler();
+    /** Handle the keys that are pressed within `root`, unless the browser or the focused control needs them. */
+    listen(root, { moreKeys = {}, isReady = () => true, onShortcut = () => {} } = {}) {
+      const keys = { ...this.#keys, ...moreKeys };
+      let isInUse = false;
+      const track = (type, test) => root.addEventListener(type, (event) => (isInUse = test(event)), { capture: true });
+      track("focusin", ({ target }) => target.matches(":focus-visible"));
+      // A click that a key caused has no `detail`.
+      track("click", ({ target, detail }) => target.matches("[type=number]") || (isInUse && detail === 0));
+      track("input", () => true);
+      track("change", () => false);
+      root.addEventListener("keydown", (event) => {
+        const { key, target } = event;
+        if (event.ctrlKey || event.metaKey || event.altKey || event.isComposing || !isReady()) return;
+        if (key === "Escape" && target.matches("input:not([type=range])")) target.blur();
+        const handler = keys[key] ?? keys[key?.toLowerCase()];
+        if (!handler || needsKey(target, key, isInUse)) return;
+        event.preventDefault();
+        onShortcut();
+        handler();
+      });
     }
 
     /**
@@ -548,7 +709,13 @@ globalThis.QuoratePlayer = (() => {
       hasLogs: anyNode((node) => node.state.log.length),
       hasDetails: anyNode((node) => node.state.detail),
       hasTimers: anyNode((node) => node.timeout_ms),
+      hasCounts: anyNode((node) => node.state.tallies.length),
+      hasTerms: anyNode((node) => termColor(node.state.term)),
+      onMessage: frames.some((frame) => frame.messages.some((message) => message.content)) && inspect,
     });
+    const inspector = Object.assign(make("div", "qp-inspector"), { popover: "auto", role: "group", tabIndex: -1 });
+    const transcript = new Transcript({ seek: go });
+    const lines = frames.map(({ time_ms, sentence, caption }, at) => ({ at, time_ms, sentence, caption }));
     const controls = new Controls({
       play: () => (timer ? go(at) : go(at < length ? at + 1 : 0, true)),
       step: () => go(at + 1),
@@ -561,11 +728,25 @@ globalThis.QuoratePlayer = (() => {
       make("div", "qp-title", translate(recording.title, language)),
       controls.element,
       stage.element,
+      inspector,
+      transcript.element,
     );
     let at = 0;
     let timer = null;
 
+    function inspect({ sender, receiver, label, content }, anchor) {
+      go(at);
+      inspector.ariaLabel = `${sender} → ${receiver} · ${translate(label, language)}`;
+      inspector.replaceChildren(inspector.ariaLabel, drawContent(content));
+      showBeside(inspector, anchor);
+      inspector.focus();
+    }
+
     function go(position, keepsPlaying = false) {
+      // A message or a line of the transcript may disappear, and the keys work only while the player has the focus.
+      if (position !== at && root.querySelector(":is(.qp-message, .qp-inspector, .qp-lines button):focus"))
+        root.focus({ preventScroll: true });
+      inspector.hidePopover();
       const before = at;
       at = Math.max(0, Math.min(position, length));
       const isPlaying = keepsPlaying && at < length && root.isConnected;
@@ -573,6 +754,7 @@ globalThis.QuoratePlayer = (() => {
       clearTimeout(timer);
       timer = isPlaying ? setTimeout(go, durationMs, at + 1, true) : null;
       controls.show({ language, at, length, canStep: at < length, isPlaying });
+      transcript.show(lines.slice(0, at + 1), language);
       stage.show(frames[at], {
         language,
         isPlaying,
@@ -586,11 +768,11 @@ globalThis.QuoratePlayer = (() => {
       role: "group",
       lang: language,
       ariaLabel: root.firstChild.textContent,
-      onkeydown: (event) => controls.onKey(event),
     });
+    controls.listen(root);
     element.replaceChildren(root);
     go(0);
   }
 
-  return { mount, translate, Controls, Stage };
+  return { drawContent, mount, showBeside, translate, Controls, Stage, Transcript };
 })();
