@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
@@ -320,7 +321,8 @@ def test_players_of_a_large_trace_are_independent_and_escape_html(page: Page) ->
 
 
 def open_player(page: Page, url: str, demo: str, broken: bool = False) -> None:
-    outcome = load_demo(demo).run(broken)
+    with ThreadPoolExecutor(1) as thread:  # The simulator cannot share a thread with Playwright's event loop.
+        outcome = thread.submit(load_demo(demo).run, broken).result()
     html = render_page(Recording(demo, outcome.frames, outcome.conclusion))
     page.route(f"{url}player", lambda route: route.fulfill(body=html, content_type="text/html"))
     page.goto(f"{url}player")

@@ -43,14 +43,14 @@ SOURCES: Final[Mapping[str, str]] = MappingProxyType(
         "crdt": "crdt/replica.py",
     }
 )
-LESSONS: Final[Mapping[str, str]] = MappingProxyType(
+LESSONS: Final[Mapping[str, Text | str]] = MappingProxyType(
     {
         "multi-paxos": "paxos.md#multi-paxos",
         "duelling-proposers": "paxos.md",
         "split-vote": "raft.md",
         "figure-8": "raft.md",
         "coordinator-crash": "two-phase-commit.md",
-        "floodset": "failure-detection.md",
+        "floodset": Text("failure-detection.md#synchronous-consensus"),
         "crdt": "crdts.md",
     }
 )
@@ -88,8 +88,9 @@ class ReadingLinks(msgspec.Struct, frozen=True):
 def reading_links(name: str) -> ReadingLinks:
     """Return the links for a protocol or a scenario."""
     lesson = LESSONS.get(name, f"{name}.md")
+    chinese = lesson.in_chinese() if isinstance(lesson, Text) else lesson
     source = f"quorate/{SOURCES[name]}" if name in SOURCES else f"{load_demo(name).run.__module__.replace('.', '/')}.py"
-    return ReadingLinks({"en": f"/docs/concepts/{lesson}", "zh": f"/docs/zh/concepts/{lesson}"}, f"/src/{source}")
+    return ReadingLinks({"en": f"/docs/concepts/{lesson}", "zh": f"/docs/zh/concepts/{chinese}"}, f"/src/{source}")
 
 
 def read_page(path: str) -> Response:

@@ -681,7 +681,9 @@ globalThis.QuoratePlayer = (() => {
         const handler = keys[key] ?? keys[key?.toLowerCase()];
         if (!handler || needsKey(target, key, isInUse)) return;
         event.preventDefault();
+        const wasInUse = isInUse;
         onShortcut();
+        isInUse = wasInUse; // Closing a menu moves the focus, but the reader has not chosen that control.
         handler();
       });
     }
