@@ -185,7 +185,7 @@ def test_keyboard_controls_the_run(page: Page) -> None:
 def test_typed_values_cause_a_removal_and_a_no_vote(page: Page) -> None:
     value = page.get_by_role("textbox", name="Value")
     paste(page, "protocol=crdt&actions=write:2:tea")
-    value.fill("tea")
+    value.press_sequentially("tea")
     click(page, "Step")
     click(page, "Write to node 2")
     assert "removes it" in page.inner_text(".qp-sentence")

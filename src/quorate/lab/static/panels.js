@@ -149,7 +149,10 @@ function actionsPanel(view) {
     };
     return button(node.id, () => actOnNode(name, node.id), properties);
   };
-  const onkeydown = (event) => event.key === "Enter" && !event.isComposing && write();
+  const onkeydown = (event) => {
+    // Returning false from this handler would cancel the key.
+    if (event.key === "Enter" && !event.isComposing) write();
+  };
   const value = make("input", {
     id: "value",
     pattern: VALUE_PATTERN,
