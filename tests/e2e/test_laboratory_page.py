@@ -377,6 +377,32 @@ def test_tour_follows_the_reader_and_stays_closed(page: Page) -> None:
     assert "1 / 5" in page.inner_text("#tour")
 
 
+def test_tour_can_be_completed_after_an_earlier_run(page: Page) -> None:
+    paste(page, "actions=write,step:150,crash:1")
+    click(page, "Guided tour")
+    press(page, "ArrowRight")
+    assert "1 / 5" in page.inner_text("#tour")
+    press(page, "w")
+    assert "2 / 5" in page.inner_text("#tour")
+    paste(page, "nodes=3")
+    assert "1 / 5" in page.inner_text("#tour")
+    press(page, "w")
+    paste(page, "nodes=3&actions=write,step:60,write")
+    press(page, "m", "Enter")
+    page.get_by_role("heading", name="Guided tour 4 / 5").wait_for()
+    press(page, "Escape")
+    click(page, "Crash node 1")
+    click(page, "Done")
+    assert page.is_hidden("#tour")
+
+
+def test_wide_message_menu_leaves_room_for_the_scrollbar(page: Page) -> None:
+    page.set_viewport_size(PHONE)
+    paste(page, "actions=timeout:1,step:13")
+    page.locator("#messages button", has_text="Append").first.click()
+    assert page.eval_on_selector("#menu", "menu => menu.getBoundingClientRect().right <= document.body.clientWidth")
+
+
 def test_shortcuts_work_after_each_kind_of_control(page: Page) -> None:
     def check_shortcuts() -> None:
         settle(page)

@@ -2,7 +2,7 @@
 
 import { $, make, update } from "./base.js";
 import { button } from "./panels.js";
-import { state } from "./session.js";
+import { change, isBusy, linkFields, state } from "./session.js";
 import { t } from "./words.js";
 
 const STORAGE_KEY = "quorate-tour-closed";
@@ -24,14 +24,20 @@ function goTo(index) {
   renderTour();
 }
 
+/** Start a new run too, because the writes and crashes of the current one would count as completed steps. */
 export function restartTour() {
+  change((view) => ({ ...linkFields(view), actions: "", at: "" }));
   goTo(0);
   $("tour").scrollIntoView({ block: "nearest" });
 }
 
 export function advanceTour() {
   const { scenario, frames } = state.view;
-  if (!scenario && STEPS[NAMES[current]]?.isDone(frames[0])) current += 1;
+  if (!scenario && !isBusy()) {
+    // A new run has no write whose commit the reader could wait for.
+    if (NAMES[current] === "play" && !STEPS.write.isDone(frames[0])) current -= 1;
+    else if (STEPS[NAMES[current]]?.isDone(frames[0])) current += 1;
+  }
   renderTour();
 }
 

@@ -119,9 +119,9 @@ globalThis.QuoratePlayer = (() => {
     popover.style.left = "0"; // Its last position must not limit its width.
     popover.showPopover();
     const { left, top, bottom } = anchor.getBoundingClientRect();
-    const { clientWidth, clientHeight } = document.documentElement;
+    const { offsetWidth, clientHeight } = document.documentElement; // `clientWidth` includes an empty scrollbar gutter.
     const within = (start, room) => `${Math.max(8, Math.min(start, room - 8))}px`;
-    popover.style.left = within(left, clientWidth - popover.offsetWidth);
+    popover.style.left = within(left, offsetWidth - popover.offsetWidth);
     popover.style.top = within(
       bottom + popover.offsetHeight + 14 < clientHeight ? bottom + 6 : top - popover.offsetHeight - 6,
       clientHeight - popover.offsetHeight,
