@@ -1,0 +1,1 @@
+"""Tests of the public interface, which docs/reference/stability.md defines."""

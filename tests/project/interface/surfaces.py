@@ -1,0 +1,19 @@
+"""Lists the parts of the stable interface. Each is described as text, of which `golden/` has the accepted version."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+SURFACES: Final[Mapping[str, Callable[[], Iterable[str]]]] = {}
+"""Maps the name of each golden file to the function that returns its lines."""
+
+
+def golden_path(surface: str) -> Path:
+    return Path(__file__).with_name("golden") / f"{surface}.txt"
+
+
+def describe(surface: str) -> str:
+    """Return the text that the golden file must have for the current source code."""
+    return "".join(f"{line}\n" for line in SURFACES[surface]())
