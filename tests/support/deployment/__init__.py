@@ -1,0 +1,1 @@
+"""Runs real service managers for the tests in tests/deployment."""
