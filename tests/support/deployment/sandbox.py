@@ -51,6 +51,7 @@ mount -o remount,bind,ro /proc/sys
 ip link set lo up
 echo ready
 cat
+exit  # Bash would replace itself with its last command.
 """
 
 
