@@ -2,7 +2,8 @@
 # Install the programs that Debian lacks from conda-forge, each into its own directory in .venv/conda:
 #
 #   kubernetes-server 1.34   kube-apiserver and kubeadm, for tests/compat/etcd/test_kubernetes.py
-#   kubernetes-client 1.34   kubectl, for tests/e2e/test_containers.py
+#   kubernetes-client 1.34   kubectl, for the tests of the Helm chart
+#   kubernetes-helm 4.2      for tests/project/deploy and tests/e2e/test_containers.py
 #   docker-compose 5.5       validates deploy/compose.yaml in the same tests
 #   vault 2.0                for tests/compat/zookeeper/test_vault.py and tests/compat/consul
 #   consul 1.7               the reference server and the CLI, for tests/compat/consul
@@ -35,6 +36,7 @@ install_package() {
 status=0
 install_package kubernetes-server 1.34 kube-apiserver || status=$?
 install_package kubernetes-client 1.34 kubectl || status=$?
+install_package kubernetes-helm 4.2 helm || status=$?
 install_package docker-compose 5.5 docker-compose || status=$?
 install_package vault 2.0 vault || status=$?
 install_package consul 1.7 consul || status=$?
