@@ -11,7 +11,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-COURSE_PATHS = ("docs/concepts", "docs/zh/concepts", "docs/images/concepts", "docs/images/shop-partition.png")
+COURSE_PATHS = ("docs/images/concepts", "docs/images/shop-partition.png")
 """The files that `quorate.lab.reading` serves. An editable installation reads them from the clone."""
 
 
@@ -20,7 +20,8 @@ class WheelHook(BuildHookInterface):  # type: ignore[type-arg]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version != "editable":
-            build_data["force_include"].update({path: f"quorate/lab/{path}" for path in COURSE_PATHS})
+            pages = (page.relative_to(self.root).as_posix() for page in Path(self.root).glob("docs/**/*.md"))
+            build_data["force_include"].update({path: f"quorate/lab/{path}" for path in (*pages, *COURSE_PATHS)})
         modules_dir = os.environ.get("QUORATE_COMPILED_MODULES")
         if modules_dir:
             build_data["force_include"][modules_dir] = f"quorate/common/compilation/built/{Path(modules_dir).name}"

@@ -17,7 +17,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http.client import HTTPConnection
 from pathlib import Path
-from types import NoneType, UnionType
+from types import MappingProxyType, NoneType, UnionType
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
 import click
@@ -26,6 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import quorate
 from quorate.cli.main import SECTIONS, main
 from quorate.client.objects.errors import ERROR_TYPES_BY_CODE
+from quorate.common.docs_links import docs_link
 from quorate.common.runtime.histogram import Histogram
 from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
@@ -40,6 +41,10 @@ from quorate.services.objects.http.common import STATUS_BY_CODE
 from quorate.services.registry import SERVICES
 
 MARKER: Final = re.compile(r"^<!-- generate: (\S+) -->$", re.MULTILINE)
+DOCS: Final = Path(__file__).resolve().parents[2] / "docs"
+PAGES_BY_LINK: Final = MappingProxyType(
+    {docs_link(page): page for page in (file.relative_to(DOCS).as_posix() for file in DOCS.rglob("*.md"))}
+)
 
 
 def on_startup(**_: object) -> None:
@@ -93,6 +98,10 @@ def help_paragraphs(text: str | None) -> Iterator[str]:
             continue
         body = paragraph.removeprefix("\b\n")
         title, _, rest = body.partition("\n")
+        if title == "Documentation:":
+            pages = [PAGES_BY_LINK[line.strip()] for line in rest.splitlines()]
+            yield f"See {' and '.join(f'[{page}](../{page})' for page in pages)}."
+            continue
         if title.endswith(":"):
             yield to_markdown(title)
             body = textwrap.dedent(rest)
@@ -107,14 +116,12 @@ def option_help(text: str) -> str:
 
 
 def to_markdown(text: str) -> str:
-    """Escape plain text, format its option names as code, and link the documentation pages that it mentions."""
+    """Escape plain text, and format its option names as code."""
 
     def convert(match: re.Match[str]) -> str:
-        if match["page"]:
-            return f"[{match['page']}](../{match['page']})"
         return match["code"] or (f"`{match['option']}`" if match["option"] else f"&#{ord(match[0])};")
 
-    return re.sub(r"(?P<code>`[^`]*`)|(?P<option>--\w[\w-]*)|docs/(?P<page>[\w/-]+\.md)|[<>*|\[\]]", convert, text)
+    return re.sub(r"(?P<code>`[^`]*`)|(?P<option>--\w[\w-]*)|[<>*|\[\]]", convert, text)
 
 
 # --- Configuration ---------------------------------------------------------------------------------------

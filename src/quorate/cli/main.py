@@ -37,12 +37,12 @@ SECTIONS = MappingProxyType(
             "certs",
         ),
         "Back up and recover": ("snapshot", "export", "import", "recover", "wal"),
-        "Simulate and analyze": ("lab", "demo", "exercise", "simulate", "check", "compare", "availability"),
+        "Simulate and analyze": ("lab", "demo", "exercise", "docs", "simulate", "check", "compare", "availability"),
     }
 )
 """Maps each help heading to its commands, in display order."""
 COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
-WINDOWS_COMMANDS = ("get", "put", "delete", "ls", "watch", "unlock", "lab")
+WINDOWS_COMMANDS = ("get", "put", "delete", "ls", "watch", "unlock", "lab", "docs")
 """The commands that also run on Windows. The others only show their help there."""
 
 _SUBPACKAGES = MappingProxyType(

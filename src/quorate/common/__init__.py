@@ -5,5 +5,6 @@
 - `serialization` encodes the values of user-defined classes.
 - `cron` computes the times of cron schedules.
 - `compilation` builds and loads the optional mypyc extensions.
+- `docs_links` links messages to the documentation.
 - `platforms` tells whether the system has POSIX features. The other parts may import it.
 """

@@ -29,7 +29,7 @@ from quorate.services.web import CONTENT_TYPES, RESPONSE_HEADERS
 
 PACKAGE_DIR: Final = Path(__file__).resolve().parents[1]
 COURSE_FILES: Final = ("concepts/*.md", "zh/concepts/*.md", "images/concepts/*.svg", "images/shop-partition.png")
-"""scripts/hatch_build.py copies these files of `docs/` into a wheel."""
+"""The files of `docs_dir()` that the laboratory serves."""
 IMAGE_HEADERS: Final = (("content-security-policy", "default-src 'none'; style-src 'unsafe-inline'"),)
 
 SOURCES: Final[Mapping[str, str]] = MappingProxyType(
@@ -113,11 +113,21 @@ def read_page(path: str) -> Response:
     return Response(HTTPStatus.OK, CONTENT_TYPES["html"], page.encode(), RESPONSE_HEADERS)
 
 
+def docs_dir() -> Path:
+    """Return the documentation, which scripts/hatch_build.py copies into a wheel. A clone has it beside `src/`."""
+    packaged = PACKAGE_DIR / "lab" / "docs"
+    return packaged if packaged.is_dir() else PACKAGE_DIR.parent.parent / "docs"
+
+
+def heading_anchor(heading: str) -> str:
+    """Return the anchor that the site gives to a heading, which may be Markdown or HTML."""
+    return re.sub(r"<.*?>|&\w+;|[^\w -]", "", heading).lower().replace(" ", "-")
+
+
 @cache
 def _files() -> Mapping[str, Path]:
-    """Return the files by URL path. The course is inside an installed package, but beside `src/` in a clone."""
-    packaged = PACKAGE_DIR / "lab" / "docs"
-    docs = packaged if packaged.is_dir() else PACKAGE_DIR.parent.parent / "docs"
+    """Return the files by URL path."""
+    docs = docs_dir()
     course = {f"/docs/{file.relative_to(docs).as_posix()}": file for each in COURSE_FILES for file in docs.glob(each)}
     return course | {
         f"/src/quorate/{file.relative_to(PACKAGE_DIR).as_posix()}": file for file in PACKAGE_DIR.rglob("*.py")
@@ -139,8 +149,7 @@ def _render_lesson(path: str, markdown: str) -> str:
         return str(highlight(code, PythonLexer(), HtmlFormatter(nowrap=True))) if language == "python" else ""
 
     def add_anchor(heading: re.Match[str]) -> str:
-        anchor = re.sub(r"<.*?>|&\w+;|[^\w -]", "", heading[2]).lower().replace(" ", "-")
-        return f'<{heading[1]} id="{anchor}">{heading[2]}</{heading[1]}>'
+        return f'<{heading[1]} id="{heading_anchor(heading[2])}">{heading[2]}</{heading[1]}>'
 
     def resolve(link: re.Match[str]) -> str:
         """Keep a link that opens. For a file that only the repository has, show its path instead."""

@@ -13,6 +13,7 @@ import time
 from functools import partial
 from typing import NoReturn
 
+from quorate.common.docs_links import docs_link
 from quorate.common.runtime.background_loop import loop_factory
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.runtime.log_config import configure_logging
@@ -255,8 +256,8 @@ def _report_failure(context: str, error: BaseException) -> int:
 
 def _report_corruption(error: BaseException) -> int:
     _log.critical(
-        "corrupt data: %s; this node will not vote or serve clients, so that the corruption cannot spread (see "
-        "docs/operations/troubleshoot.md)",
+        "corrupt data: %s; this node will not vote or serve clients, so that the corruption cannot spread (see %s)",
         error,
+        docs_link("operations/troubleshoot.md"),
     )
     return EXIT_CORRUPT_DATA

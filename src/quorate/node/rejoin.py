@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
+from quorate.common.docs_links import docs_link
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason
@@ -57,7 +58,8 @@ async def start_node(config: NodeConfig, disk: Disk, create_node: Callable[[Node
                 config = replace(config, protocol=identity.protocol)
             _log.error(
                 "corrupt data: %s; it was quarantined in %s, and this node restarts empty: it will rejoin as a "
-                "learner, resync from its peers and become a voter again (see docs/operations/troubleshoot.md)",
+                "learner, resync from its peers and become a voter again "
+                f"(see {docs_link('operations/troubleshoot.md')})",
                 error,
                 quarantine_dir,
             )

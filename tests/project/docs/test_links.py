@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+from click.testing import CliRunner
+
+from quorate.cli.main import main
+from quorate.common.docs_links import docs_link
 from tests.support.paths import DOCS, ROOT
 
 PAGE_PATTERNS = ("*.md", "docs/**/*.md", "deploy/*.md", "examples/**/*.md")
 CITING_PATTERNS = ("src/**/*.py", "tests/**/*.py", "bench/**/*.py", "examples/**/*.py", "deploy/**/*")
 CITATION = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
+REPOSITORY_PATH = re.compile(r"(?<![\w/.-])(?:docs|deploy|examples)/\w|\w\.md\b")
+PAGE_READERS = ("lab/reading.py", "cli/lab/docs.py")
+"""The modules that open the installed pages, and therefore name their files."""
 
 
 def read_prose(page: Path) -> str:
@@ -53,3 +63,52 @@ def test_pages_cited_in_code_exist() -> None:
     citations = [(path, page) for path in files for page in CITATION.findall(path.read_text(encoding="utf-8"))]
     assert citations
     assert [f"{path}: {page}" for path, page in citations if not is_valid_link(ROOT / "README.md", page)] == []
+
+
+def cited_paths(source: str) -> Iterator[tuple[str, bool]]:
+    """Yield each string that a user can see and that names a repository file, and whether it becomes a link."""
+    if not REPOSITORY_PATH.search(source) and "docs_links" not in source:
+        return
+    nodes = list(ast.walk(ast.parse(source)))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    linked: set[ast.AST] = set()
+    for node in nodes:
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("docs_link", "docs_help"):
+            linked.update(node.args)
+        elif isinstance(node, ast.FunctionDef):
+            if any(re.search(r"\.(command|group)\b", ast.unparse(each)) for each in node.decorator_list):
+                docstrings.difference_update(ast.walk(node.body[0]))  # Click prints it.
+        elif isinstance(node, ast.Constant) and node not in docstrings:
+            text = str(node.value)
+            if node in linked or REPOSITORY_PATH.search(text):
+                yield text, node in linked
+
+
+def test_messages_cite_pages_only_through_links_that_open() -> None:
+    package = ROOT / "src/quorate"
+    files = set(package.rglob("*.py")) - {package / name for name in PAGE_READERS}
+    cited = [(file, *each) for file in files for each in cited_paths(file.read_text(encoding="utf-8"))]
+    assert cited
+    assert [(file, text) for file, text, is_link in cited if not is_link] == [], "use docs_link() or docs_help()"
+    for page in {text for _, text, _ in cited}:
+        result = CliRunner().invoke(main, docs_link(page, "").strip("`").split()[1:])
+        assert result.exit_code == 0 and result.output.startswith("##" if "#" in page else "# "), result.output
+        assert "<!-- generate" not in result.output, f"only the site has all of {page}"
+
+
+def test_browser_pages_cite_no_repository_file() -> None:
+    files = [file for suffix in ("js", "html") for file in (ROOT / "src").rglob(f"*.{suffix}")]
+    assert [file for file in files if CITATION.search(file.read_text(encoding="utf-8"))] == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    ['raise Error(f"{x} (docs/index.md)")', 'log("see backup.md")', '@click.command()\ndef f(): "See deploy/x.yml"'],
+)
+def test_citation_without_a_link_is_detected(source: str) -> None:
+    assert [is_link for _, is_link in cited_paths(source)] == [False]
+
+
+@pytest.mark.parametrize("page", ["../README.md", "missing.md", "index.md#missing"])
+def test_docs_command_refuses_an_unknown_page(page: str) -> None:
+    assert CliRunner().invoke(main, ["docs", page]).exit_code == 2

@@ -19,6 +19,7 @@ import h11
 import msgspec
 
 from quorate.cli.common.credentials import Credentials
+from quorate.common.docs_links import docs_link
 from quorate.common.security.ip_addresses import is_loopback
 from quorate.common.security.principal import principal_of
 from quorate.net.http1.client import EmptyResponseError, HttpConnection
@@ -38,7 +39,9 @@ from quorate.objects.protocol.task_info import TaskPage
 from quorate.services.etcd.common.config import ADMIN_METHOD
 
 MAX_RESPONSE_BYTES = 8 << 20
-RENEWAL_ADVICE = "check the clocks, and install a valid certificate or CA (docs/operations/tls.md#renew-a-certificate)"
+RENEWAL_ADVICE = (
+    f"check the clocks, and install a valid certificate or CA ({docs_link('operations/tls.md#renew-a-certificate')})"
+)
 _VALIDITY_CODES = (9, 10)
 """OpenSSL's codes for a certificate that is not valid yet, and for one that has expired."""
 _UNKNOWN_CA_CODES = (18, 19, 20)

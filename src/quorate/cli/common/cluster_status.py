@@ -24,6 +24,7 @@ from quorate.cli.common.admin_client import (
 )
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.tables import format_bytes
+from quorate.common.docs_links import docs_link
 from quorate.consensus.api.quorums import FlexibleQuorum, Joint, Majority, PhasedQuorum
 from quorate.net.wire.admin import (
     BackupStatus,
@@ -461,7 +462,7 @@ class ClusterView:
         return [
             f"{format_shards(shards)} cannot elect a leader without the data of {format_nodes(sorted(nodes))}: if it "
             f"is lost for good, run `quorate shard recover {' '.join(map(str, sorted(nodes)))} --dry-run` (see "
-            "docs/operations/shard-recovery.md)"
+            f"{docs_link('operations/shard-recovery.md')})"
         ]
 
     def unqueried_nodes(self) -> list[int]:

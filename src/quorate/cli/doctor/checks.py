@@ -30,6 +30,7 @@ from quorate.cli.common.exposure_check import (
 )
 from quorate.cli.common.tables import format_bytes
 from quorate.cli.doctor.survey import Survey
+from quorate.common.docs_links import docs_link
 from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
 from quorate.net.wire.admin import Condition, Diagnostics, HealthCheck, NodeStatus, Severity
 from quorate.node.config.shared_settings import is_listed, shared_settings, unknown_settings
@@ -190,7 +191,8 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
             Result.FAIL,
             f"no node has any data: {format_nodes(empty)} started with an empty data directory",
             "mount the original volumes, or restore a backup with `quorate snapshot restore` "
-            "(see backup.md or kubernetes.md in docs/operations); to form a new cluster, remove `join = true`",
+            f"(see {docs_link('operations/troubleshoot.md#volumes-are-lost')}); "
+            "to form a new cluster, remove `join = true`",
         )
         return
     wiped = [node for node in empty if node in view.voters()]
@@ -202,7 +204,7 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
             f"the quorum is lost: {format_nodes(wiped)} lost the data directory, and a resync needs a quorum",
             "mount the original volumes if they still exist; otherwise stop all nodes, run `quorate recover` on "
             f"{'' if len(survivors) == 1 else 'one of '}{format_nodes(survivors)}, and add the others again "
-            "(see disaster-recovery.md or kubernetes.md in docs/operations)",
+            f"(see {docs_link('operations/disaster-recovery.md')})",
         )
         return
     yield from map(_to_finding, hung)
@@ -395,7 +397,8 @@ def _check_protobuf_trim(status: NodeStatus) -> Iterator[Finding]:
             Result.WARN,
             f"node {status.node} stalled {status.event_loop_recent_stalls} times in {RECENT_WINDOW_S // 60} minutes, "
             "possibly because protobuf trims the heap of its large etcd store",
-            "on Linux with glibc, set `disable_protobuf_trim = true` (docs/operations/tuning.md#large-etcd-stores)",
+            "on Linux with glibc, set `disable_protobuf_trim = true` "
+            f"({docs_link('operations/tuning.md#large-etcd-stores')})",
         )
 
 

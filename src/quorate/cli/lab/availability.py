@@ -20,6 +20,7 @@ from quorate.cli.common.plots import html_page, inline_svg, render_figure, requi
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.lab.availability_graph import GraphSpec, parse_graph_options
+from quorate.common.docs_links import docs_help
 from quorate.lab.textbook.availability import (
     AvailabilityError,
     DirectLinkModel,
@@ -215,9 +216,7 @@ Exit codes:
   0    success
   1    the plot could not be created or written
   2    invalid options or graph file, or an impossible or unsafe quorum
-
-See docs/concepts/quorums.md for the method and the limits of the model.
-"""
+""" + docs_help("concepts/quorums.md")
 
 
 @click.command(epilog=EPILOG)

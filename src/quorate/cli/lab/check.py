@@ -13,6 +13,7 @@ import click
 
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
+from quorate.common.docs_links import docs_help
 from quorate.lab.checking.history import HistoryError, Operation, format_value, read_json_lines
 from quorate.lab.checking.jepsen import read_jepsen
 from quorate.lab.checking.linearizability import DEFAULT_MAX_STEPS, CheckResult
@@ -59,9 +60,9 @@ Exit codes:
   3    undecided: the search reached --max-steps
   130  interrupted by Ctrl-C
 
-See docs/guides/check-histories.md for details of the formats and models. To check object code against a running
+To check object code against a running
 cluster, use `quorate schema check`.
-"""
+""" + docs_help("guides/check-histories.md")
 
 
 @click.command(epilog=EPILOG)

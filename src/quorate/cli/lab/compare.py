@@ -11,6 +11,7 @@ import click
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.plots import require_matplotlib
 from quorate.cli.common.progress import ProgressDisplay
+from quorate.common.docs_links import docs_help
 from quorate.node.config.config import MAX_CORE_NODES
 from quorate.node.config.protocols import quorum_sizes
 
@@ -51,9 +52,7 @@ Exit codes:
   1    a trial failed, nodes did not start, or the report could not be written
   2    invalid options
   130  interrupted by Ctrl-C
-
-See docs/concepts/choosing.md for how to interpret the results.
-"""
+""" + docs_help("concepts/choosing.md")
 
 
 if TYPE_CHECKING:

@@ -27,6 +27,7 @@ from quorate.cli.common.errors import EXIT_FAILURE, EXIT_UNAVAILABLE
 from quorate.cli.common.progress import REDRAW_INTERVAL_S, ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import supports_unicode
+from quorate.common.docs_links import docs_help
 from quorate.lab.simulation.runner import report
 from quorate.lab.simulation.runner.campaign import (
     COVERAGE_MIN_NODES,
@@ -117,9 +118,7 @@ Exit codes:
 A campaign must reach full coverage (elections, snapshots, torn writes and so on) if it has all faults, at least 3
 nodes, at least 20 runs and at least 1200 simulated seconds in total. With 100 or more such runs, every fault must
 also take effect.
-
-See docs/guides/simulate.md for how to read a failure and write a plan.
-"""
+""" + docs_help("guides/simulate.md")
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ from quorate.cli.common.endpoints import endpoint_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.objects.session import RepairSession, parse_record, printable, unknown_outcome
+from quorate.common.docs_links import docs_help
 from quorate.objects.repair_messages import (
     MAX_WRITE_OBJECTS,
     ObjectRecord,
@@ -41,8 +42,8 @@ Exit codes:
   69   the cluster could not be reached
   130  the command was interrupted
 
-It is safe to repeat an import. See docs/guides/object-repair.md.
-"""
+It is safe to repeat an import.
+""" + docs_help("guides/object-repair.md")
 
 
 @click.command("import", epilog=EPILOG)

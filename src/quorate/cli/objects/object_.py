@@ -18,6 +18,7 @@ from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.endpoints import endpoint_option
 from quorate.cli.common.errors import CliError
 from quorate.cli.objects.session import RepairSession, parse_record, printable, unknown_outcome
+from quorate.common.docs_links import docs_help
 from quorate.objects.repair_messages import (
     DeleteRequest,
     ObjectRecord,
@@ -35,8 +36,8 @@ Examples:
   quorate object show Order 17 | jq '.state.lines[0].count = 2' | quorate object edit Order 17 --file -
   quorate object delete Order 17 --revision 42
 
-The access rules of the class do not apply. See docs/guides/object-repair.md.
-"""
+The access rules of the class do not apply.
+""" + docs_help("guides/object-repair.md")
 
 class_argument = click.argument("class_name", metavar="CLASS")
 stored_option = click.option(

@@ -17,6 +17,7 @@ from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.config_template import NodeSpec, listening_addresses, render_node_config, start_command
 from quorate.cli.ops.member_change import MembershipWaiter, change_members
+from quorate.common.docs_links import docs_help
 from quorate.net.wire.admin import MemberList, MemberStatus, NodeStatus
 from quorate.node.config.address import Address, parse_address, unreachable_reason
 from quorate.node.config.protocols import CLUSTER_GROUP
@@ -39,9 +40,7 @@ Exit codes:
   1   the change was rejected, or it was committed but not applied by every group in time
   3   outcome unknown: check `quorate member list` before you retry
   130 interrupted by Ctrl-C; a change that was already committed continues
-
-See docs/operations/members.md for how to grow a cluster, and docs/internals/membership.md for how changes work.
-"""
+""" + docs_help("operations/members.md", "internals/membership.md")
 
 
 @dataclass(frozen=True, slots=True)

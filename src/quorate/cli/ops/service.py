@@ -17,6 +17,7 @@ from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.member_change import POLL_INTERVAL_S, check_change_response, submit_change
+from quorate.common.docs_links import docs_help
 from quorate.net.wire.admin import ServiceStatus
 from quorate.node.config.address import Address
 from quorate.node.config.protocols import PROTOCOL_NAMES
@@ -38,9 +39,7 @@ Exit codes:
   2   invalid arguments, or a confirmation is needed and there is no terminal
   3   outcome unknown: repeat the command
   130 interrupted by Ctrl-C; a change that was already committed continues
-
-See docs/operations/services.md.
-"""
+""" + docs_help("operations/services.md")
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 wait_option = timeout_option(DEFAULT_TIMEOUT_S, "Time to wait for the members to apply the change.")

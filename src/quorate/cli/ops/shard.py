@@ -19,6 +19,7 @@ from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.cli.ops.member_change import check_change_response, submit_change
+from quorate.common.docs_links import docs_help
 from quorate.net.wire.admin import ChangeResponse, ShardList, ShardStatus
 from quorate.node.config.config import DEFAULT_REVISION_BUMP, MAX_REVISION_BUMP
 from quorate.services.common.shard_map import MAX_SHARDS, MoveObstacle
@@ -45,9 +46,7 @@ Exit codes:
   2   invalid arguments
   3   outcome unknown: check `quorate shard list`
   130 interrupted by Ctrl-C; a change that has started continues
-
-See docs/operations/sharding.md.
-"""
+""" + docs_help("operations/sharding.md")
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
@@ -490,8 +489,8 @@ def _parse_nodes(context: click.Context, parameter: click.Parameter, values: Seq
 
 
 @shard.command(
-    epilog="\b\nExamples:\n  quorate shard recover 1 2 --dry-run\n  quorate shard recover 1 2\n\n"
-    "See docs/operations/shard-recovery.md."
+    epilog="\b\nExamples:\n  quorate shard recover 1 2 --dry-run\n  quorate shard recover 1 2\n"
+    + docs_help("operations/shard-recovery.md")
 )
 @click.argument("nodes", metavar="LOST_NODE...", nargs=-1, required=True, callback=_parse_nodes)
 @click.option("--dry-run", is_flag=True, help="Show the plan and what is at risk, and change nothing.")

@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from quorate.cli.common.errors import InvalidConfigError
+from quorate.common.docs_links import docs_help
 
 EPILOG = """\b
 Examples:
@@ -29,9 +30,7 @@ Exit codes:
   1   failed; a restart may help
   74  a file in the data directory is corrupt
   78  invalid configuration; a restart will not help
-
-See docs/operations/consul-agent.md for TLS, ACL tokens, systemd and Kubernetes.
-"""
+""" + docs_help("operations/consul-agent.md")
 _PATH = click.Path(path_type=Path)
 
 

@@ -15,6 +15,7 @@ from typing import Any, NoReturn
 import click
 
 from quorate.cli.common.errors import InvalidConfigError
+from quorate.common.docs_links import docs_help
 from quorate.node.config.config import ConfigError, NodeConfig, SettingValue
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES
 from quorate.node.config.variables import KEYS_BY_VARIABLE, ignored_variables, resolve_config
@@ -63,9 +64,7 @@ Exit codes:
   74  the data is corrupt and this is the only voter; see `quorate recover --help`
       (any other node quarantines corrupt data and resyncs from its peers)
   78  invalid configuration; a restart will not help
-
-See docs/operations/deploy.md for a complete three-machine setup.
-"""
+""" + docs_help("operations/deploy.md")
 
 
 def _listen_options(command: Callable[..., None]) -> Callable[..., None]:

@@ -16,6 +16,7 @@ from quorate.cli.common.tables import render_table
 from quorate.cli.objects.session import RepairSession, printable
 from quorate.cli.ops.member_change import submit_change
 from quorate.cli.run.serve import load_schema
+from quorate.common.docs_links import docs_help
 from quorate.net.wire.admin import SchemaCheck
 
 CHECK_TIMEOUT_S = 30.0
@@ -28,8 +29,8 @@ Examples:
   quorate schema confirm-access
 
 A schema describes the fields of the classes, and the parameters of the methods and transactions. A node registers the
-schema of its code when it starts. See docs/guides/object-upgrades.md.
-"""
+schema of its code when it starts.
+""" + docs_help("guides/object-upgrades.md")
 CHECK_EPILOG = """\b
 Examples:
   quorate schema check shop.py --migrate --endpoint 10.0.0.1:4181 && ./deploy.sh

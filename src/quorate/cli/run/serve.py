@@ -50,6 +50,7 @@ from quorate.cli.run.options import (
     resolve_ports,
 )
 from quorate.cli.run.reload import CodeWatcher
+from quorate.common.docs_links import docs_help
 from quorate.node.config.config import MAX_CORE_NODES, MAX_MEMBERS, NodeConfig, SettingValue
 from quorate.node.config.variables import variable_for
 from quorate.objects.model.schema import Schema, parse_schema
@@ -82,9 +83,7 @@ Examples:
 
 After editing FILE, run the command again or use --reload. The data is kept. If a class has changed so that it
 cannot read its stored objects, the command exits and explains what to add.
-
-See docs/guides/objects.md for how to write FILE.
-"""
+""" + docs_help("guides/objects.md")
 
 
 @click.command(epilog=EPILOG)

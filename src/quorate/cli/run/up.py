@@ -36,6 +36,7 @@ from quorate.cli.run.options import (
     port_option,
     resolve_ports,
 )
+from quorate.common.docs_links import docs_help
 from quorate.node.config.config import NodeConfig, SettingValue, parse_services
 from quorate.node.config.protocols import PROTOCOL_NAMES, format_protocols, parse_protocols
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
@@ -60,9 +61,9 @@ Nodes are numbered from 0 and listen only on 127.0.0.1. Node I uses each base po
 uses ports 2181-2185, etcd 2379-2383, Consul 8500-8504, DNS 8600-8604, peers 3181-3185, and status and metrics
 4181-4185.
 
-To run a cluster on several machines, use `quorate node` on each (see docs/operations/deploy.md). To grow a running
+To run a cluster on several machines, use `quorate node` on each. To grow a running
 cluster, use `quorate member add` and start the new node manually.
-"""
+""" + docs_help("operations/deploy.md")
 
 
 def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:

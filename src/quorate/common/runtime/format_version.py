@@ -15,6 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate._version import __version__
+from quorate.common.docs_links import docs_link
 
 OLDEST: Final = 21
 NEWEST: Final = 21
@@ -57,7 +58,7 @@ def check(subject: str, version: int, *supported: int) -> None:
         )
         raise UnknownFormatError(
             f"{subject} has format {version}, but Quorate {__version__} reads {supported_text}. Nothing was changed: "
-            f"{advice} (docs/operations/upgrade.md)"
+            f"{advice} ({docs_link('operations/upgrade.md')})"
         )
 
 
@@ -65,7 +66,8 @@ def undecodable_error(subject: str, reason: object) -> UnknownFormatError:
     """Return the error for data that has valid checksums but does not decode."""
     return UnknownFormatError(
         f"{subject} has valid checksums, but Quorate {__version__} cannot decode it ({reason}). It was probably "
-        "written by another release. Nothing was changed: use the release that wrote it (docs/operations/upgrade.md)"
+        "written by another release. Nothing was changed: use the release that wrote it "
+        f"({docs_link('operations/upgrade.md')})"
     )
 
 

@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from quorate.common.docs_links import docs_link
 from quorate.common.platforms import IS_POSIX
 from quorate.common.security.certificate_identity import CertificateIdentity, IdentityKind
 from quorate.common.security.revocation import RevocationList, crl_number, format_serial
@@ -160,7 +161,7 @@ class CertificateAuthority:
         """
         new_serials = set(serials)
         if self._certificate.serial_number in new_serials:
-            raise CertificateError("the CA cannot revoke itself: rotate it instead (docs/operations/tls.md)")
+            raise CertificateError(f"the CA cannot revoke itself: rotate it instead ({docs_link('operations/tls.md')})")
         path, now = self.directory / CRL_FILE, datetime.datetime.now(datetime.UTC)
         with (self.directory / f"{CA_FILE_STEM}.key").open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # Otherwise one of two concurrent revocations could be lost.

@@ -26,6 +26,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from quorate._version import __version__
+from quorate.common.docs_links import docs_link
 from quorate.common.runtime.format_version import NEWEST, OLDEST
 from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal, Transport
 from quorate.net.peer.handshake_messages import (
@@ -183,7 +184,7 @@ class Handshake:
             expected_uri = f"quorate://{cluster}/node/{'ID' if node == ANY_NODE else node}"
             raise HandshakeError(
                 f"its certificate is for {actual_name}, but must include the URI {expected_uri} among its names: "
-                "create one with `quorate certs node` (docs/operations/tls.md)"
+                f"create one with `quorate certs node` ({docs_link('operations/tls.md')})"
             )
 
     def check_revocation(self, transport: Transport) -> None:
@@ -261,7 +262,7 @@ class Handshake:
             raise HandshakeError(
                 f"node {remote.node} runs Quorate {remote.release[:40]}, which reads {readable_formats}; node "
                 f"{local.node} writes format {local.format}: give node {remote.node} "
-                f"{'a newer' if newest < local.format else 'an older'} release (docs/operations/upgrade.md)",
+                f"{'a newer' if newest < local.format else 'an older'} release ({docs_link('operations/upgrade.md')})",
                 RejectionCode.INCOMPATIBLE,
             )
         peer = msgspec.structs.replace(remote, format=min(remote.format, local.formats[1]))

@@ -11,6 +11,8 @@ from typing import ClassVar, Final, Self
 
 import msgspec
 
+from quorate.common.docs_links import docs_link
+
 ANY_NODE: Final = -1
 """The `to_node` of a probe, and the `node` of a caller that is not a node."""
 _MESSAGE_TYPES: Final = frozenset(
@@ -148,7 +150,7 @@ def read_message_type(body: bytes) -> str:
     if message_type not in _MESSAGE_TYPES:
         raise HandshakeError(
             f"it runs an incompatible release of Quorate (unknown handshake message {message_type[:40]!r}): run the "
-            "same release on every node (docs/operations/upgrade.md)",
+            f"same release on every node ({docs_link('operations/upgrade.md')})",
             RejectionCode.INCOMPATIBLE,
         )
     return message_type

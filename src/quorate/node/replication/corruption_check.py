@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 from zlib import crc32
 
+from quorate.common.docs_links import docs_link
 from quorate.consensus.api.replica import NodeId, Replica
 from quorate.node.replication.messages import Checksum, ChecksumRequest
 from quorate.services.api import Store
@@ -159,7 +160,7 @@ class CorruptionChecker:
         message = f"{self._group_name}: voters hold different data at index {self._request.index}: {summary}"
         if partitions != self._partitions:
             self._partitions = [*partitions]
-            _log.error("%s (see docs/operations/troubleshoot.md)", message)
+            _log.error("%s (see %s)", message, docs_link("operations/troubleshoot.md"))
         if self._node not in partitions[0] and self._replica.configuration().quorum().is_quorum(partitions[0]):
             self._on_diverged(message)
 

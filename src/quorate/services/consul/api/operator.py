@@ -12,6 +12,7 @@ import logging
 from collections.abc import Iterator
 from typing import Any, Final
 
+from quorate.common.docs_links import docs_link
 from quorate.common.security.principal import ANONYMOUS, Principal
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.http1.messages import Response
@@ -29,7 +30,7 @@ MAX_HEALTHY_LAG: Final = 250
 """A healthy server is at most this many entries behind. This is Consul's default for MaxTrailingLogs."""
 _OPERATOR_HINT: Final = (
     "use an operator's certificate, or send an operator's token as the Consul token or in the header "
-    "`Authorization: Bearer TOKEN` (docs/operations/access-control.md)"
+    f"`Authorization: Bearer TOKEN` ({docs_link('operations/access-control.md')})"
 )
 
 

@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.docs_links import docs_link
 from quorate.common.platforms import IS_POSIX
 from quorate.common.security.ip_addresses import addresses_conflict, parse_ip
 from quorate.common.security.tls_context import default_context
@@ -235,7 +236,9 @@ def _check_unknown(setting: UnknownSetting, file: str, fixed: Mapping[str, Any],
         findings.problems.append(f"{file}: the setting {name} is not supported, unless it is {json.dumps(fixed[name])}")
     else:
         is_typo = setting.similar_field and name not in fixed
-        advice = f"did you mean {setting.similar_field}?" if is_typo else "see docs/reference/consul-agent.md"
+        advice = (
+            f"did you mean {setting.similar_field}?" if is_typo else f"see {docs_link('reference/consul-agent.md')}"
+        )
         findings.problems.append(f"{file}: the setting {setting.name} is unknown or not supported; {advice}")
 
 

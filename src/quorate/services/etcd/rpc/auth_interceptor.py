@@ -19,6 +19,7 @@ from typing import Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from quorate.common.docs_links import docs_link
 from quorate.common.security.principal import Principal
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.status import Code
@@ -72,7 +73,7 @@ _OPERATOR_METHODS: Final = frozenset(
 )
 OPERATOR_REQUIRED_MESSAGE: Final = (
     "quorate: only operators may change members and leaders: use `quorate member` and `quorate leader`, an operator's "
-    "certificate, or the header `Authorization: Bearer OPERATOR_TOKEN` (docs/operations/access-control.md)"
+    f"certificate, or the header `Authorization: Bearer OPERATOR_TOKEN` ({docs_link('operations/access-control.md')})"
 )
 _INTERNAL_MESSAGES: Final[Mapping[EtcdError, str]] = MappingProxyType(
     {
