@@ -79,6 +79,7 @@ class SecuredNode:
         self.authority.issue("operator", "ann", [], 1)
         self.authority.issue("observer", "prometheus", [], 1)
         self.authority.issue("client", "shop", [], 1)
+        self.authority.issue("data-node", "9", [], 1)
         (directory / "shop.py").write_text(SHOP)
         listen = "\n".join(f'{name} = "127.0.0.1:{port}"' for name, port in self.ports.items())
         self.config = directory / "node.toml"
@@ -126,8 +127,9 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredNode]:
             yield secured
 
 
-def test_observer_is_denied_every_etcd_rpc_except_monitoring(node: SecuredNode) -> None:
-    port, observer = node.ports["etcd"], node.tls("observer-prometheus")
+@pytest.mark.parametrize("principal", ["observer-prometheus", "data-node-9"])
+def test_observer_is_denied_every_etcd_rpc_except_monitoring(node: SecuredNode, principal: str) -> None:
+    port, observer = node.ports["etcd"], node.tls(principal)
     allowed = {
         route.method
         for path, route in make_routes().items()
@@ -136,7 +138,7 @@ def test_observer_is_denied_every_etcd_rpc_except_monitoring(node: SecuredNode) 
     assert allowed == {"/etcdserverpb.Cluster/MemberList", "/etcdserverpb.Maintenance/Status"}
     url = f"127.0.0.1:{port}"
     assert node.command("client-shop", "put", "key", "value", "--url", url).exit_code == 0
-    assert "permission denied" in node.command("observer-prometheus", "get", "key", "--url", url).output
+    assert "permission denied" in node.command(principal, "get", "key", "--url", url).output
 
 
 def test_certificate_subject_is_a_zookeeper_identity(node: SecuredNode) -> None:
@@ -183,6 +185,8 @@ def test_observer_is_denied_objects_and_znodes(node: SecuredNode) -> None:
         return False
 
     assert opens_session("client-shop") and not opens_session("observer-prometheus")
+    assert not opens_session("data-node-9")
+    assert http(node.ports["objects"], "/stock", tls=node.tls("data-node-9"))[0] == 401
     eventually(
         lambda: (
             {"objects", "zookeeper"}

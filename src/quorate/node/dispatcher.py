@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import logging
+
+from quorate.common.runtime.log_throttle import RejectionLogThrottle
 from quorate.consensus.api.replica import (
     Message,
     Receive,
@@ -25,6 +28,7 @@ from quorate.node.replication.messages import (
     BalanceLeader,
     BootstrapPeers,
     DiskStatus,
+    Forward,
     NodeHeartbeat,
     OpenedEnvelope,
     ServiceMessage,
@@ -41,11 +45,15 @@ from quorate.node.replication.messages import (
 )
 from quorate.node.replication.quiescence import Quiescence
 from quorate.node.runtime import NodeRuntime
+from quorate.node.security import data_node_policy
 from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.storage.disk_space import DiskSpace
 from quorate.node.storage.snapshot_transfers import SnapshotTransfers
 from quorate.services.membership.directory import replica_identity
+from quorate.services.membership.store import ClusterStore
+
+_log = logging.getLogger(__name__)
 
 
 class MessageDispatcher:
@@ -56,6 +64,7 @@ class MessageDispatcher:
         *,
         node_id: int,
         runtime: NodeRuntime,
+        members: ClusterStore,
         peer_status: PeerTracker,
         snapshot_transfers: SnapshotTransfers,
         leader_transfer: LeaderTransfer,
@@ -75,6 +84,8 @@ class MessageDispatcher:
     ) -> None:
         self._node_id = node_id
         self._runtime = runtime
+        self._members = members
+        self._log_throttle = RejectionLogThrottle()
         self._peer_status = peer_status
         self._snapshot_transfers = snapshot_transfers
         self._leader_transfer = leader_transfer
@@ -92,8 +103,11 @@ class MessageDispatcher:
         self._placement = placement
         self._backup_participant = backup_participant
 
-    def dispatch(self, peer: int, incarnation: str, group_id: int, message: Message) -> None:
-        """Route one peer message to its group's replica or to a node-level handler."""
+    def dispatch(self, peer: int, incarnation: str, group_id: int, message: Message, is_data_node: bool) -> None:
+        """Route one peer message to its group's replica or to a node-level handler.
+
+        `is_data_node` tells whether the peer has presented a data node's certificate.
+        """
         if type(message) is ServiceMessage and (router := self._routers.get(group_id)) is not None:
             router.receive(peer, message.content)
             return
@@ -105,7 +119,11 @@ class MessageDispatcher:
             ):
                 return
             incarnation, message = replica_identity(incarnation, envelope.sender_replica), envelope.message
-        if type(message) in NODE_MESSAGES:
+        if is_data_node and not data_node_policy.may_send(
+            peer, group_id, message, self._members, is_shard=group is not None and group.replica_set is not None
+        ):
+            self._deny(peer, group, message)
+        elif type(message) in NODE_MESSAGES:
             self.dispatch_node_message(peer, incarnation, group, message)
         elif group is None:
             return  # Nodes create and drop a group at different times, and the protocols retry.
@@ -119,6 +137,15 @@ class MessageDispatcher:
             return  # the leader knows that this node is stopping and picks another successor
         else:
             self._driver.step(group_id, Receive(peer, message, incarnation))
+
+    def _deny(self, peer: int, group: ReplicatedGroup | None, message: Message) -> None:
+        if group is None:
+            return  # This is usually a late message for a shard that has moved away.
+        reason = f"data node {peer} has no right to send this {type(message).__name__} to group {group.group_id}"
+        if self._log_throttle.should_log(None, reason):
+            _log.warning("%s", reason)
+        if isinstance(message, Forward):
+            group.proposals.reject_forward(peer, message)
 
     def dispatch_node_message(
         self, peer: int, incarnation: str, group: ReplicatedGroup | None, message: Message

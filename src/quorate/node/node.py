@@ -491,9 +491,10 @@ class Node:
 
     def on_messages(self, peer: int, items: list[tuple[int, Message]]) -> None:
         incarnation = self._listener.incarnation_of(peer) or ""
+        is_data_node = self._listener.principal_of(peer).is_data_node
         try:
             for group_id, message in items:
-                self._dispatcher.dispatch(peer, incarnation, group_id, message)
+                self._dispatcher.dispatch(peer, incarnation, group_id, message, is_data_node)
         except Exception as error:
             self._runtime.fail(error)
 

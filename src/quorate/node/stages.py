@@ -126,6 +126,10 @@ class BaseStage:
         group = self.groups.get(group_id)
         return None if group is None else group.service_name
 
+    def is_shard(self, group_id: int) -> bool:
+        group = self.groups.get(group_id)
+        return group is not None and group.replica_set is not None
+
     def _random_hex(self) -> str:
         return f"{self.environment.random.getrandbits(128):032x}"
 
@@ -165,7 +169,9 @@ class PeerStage:
         secret_auth = (
             SharedSecret(base.security.secret, base.environment.random) if base.security.secret is not None else None
         )
-        handshake = self.handshake = Handshake(admission, secret_auth, base.security.tls.get("peer"))
+        handshake = self.handshake = Handshake(
+            admission, secret_auth, base.security.tls.get("peer"), base.security.has_data_certificate
+        )
         links = self.links = PeerTransport(
             handshake=handshake, events=events, max_frame_bytes=MAX_PEER_FRAME_BYTES, random=base.environment.random
         )
@@ -183,6 +189,7 @@ class PeerStage:
                 on_received=on_snapshot_received,
                 is_member=admission.is_member,
                 admit=admit_snapshot,
+                is_shard=base.is_shard,
             ),
             decode_items=self.frame_decoder.read,
             max_frame_bytes=MAX_PEER_FRAME_BYTES,
@@ -532,6 +539,7 @@ class AdminStage:
         self.dispatcher = MessageDispatcher(
             node_id=config.node,
             runtime=runtime,
+            members=base.members,
             peer_status=replication.peer_status,
             snapshot_transfers=replication.snapshot_transfers,
             leader_transfer=replication.leader_transfer,
@@ -596,7 +604,15 @@ class AdminStage:
             ("POST", "/delete"): console.delete,
             ("POST", "/unlock"): console.unlock,
         }
-        return AdminRouter(routes, authorizer, audit, console, connections)
+        return AdminRouter(
+            routes,
+            authorizer,
+            audit,
+            console,
+            connections,
+            data_nodes=lambda: base.members.data_nodes,
+            has_data_certificate=base.security.has_data_certificate,
+        )
 
     def create_cluster_api(self, service: str) -> ClusterApi:
         """Return the cluster administration that a service offers on its client port."""

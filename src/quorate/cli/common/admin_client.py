@@ -440,7 +440,7 @@ async def _connect(address: Address, credentials: Credentials) -> tuple[asyncio.
             raise
         reader, writer = await asyncio.open_connection(*address, ssl=credentials.tls.without_host_check)
         identity = principal_of(writer.transport).identity
-        if identity is None or identity.kind != "node":
+        if identity is None or not identity.is_node:
             writer.close()
             raise
         return reader, writer

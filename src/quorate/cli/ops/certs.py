@@ -100,6 +100,20 @@ def node(node_id: int, hosts: tuple[str, ...], directory: Path, days: int) -> No
     _issue(directory, "node", str(node_id), hosts, days)
 
 
+@certs.command("data-node")
+@click.argument("node_id", metavar="NODE", type=click.IntRange(0))
+@click.argument("hosts", metavar="HOST...", nargs=-1, required=True)
+@directory_option
+@days_option(NODE_VALIDITY_DAYS)
+def data_node(node_id: int, hosts: tuple[str, ...], directory: Path, days: int) -> None:
+    """Issue a certificate for a data node.
+
+    Its holder can join as the data node NODE, host shards and remove itself, but cannot act as a core node or an
+    operator. No HOST may be a name by which clients reach core nodes.
+    """
+    _issue(directory, "data-node", str(node_id), hosts, days)
+
+
 @certs.command()
 @click.argument("name")
 @directory_option

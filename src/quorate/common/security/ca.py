@@ -129,7 +129,7 @@ class CertificateAuthority:
         check_name(f"the {kind} name", name)
         identity = CertificateIdentity(self.cluster, kind, name)
         key = ec.generate_private_key(ec.SECP256R1())
-        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"node-{name}" if kind == "node" else name)])
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.file_stem if identity.is_node else name)])
         alternative_names = [x509.UniformResourceIdentifier(identity.uri), *map(_parse_host, hosts)]
         issuer = self._certificate
         certificate = (
@@ -137,7 +137,7 @@ class CertificateAuthority:
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(
-                x509.ExtendedKeyUsage(_NODE_KEY_USAGES if kind == "node" else _NODE_KEY_USAGES[:1]), critical=False
+                x509.ExtendedKeyUsage(_NODE_KEY_USAGES if identity.is_node else _NODE_KEY_USAGES[:1]), critical=False
             )
             .add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
             .add_extension(_authority_key_identifier(issuer), critical=False)

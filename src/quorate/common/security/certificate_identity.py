@@ -2,6 +2,7 @@
 
 ```text
 quorate://production/node/1         Node 1 of the cluster `production`.
+quorate://production/data-node/9    Node 9, which can only be a data node.
 quorate://production/client/ann     A client.
 quorate://production/operator/ann   An operator, who may change the cluster.
 quorate://production/observer/ann   An observer, who may only monitor it.
@@ -15,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, get_args
 
-IdentityKind: TypeAlias = Literal["node", "client", "operator", "observer"]
+IdentityKind: TypeAlias = Literal["node", "data-node", "client", "operator", "observer"]
 IDENTITY_KINDS: Final[tuple[IdentityKind, ...]] = get_args(IdentityKind)
 
 EXPIRY_WARNING_S: Final = 30 * 24 * 3600
@@ -34,9 +35,14 @@ class CertificateIdentity:
     """The holder's name. For a node, this is its ID."""
 
     @property
+    def is_node(self) -> bool:
+        """Whether the holder is a node in either role."""
+        return self.kind in ("node", "data-node")
+
+    @property
     def node(self) -> int | None:
         """The node ID, or `None` if the holder is not a node."""
-        return int(self.name) if self.kind == "node" and re.fullmatch(r"0|[1-9][0-9]{0,8}", self.name) else None
+        return int(self.name) if self.is_node and re.fullmatch(r"0|[1-9][0-9]{0,8}", self.name) else None
 
     @property
     def uri(self) -> str:

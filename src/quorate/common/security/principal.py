@@ -44,12 +44,17 @@ class Principal:
 
     @property
     def is_observer(self) -> bool:
-        """Whether the certificate is for monitoring only. Every frontend must deny such a client access to data."""
-        return self.identity is not None and self.identity.kind == "observer"
+        """Whether the certificate lets a client only monitor. Every frontend must deny it access to data."""
+        return self.identity is not None and self.identity.kind in ("observer", "data-node")
+
+    @property
+    def is_data_node(self) -> bool:
+        """Whether the certificate limits its holder to the rights of a data node."""
+        return self.identity is not None and self.identity.kind == "data-node"
 
 
 OBSERVER_DENIED_MESSAGE: Final = (
-    "an observer certificate is for monitoring and gives no access to data; use a client certificate "
+    "the certificate of an observer or a data node gives no access to data; use a client certificate "
     "(`quorate certs client NAME`)"
 )
 

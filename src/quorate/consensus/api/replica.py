@@ -66,6 +66,10 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """
         return False
 
+    def is_read_index_request(self) -> bool:
+        """Return whether this message asks the leader for a read index, which a learner may do too."""
+        return False
+
     def is_leadership_transfer(self) -> bool:
         """Return whether this message transfers leadership to the receiver. A node that is shutting down ignores it."""
         return False

@@ -174,6 +174,9 @@ class ReadIndexRequest(PaxosMessage, frozen=True, array_like=True, gc=False, tag
     read_nonce: int
     read_id: int
 
+    def is_read_index_request(self) -> bool:
+        return True
+
 
 class ReadIndexResponse(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.ReadIndexResponse"):
     """The leader's response to `ReadIndexRequest`. An index of -1 means that the read could not be confirmed."""

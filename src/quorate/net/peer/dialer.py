@@ -37,6 +37,7 @@ class ClientHandshake:
     ) -> None:
         """Prepare the first frame. Raise `HandshakeError` if the peer's certificate is not for `to_node`."""
         handshake.verify_certificate(principal, to_node)
+        self.principal = principal
         hello = msgspec.structs.replace(handshake.hello(to_node, purpose), is_replacement=is_replacement)
         self._authenticator = None
         self.first_frame: Hello | AuthRequest = hello
@@ -53,8 +54,8 @@ class ClientHandshake:
 
 async def dial(
     handshake: Handshake, address: tuple[str, int], to_node: int, purpose: ConnectionPurpose
-) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, bytes]:
-    """Connect to a peer and send a `Hello`. Return the reader, the writer and the peer's reply, not yet validated.
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, bytes, Principal]:
+    """Connect to a peer and send a `Hello`. Return the streams, the peer's unvalidated reply and its principal.
 
     Any error that the event loop raises for the address is propagated.
 
@@ -73,7 +74,7 @@ async def dial(
 
 async def _dial_once(
     handshake: Handshake, address: tuple[str, int], to_node: int, purpose: ConnectionPurpose, context: TlsContext | None
-) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, bytes]:
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, bytes, Principal]:
     # The lookup does not count toward the timeout. While the first name server is down, every lookup takes 5 seconds or
     # more (etcd-io/etcd#9594), and the system's resolver has its own timeouts.
     ips = await resolve(address[0])
@@ -89,7 +90,7 @@ async def _dial_once(
             if (response := client_handshake.next_frame(reply_body)) is not None:
                 writer.write(encoder.encode(response))
                 reply_body = await read_frame(reader, MAX_HANDSHAKE_FRAME_BYTES)
-            return reader, writer, reply_body
+            return reader, writer, reply_body, client_handshake.principal
     except BaseException:
         writer.transport.abort()
         raise

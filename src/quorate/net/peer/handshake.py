@@ -19,7 +19,7 @@ the membership changes at runtime.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
@@ -167,6 +167,8 @@ class Handshake:
     secret: SharedSecret | None = None
     """The cluster's shared secret, if it has one."""
     tls: NodeTls | None = None
+    has_data_certificate: Callable[[], bool] = lambda: False
+    """Returns whether this node's own certificate is that of a data node."""
 
     def verify_certificate(self, principal: Principal, node: int = ANY_NODE) -> None:
         """Raise `HandshakeError` unless the peer's certificate names `node` of this cluster.
@@ -179,7 +181,7 @@ class Handshake:
         if principal.auth_method is not AuthMethod.CERTIFICATE:
             return
         cluster, holder = self.authorizer.local_identity().cluster, principal.identity
-        if holder is None or (holder.cluster, holder.kind) != (cluster, "node") or node not in (ANY_NODE, holder.node):
+        if holder is None or holder.cluster != cluster or not holder.is_node or node not in (ANY_NODE, holder.node):
             actual_name = repr(principal.name) if holder is None else holder.uri
             expected_uri = f"quorate://{cluster}/node/{'ID' if node == ANY_NODE else node}"
             raise HandshakeError(
@@ -216,7 +218,7 @@ class Handshake:
         if hello.purpose is ConnectionPurpose.PROBE:
             return hello, NodeInfo(WIRE_VERSION, **local.fields_for(NodeInfo))
         _check_compatibility(hello, local)
-        self._admit(hello, local)
+        self._admit(hello, local, principal)
         # Admitting the last founding member forms the cluster, which changes this node's identity.
         return hello, HelloAck(**self.authorizer.local_identity().fields_for(HelloAck))
 
@@ -225,7 +227,7 @@ class Handshake:
         code = error.code if isinstance(error, HandshakeError) else RejectionCode.OTHER
         return HelloReject(str(error), code, self.authorizer.local_identity().cluster_id)
 
-    def verify_reply(self, to_node: int, body: bytes) -> HelloAck:
+    def verify_reply(self, to_node: int, body: bytes, principal: Principal = ANONYMOUS) -> HelloAck:
         """Validate the reply to this node's `Hello` and admit the peer.
 
         Raise `HandshakeError` if either side rejects the other.
@@ -237,17 +239,23 @@ class Handshake:
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise HandshakeError(f"the reply is not a Quorate handshake: {error}") from None
         if isinstance(reply, HelloReject):
-            self.authorizer.on_rejected_by(to_node, reply.code, reply.cluster_id, reply.reason)
-            raise HandshakeError(f"it rejected this node: {reply.reason}", reply.code)
+            # Codes such as REMOVED stop this node for good, so only a core node is believed.
+            code = RejectionCode.OTHER if principal.is_data_node else reply.code
+            self.authorizer.on_rejected_by(to_node, code, reply.cluster_id, reply.reason)
+            raise HandshakeError(f"it rejected this node: {reply.reason}", code)
         if reply.node != to_node:
             raise HandshakeError(
                 f"node {reply.node} answered at the address of node {to_node}", RejectionCode.MISDIRECTED
             )
-        self._admit(reply, self.authorizer.local_identity())
+        self._admit(reply, self.authorizer.local_identity(), principal)
         return reply
 
-    def _admit(self, remote: PeerIdentity, local: LocalIdentity) -> None:
+    def _admit(self, remote: PeerIdentity, local: LocalIdentity, principal: Principal) -> None:
         _validate_identity(remote)
+        if principal.is_data_node and not remote.is_data_node:
+            raise HandshakeError(f"node {remote.node} has a data node's certificate, so it cannot be a core node")
+        if (principal.is_data_node and not local.cluster_id) or (self.has_data_certificate() and not remote.cluster_id):
+            raise HandshakeError("only a core node of a formed cluster can admit a node")
         if local.cluster_id and remote.cluster_id and remote.cluster_id != local.cluster_id:
             is_earlier = self.authorizer.is_from_earlier_cluster(remote)
             raise HandshakeError(

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder
 from quorate.common.runtime.log_throttle import RejectionLogThrottle
-from quorate.common.security.principal import ANONYMOUS, principal_of
+from quorate.common.security.principal import ANONYMOUS, Principal, principal_of
 from quorate.net.listener import Listener
 from quorate.net.peer.connection import (
     HANDSHAKE_TIMEOUT_S,
@@ -181,6 +181,7 @@ class IncomingSnapshotConnection(Protocol):
     """The view of an incoming snapshot connection that a `SnapshotFrameHandler` uses to reply or abort."""
 
     transport: asyncio.Transport | None
+    principal: Principal
 
     def abort(self) -> None: ...
 
@@ -257,6 +258,11 @@ class PeerListener:
         if connection is None or connection.hello is None or connection.transport is None:
             return None
         return connection.hello.incarnation
+
+    def principal_of(self, peer: int) -> Principal:
+        """Return the principal of the connection that is delivering the peer's messages."""
+        connection = self._message_connections.get(peer)
+        return ANONYMOUS if connection is None else connection.principal
 
     def last_received_s(self, peer: int) -> float | None:
         """Return the loop time at which data last arrived on the peer's incoming connection, or None if it has none."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 from quorate.common.runtime.framing import FrameError
-from quorate.common.security.principal import principal_of
 from quorate.net.peer.dialer import dial
 from quorate.net.peer.handshake import Handshake, parse_probe_reply
 from quorate.net.peer.handshake_messages import ANY_NODE, ConnectionPurpose, HandshakeError, NodeInfo
@@ -22,12 +21,12 @@ async def probe(address: tuple[str, int], handshake: Handshake, timeout_s: float
     """
     try:
         async with asyncio.timeout(timeout_s):
-            _, writer, reply_body = await dial(handshake, address, ANY_NODE, ConnectionPurpose.PROBE)
+            _, writer, reply_body, principal = await dial(handshake, address, ANY_NODE, ConnectionPurpose.PROBE)
     except EOFError:
         raise HandshakeError("it closed the connection during the handshake: see its log for the reason") from None
     except FrameError as error:
         raise HandshakeError(f"the reply is not a Quorate handshake: {error}") from None
     writer.transport.abort()
     node_info = parse_probe_reply(reply_body)
-    handshake.verify_certificate(principal_of(writer.transport), node_info.node)
+    handshake.verify_certificate(principal, node_info.node)
     return node_info

@@ -118,7 +118,7 @@ async def _send_file(
     term: int,
 ) -> None:
     try:
-        reader, writer, reply_body = await dial(handshake, address, peer, ConnectionPurpose.SNAPSHOT)
+        reader, writer, reply_body, principal = await dial(handshake, address, peer, ConnectionPurpose.SNAPSHOT)
     except HandshakeError:
         raise
     except TimeoutError:
@@ -127,7 +127,7 @@ async def _send_file(
         raise SnapshotTransferError(f"node {peer} cannot be reached: {error or 'it closed the connection'}") from None
     offer = SnapshotOffer(group, term, info.index, info.term, info.size_bytes, info.service)
     try:
-        handshake.verify_reply(peer, reply_body)
+        handshake.verify_reply(peer, reply_body, principal)
         ack = msgspec.msgpack.decode(await _send_chunks(handshake, reader, writer, file, offer), type=SnapshotAck)
     except TimeoutError:
         raise SnapshotTransferError(f"timed out waiting for node {peer}") from None
@@ -202,6 +202,7 @@ class SnapshotTransferHandler:
         on_received: Callable[[int, SnapshotOffer], Awaitable[None]],
         is_member: Callable[[int], bool] = lambda peer: True,
         admit: Callable[[SnapshotOffer], bool] = lambda offer: True,
+        is_shard: Callable[[int], bool] = lambda group: False,
     ) -> None:
         """Create the handler.
 
@@ -210,12 +211,15 @@ class SnapshotTransferHandler:
         A peer for which `is_member` is False may send only a small snapshot, such as the membership.
 
         `admit` decides whether the node has the disk space for a valid offer.
+
+        A peer with a data node's certificate may send only the groups for which `is_shard` is True.
         """
         self._snapshots = snapshots
         self._service_of = service_of
         self._on_received = on_received
         self._is_member = is_member
         self._admit = admit
+        self._is_shard = is_shard
         self._decoder = msgspec.msgpack.Decoder(_TransferMessage)
         self._incoming: dict[IncomingSnapshotConnection, _IncomingSnapshot] = {}
         self._rejected: set[IncomingSnapshotConnection] = set()
@@ -252,6 +256,9 @@ class SnapshotTransferHandler:
             self._reject(
                 connection, f"group {offer.group} runs {expected_service!r} on this node, not {offer.service!r}"
             )
+            return
+        if connection.principal.is_data_node and not self._is_shard(offer.group):
+            self._reject(connection, f"node {peer} is a data node, and group {offer.group} is not a shard")
             return
         if offer.size_bytes > MAX_NON_MEMBER_SNAPSHOT_BYTES and not self._is_member(peer):
             self._reject(connection, f"node {peer} is not yet known as a member")

@@ -93,7 +93,7 @@ class _OutgoingConnection(FramedConnection):
             return
         if self.transport is not None:
             self.link.handshake.check_trust(self.transport)  # `reconnect` skips a link that is not connected yet.
-        ack = self.link.handshake.verify_reply(self.link.peer, body)
+        ack = self.link.handshake.verify_reply(self.link.peer, body, self._client_handshake.principal)
         self.link.peer_formats = ack.formats
         self.peer_incarnation = ack.incarnation
         self.is_peer_joining = not ack.cluster_id

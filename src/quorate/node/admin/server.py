@@ -19,10 +19,10 @@ after each response.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from http import HTTPStatus
 from types import MappingProxyType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -91,6 +91,19 @@ UNAUTHORIZED_RESPONSE: Final = replace(
 FORBIDDEN_RESPONSE: Final = json_response(
     {"problem": "this request requires an operator: observers have read-only access"}, HTTPStatus.FORBIDDEN
 )
+LOCAL_OPERATIONS: Final = ("/transfer", "/snapshot", "/reset-max-stall")
+"""The operator requests that a node with a data node's certificate serves. The others need a core node."""
+NEEDS_CORE_NODE_RESPONSE: Final = json_response(
+    {"problem": "a data node has no right to do this: send the request to a core node"}, HTTPStatus.MISDIRECTED_REQUEST
+)
+
+
+class _Removal(msgspec.Struct):
+    """The fields of `POST /members` that decide whether a data node may send it."""
+
+    change: Literal["remove"]
+    node: int
+    force: bool = False
 
 
 def read_only_routes(status: Callable[[], NodeStatus], metrics: Callable[[], bytes]) -> dict[Route, Handler]:
@@ -155,7 +168,13 @@ class AdminRouter:
         audit: AuditLog | None = None,
         console: Console | None = None,
         connections: ConnectionShare | None = None,
+        *,
+        data_nodes: Callable[[], Collection[int]] = tuple,
+        has_data_certificate: Callable[[], bool] = lambda: False,
     ) -> None:
+        """`data_nodes` returns the members that are data nodes. `has_data_certificate` is about this node."""
+        self._data_nodes = data_nodes
+        self._has_data_certificate = has_data_certificate
         self.connections: Final = connections or ConnectionShare()
         self.connections.has_authentication = lambda: not authorizer.is_open
         self._routes = routes
@@ -186,7 +205,7 @@ class AdminRouter:
         if (rejection := self._authorize(request, caller, needs_operator)) is not None:
             return rejection
         self.connections.identify(request.peer, caller.principal.verified_name)
-        required = Permission.WRITE if needs_operator else Permission.READ
+        required = caller.permission if needs_operator else Permission.READ
         request.require_while_open(lambda: self._authorizer.authenticate(request).permission >= required)
         if (
             self._console is not None
@@ -196,6 +215,8 @@ class AdminRouter:
         handler = self._routes.get((method, path))
         if handler is None:
             return self._no_route_response(path)
+        if needs_operator and path not in LOCAL_OPERATIONS and self._has_data_certificate():
+            return NEEDS_CORE_NODE_RESPONSE
         query = read_query(request, QUERY_PARAMETERS.get((method, path), ()))
         decode: Callable[[bytes], Any] = decode_exactly if request.path == "/objects/write" else msgspec.json.decode
         body = read_json_object(request, decode) if method == "POST" else query or None
@@ -210,12 +231,23 @@ class AdminRouter:
         if not caller.permission:
             rejection = UNAUTHORIZED_RESPONSE
         elif needs_operator:
-            is_operator = caller.permission >= Permission.WRITE
-            rejection = self._authorizer.check_origin(request) if is_operator else FORBIDDEN_RESPONSE
+            is_allowed = caller.permission >= Permission.WRITE or self._is_own_removal(request, caller)
+            rejection = self._authorizer.check_origin(request) if is_allowed else FORBIDDEN_RESPONSE
         if rejection is not None and self._audit is not None:
             operation, reason = f"{request.method} {request.path}", rejection.status.phrase.lower()
             self._audit.record_denial("admin", caller.principal, request.client_host, operation, reason)
         return rejection
+
+    def _is_own_removal(self, request: Request, caller: Caller) -> bool:
+        """Return whether a data node asks to be drained and removed, subject to all safety checks."""
+        holder = caller.principal.identity
+        if holder is None or holder.kind != "data-node" or (request.method, request.path) != ("POST", "/members"):
+            return False
+        try:
+            removal = msgspec.convert(read_json_object(request, msgspec.json.decode), _Removal)
+        except (BadRequestError, msgspec.ValidationError):
+            return False
+        return removal.node == holder.node and removal.node in self._data_nodes() and not removal.force
 
     def _anonymous_probe(self, path: str) -> Response:
         """Respond to an unauthenticated probe with only the status, because the reasons reveal cluster details."""

@@ -211,6 +211,8 @@ class Cut:
         """Wait until the leader has written the group's snapshot, and return its description."""
         while True:
             if (snapshot := (await self._read(group, BackupStep.DESCRIBE)).snapshot) is not None:
+                if snapshot.group != group:  # A data node must not supply the data of another service.
+                    raise SnapshotError(f"node {self.leaders[group]} sent group {snapshot.group} instead of {group}")
                 return snapshot
             await asyncio.sleep(POLL_INTERVAL_S)
 

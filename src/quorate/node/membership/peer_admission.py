@@ -417,6 +417,11 @@ class PeerAdmission:
         """
         if self._is_disk_hung():
             raise HandshakeError(f"the disk of node {self.node} is hung", RejectionCode.OTHER)
+        store = self._newest_store()
+        member = store.members.get(peer.node) or store.leaving.get(peer.node)
+        if peer.is_data_node and member is not None and not member.is_data_node:
+            # Incarnations are no secret, and a data node's certificate may date from before its ID was reused.
+            raise HandshakeError(describe_role_mismatch(member), RejectionCode.OTHER_INCARNATION)
         if peer.node in self._config.members and not self.admin_address(peer.node):
             # After volumes were lost, no peer is admitted, but `quorate doctor` must still find all nodes.
             self._admin_addresses[peer.node] = peer.admin

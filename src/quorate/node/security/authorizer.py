@@ -42,7 +42,13 @@ class Permission(enum.IntEnum):
 
 
 ROLE_PERMISSIONS: Final[Mapping[IdentityKind, Permission]] = MappingProxyType(
-    {"operator": Permission.WRITE, "observer": Permission.READ, "node": Permission.READ, "client": Permission.NONE}
+    {
+        "operator": Permission.WRITE,
+        "observer": Permission.READ,
+        "node": Permission.READ,
+        "data-node": Permission.READ,
+        "client": Permission.NONE,
+    }
 )
 
 

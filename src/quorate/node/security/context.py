@@ -59,6 +59,15 @@ class SecurityContext:
             self._add(listener, load_tls_files(self.config, listener))
         return self.tls[listener].credentials if listener in self.tls else None
 
+    def has_data_certificate(self) -> bool:
+        """Return whether this node presents a data node's certificate to its peers. A reload can change that."""
+        if "peer" not in self.tls:
+            return False
+        from quorate.common.security.ca import identity_of  # slow to import, and most nodes do not use TLS
+
+        identity = identity_of(self.tls["peer"].loaded.chain[0])
+        return identity is not None and identity.kind == "data-node"
+
     async def preload_credentials(self, service: str) -> None:
         """Load a service's TLS files in a thread, so that `credentials` does not block. Raises OSError as it does."""
         if self.config is not None and service not in self.tls:

@@ -50,6 +50,8 @@ class NodeRequirements:
 
     identity: CertificateIdentity
     ca: Path
+    is_data_node: bool
+    """Whether a data node's certificate with the same ID is enough."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +75,9 @@ def load_tls_files(config: NodeConfig, listener: str) -> TlsFiles | None:
     # certificate from a foreign CA, which only the peer listener can recognize.
     peer_tls, node = config.tls_for("peer"), None
     if peer_tls is not None and peer_tls.ca is not None and peer_tls.cert == tls.cert:
-        node = NodeRequirements(CertificateIdentity(config.cluster, "node", str(config.node)), peer_tls.ca)
+        node = NodeRequirements(
+            CertificateIdentity(config.cluster, "node", str(config.node)), peer_tls.ca, config.is_data_node
+        )
     if listener == "peer":
         return TlsFiles(listener, tls, ClientCertPolicy.NODES, allows_plaintext="peer" in config.insecure, node=node)
     # Loopback traffic cannot be intercepted, and admin callers must authenticate anyway, so plaintext is allowed.
@@ -318,11 +322,13 @@ def _check_node_certificate(tls: TlsConfig, certificate: Certificate, node: Node
     from quorate.common.security.ca import identity_of
 
     actual, identity = identity_of(certificate), node.identity
+    if node.is_data_node and actual != identity:
+        identity = CertificateIdentity(identity.cluster, "data-node", identity.name)
     if actual != identity:
         raise OSError(
             f"tls.cert: {tls.cert} is issued to {'no cluster identity' if actual is None else actual.uri}, but the "
             f"other nodes require the URI {identity.uri} among its subject alternative names: create such a "
-            f"certificate with `quorate certs node {identity.name} HOST`"
+            f"certificate with `quorate certs {identity.kind} {identity.name} HOST`"
         )
     digests = tuple(hashlib.sha256(path.read_bytes()).digest() for path in (tls.cert, tls.key, node.ca))
     if problem := _handshake_problem(tls.cert, tls.key, node.ca, digests):

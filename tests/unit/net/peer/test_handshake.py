@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 
 from quorate._version import __version__
 from quorate.common.runtime.format_version import NEWEST, OLDEST
+from quorate.common.security.certificate_identity import CertificateIdentity
+from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.peer.connection import MAX_HANDSHAKE_FRAME_BYTES
 from quorate.net.peer.handshake import (
     WIRE_VERSION,
@@ -347,3 +349,13 @@ def test_corrupt_byte_raises_only_handshake_error(valid: Any, offset: int, byte:
     for parse in (handshake.accept, lambda body: handshake.verify_reply(1, body), parse_probe_reply):
         with contextlib.suppress(HandshakeError):
             parse(bytes(body))
+
+
+def test_data_node_can_neither_expel_nor_admit_a_node() -> None:
+    data_node = Principal("0", AuthMethod.CERTIFICATE, CertificateIdentity("orders", "data-node", "0"))
+    admission = FakePeerAdmission(identity(1))
+    with pytest.raises(HandshakeError):
+        admission.handshake.verify_reply(0, encode(HelloReject("removed", RejectionCode.REMOVED)), data_node)
+    assert [rejection[1] for rejection in admission.rejections] == [RejectionCode.OTHER]
+    with pytest.raises(HandshakeError, match="only a core node"):
+        admission.handshake.verify_reply(0, ack_from(0, cluster_id=CLUSTER_ID, is_data_node=True), data_node)

@@ -224,7 +224,7 @@ def test_ca_removal_stops_an_outgoing_snapshot(run: Callable[[Work], None], cert
 
         async with running_endpoints(config, load_tls(certificates, "node-1")) as (node0, node1):
             handshake = node0.transport.links[1].handshake
-            reader, writer, _ = await dial(handshake, (HOST, node1.port), 1, ConnectionPurpose.SNAPSHOT)
+            reader, writer, _, _ = await dial(handshake, (HOST, node1.port), 1, ConnectionPurpose.SNAPSHOT)
             offer = SnapshotOffer(1, 1, 1, 1, 2, "etcd")
             with closing(writer), pytest.raises(HandshakeError, match="no longer trusted"):
                 await _send_chunks(handshake, reader, writer, Mock(read_at=read_and_reload), offer)
