@@ -32,7 +32,7 @@ from quorate.lab.simulation.runtime.plan import LARGE_CLUSTER_CORE_NODES
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.net.http1.client import HttpClient
-from quorate.node.config.config import LimitsConfig, StorageConfig
+from quorate.node.config.config import ReplicationConfig, StorageConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.dispatcher import MessageDispatcher
 from quorate.objects.model.loader import UserCode
@@ -85,7 +85,7 @@ def start_cluster(size: int) -> SimulatedCluster:
     settings = ClusterSettings(
         core,
         [service],
-        limits=LimitsConfig(),
+        replication=ReplicationConfig(),
         storage=StorageConfig(segment_bytes=1 << 19),
         shards=size,
         data_nodes=size - core,

@@ -41,7 +41,7 @@ from harness.cluster import (
     stop_process,
     wait_idle,
 )
-from harness.consul_cluster import MANAGEMENT_TOKEN, MAX_CONNECTIONS, ConsulCluster, call, consul_mode
+from harness.consul_cluster import MANAGEMENT_TOKEN, MAX_CONNECTIONS, ConsulCluster, acl_settings, call, consul_mode
 from harness.report import memory_mib
 from quorate.net.port_reservation import PortReservation
 from quorate.services.consul.agent import protocol
@@ -199,7 +199,7 @@ async def measure_heartbeats(endpoints: Sequence[str], process_id: int, count: i
 def measure_agents(directory: Path, options: argparse.Namespace) -> bool:
     """Print the cost of client agents, and return whether it meets the targets."""
     directory.mkdir()
-    settings = f'[consul]\nacl_enabled = true\nacl_management_token = "{MANAGEMENT_TOKEN}"\n'
+    settings = acl_settings(directory)
     with QuorateNodes(directory, 3, "consul", consul_mode, lambda _: settings) as nodes:
         leader = next(endpoint for endpoint, mode in nodes.modes().items() if mode == "leader")
         reservation = PortReservation()

@@ -51,7 +51,7 @@ from harness.cluster import (
     wait_idle,
     zookeeper_mode,
 )
-from harness.consul_cluster import MANAGEMENT_TOKEN, call, consul_mode, grant
+from harness.consul_cluster import MANAGEMENT_TOKEN, acl_settings, call, consul_mode, grant
 from harness.etcd_cluster import TXN, UnaryClient, etcd_mode
 from harness.helper_process import HelperProcess, sigint_blocked
 from harness.report import memory_mib
@@ -324,7 +324,7 @@ class PopulatedCluster:
         if not tls:
             settings = f'[objects]\ncode = "{OBJECTS_CODE}"\n' if service == "objects" else ""
         if acls:
-            settings = f'[consul]\nacl_enabled = true\nacl_management_token = "{MANAGEMENT_TOKEN}"\n'
+            settings = acl_settings(directory)
         get_mode = {"etcd": etcd_mode, "zookeeper": zookeeper_mode, "objects": objects_mode, "consul": consul_mode}[
             service
         ]

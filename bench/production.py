@@ -51,7 +51,7 @@ from loadgen.etcdload import VALUE_BYTES, EtcdLoadGenerator
 from quorate.net.wire.etcd import etcd_pb2 as pb
 
 QUOTA_BYTES = 8 << 30
-QUOTA_SETTINGS = f"[limits]\nquota_bytes = {QUOTA_BYTES}\n[etcd]\nquota_bytes = {QUOTA_BYTES}\n"
+QUOTA_SETTINGS = f"[limits]\nquota_bytes = {QUOTA_BYTES}\n"
 ETCD_OPTIONS = (f"--quota-backend-bytes={QUOTA_BYTES}", "--snapshot-count=10000")
 """That snapshot count is the default since etcd 3.6."""
 ETCD_CASES: dict[str, dict[str, object]] = {

@@ -124,3 +124,12 @@ class ConsulCluster:
             process.terminate()
         for process in self.processes:
             stop_process(process)
+
+
+def acl_settings(directory: Path) -> str:
+    """Write `MANAGEMENT_TOKEN` to a file in `directory`, and return the section that enables ACLs on Quorate."""
+    directory.mkdir(parents=True, exist_ok=True)
+    file = directory.absolute() / "management.token"
+    file.touch(0o600)
+    file.write_text(MANAGEMENT_TOKEN)
+    return f'[consul]\nacl_enabled = true\nacl_management_token_file = "{file}"\n'

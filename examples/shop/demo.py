@@ -178,7 +178,7 @@ class Cluster:
 
     async def start(self) -> None:
         command = (sys.executable, "-m", "quorate", "serve", str(HERE / "shop.py"))
-        options = ("--port", str(self._port), "--data", str(self._data_dir))
+        options = ("--objects-port", str(self._port), "--data", str(self._data_dir))
         self._process = await asyncio.create_subprocess_exec(*command, *options, stdout=asyncio.subprocess.PIPE)
         while "Ctrl-C stops" not in (line := await self._read_line()):
             if not line:

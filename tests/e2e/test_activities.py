@@ -152,7 +152,7 @@ def jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Jobs]:
     file = tmp_path_factory.mktemp("jobs") / "jobs.py"
     file.write_text(CODE)
     command = UpCommand(
-        file.parent, ("serve", str(file)), {"port": "objects", "peer-port": "peer", "admin-port": "admin"}
+        file.parent, ("serve", str(file)), {"objects-port": "objects", "peer-port": "peer", "admin-port": "admin"}
     )
     try:
         with pytest.MonkeyPatch.context() as patch:

@@ -64,7 +64,7 @@ def test_checks_and_objects_reach_no_listener_of_any_member(tmp_path: Path) -> N
         wildcard = listen.admin._replace(host="0.0.0.0")
         second.config_path.write_text(render_config(replace(second.config, listen=replace(listen, admin=wildcard))))
         allowed = first.config.listen["consul"]
-        first.config_path.write_text(f'{render_config(first.config)}\n[outbound]\nallow = ["{allowed}"]\n')
+        first.config_path.write_text(f'{render_config(first.config)}\n[outbound]\nexempt = ["{allowed}"]\n')
         cluster.start()
         cluster.nodes.append(second)
         succeed(cluster.command("member", "add", "1", second.peer))

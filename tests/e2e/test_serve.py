@@ -57,7 +57,9 @@ def shop() -> Iterator[ModuleType]:
 @pytest.fixture
 def serve(tmp_path: Path) -> Iterator[UpCommand]:
     file = str(shutil.copy(SHOP, tmp_path))
-    command = UpCommand(tmp_path, ("serve", file), {"port": "objects", "peer-port": "peer", "admin-port": "admin"})
+    command = UpCommand(
+        tmp_path, ("serve", file), {"objects-port": "objects", "peer-port": "peer", "admin-port": "admin"}
+    )
     yield command
     command.stop()
 
@@ -151,7 +153,7 @@ def test_shop_demo_totals_are_consistent_only_with_transactions(request: pytest.
     [page] = ports.take(1)
     request.addfinalizer(ports.release)
     command = [sys.executable, str(SHOP.with_name("demo.py")), "--seconds", "15", "--kill-every", "5"]
-    options = ["--port", str(ports.take_block(NODES, (0, 1000, 2000))), "--page", str(page)]
+    options = ["--objects-port", str(ports.take_block(NODES, (0, 1000, 2000))), "--page", str(page)]
     output = subprocess.run(
         [*command, *options], capture_output=True, text=True, timeout=scaled(300), check=True
     ).stdout
@@ -280,7 +282,9 @@ def test_module_of_a_package_is_served_and_reloaded(tmp_path: Path, monkeypatch:
     (package / "rules").mkdir()
     (package / "rules/step.py").write_text("STEP = 1")
     monkeypatch.chdir(tmp_path)
-    serve = UpCommand(tmp_path, ("serve", "depot.app"), {"port": "objects", "peer-port": "peer", "admin-port": "admin"})
+    serve = UpCommand(
+        tmp_path, ("serve", "depot.app"), {"objects-port": "objects", "peer-port": "peer", "admin-port": "admin"}
+    )
     url = f"http://localhost:{serve.ports['objects']}/counter/a/add"
     try:
         serve.start("--reload", "--nodes", "1")
@@ -295,7 +299,9 @@ def test_module_of_a_package_is_served_and_reloaded(tmp_path: Path, monkeypatch:
 
 def test_locks_and_queues_move_to_a_free_port_and_survive_a_reload(tmp_path: Path) -> None:
     (file := tmp_path / "door.py").write_text(CALLER_CODE)
-    serve = UpCommand(tmp_path, ("serve", str(file)), {"port": "objects", "peer-port": "peer", "admin-port": "admin"})
+    serve = UpCommand(
+        tmp_path, ("serve", str(file)), {"objects-port": "objects", "peer-port": "peer", "admin-port": "admin"}
+    )
     serve.data = tmp_path / "door-data"
     with ExitStack() as stack:
         stack.enter_context(reserve_base_port("etcd", BasePorts({}, 1, 2), 1))  # as another `quorate serve` would

@@ -135,7 +135,7 @@ def test_trace_follows_a_call_through_its_tasks_across_shards_and_a_restart(
 ) -> None:
     (file := tmp_path / "shop.py").write_text(CODE)
     command = ("serve", str(file), "--nodes=2", "--shards=2", "--set", "objects.outbound_allow_list=127.0.0.1")
-    serve = UpCommand(tmp_path, command, {"port": "objects", "peer-port": "peer", "admin-port": "admin"})
+    serve = UpCommand(tmp_path, command, {"objects-port": "objects", "peer-port": "peer", "admin-port": "admin"})
     urls = [f"http://localhost:{serve.ports['objects'] + node}" for node in range(2)]
     serve.start()
     request.addfinalizer(serve.stop)

@@ -82,7 +82,7 @@ def test_serve_shows_why_a_worker_cannot_start(tmp_path: Path, monkeypatch: pyte
     """The code passes the first check, which has no memory limit. Its name must not disturb `python -m quorate`."""
     monkeypatch.chdir(tmp_path)
     Path("queue.py").write_text("import quorate\nTABLE = bytearray(100 << 20)\nclass Table(quorate.Object): ...")
-    ports = {"port": "objects", "etcd-port": "etcd", "peer-port": "peer", "admin-port": "admin"}
+    ports = {"objects-port": "objects", "etcd-port": "etcd", "peer-port": "peer", "admin-port": "admin"}
     serve = UpCommand(tmp_path, ("serve", "queue.py"), ports)
     serve.start("--nodes=1", f"--set=objects.max_memory_bytes={100 << 20}")
     try:

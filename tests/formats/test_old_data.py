@@ -75,7 +75,6 @@ def contents_of(directory: Path) -> dict[Path, bytes | None]:
         f"wal inspect {DATA}",
         f"wal inspect {DATA} --verify-only",
         f"recover --yes --data {DATA}",
-        "recover --yes --from-backup backup.quorate --data new --node 0 --peer 127.0.0.1:1",
         "snapshot inspect backup.quorate",
         "snapshot restore backup.quorate --data new --node 0 --peer 127.0.0.1:1",
     ],

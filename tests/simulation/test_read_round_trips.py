@@ -29,6 +29,7 @@ from quorate.net.wire.etcd.etcd_pb2 import RangeRequest, RequestOp, TxnRequest
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.indexes import COUNT_PATH
 from quorate.services.api import ReadOptions, Service
+from quorate.services.config import ServiceContext
 from quorate.services.consul import service as consul
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.objects.http.listener import HttpListener
@@ -37,7 +38,7 @@ from quorate.services.zookeeper import service as zookeeper
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.statemachine.frontend import InProcessFrontend
 from quorate.statemachine.store import MachineDefinition, StateMachineStore
-from tests.support.consul.acl_helpers import ENFORCED, ROOT_SECRET
+from tests.support.consul.acl_helpers import ENFORCED, ROOT_SECRET, TOKENS
 from tests.support.sample_state_machine import Stock
 
 pytestmark = pytest.mark.integration
@@ -141,7 +142,7 @@ def test_consul(config: BenchmarkConfig, settings: ConsulConfig) -> None:
     paths = ("kv/a", "kv/a?consistent", "kv/?recurse", "kv/a?index=1", "health/service/consul", "catalog/nodes")
     reads = [partial(http, "GET", f"/v1/{path}") for path in paths]
     reads.append(partial(http, "PUT", "/v1/txn", [{"KV": {"Verb": "get", "Key": "a"}}]))
-    with running_testbed(config, [consul.create_service(settings)]) as testbed:
+    with running_testbed(config, [consul.create_service(settings, ServiceContext(read_token=TOKENS.get))]) as testbed:
         testbed.run(testbed.boot_client(FOLLOWER), check_reads(testbed, partial(http, "PUT", "/v1/kv/a", 1), *reads))
 
 

@@ -13,6 +13,7 @@ from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.messages import Request, Response
 from quorate.services.api import Service
 from quorate.services.common.table import Table
+from quorate.services.config import ServiceContext
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.frontend import ConsulFrontend
 from quorate.services.consul.service import create_service
@@ -51,11 +52,22 @@ class Reply:
 class Cluster:
     """Simulated nodes, three by default. Requests go to node 0 unless `node` is given."""
 
-    def __init__(self, seed: int = 0, settings: ConsulConfig | None = None, node_count: int = 3) -> None:
+    def __init__(
+        self,
+        seed: int = 0,
+        settings: ConsulConfig | None = None,
+        node_count: int = 3,
+        tokens: Mapping[str, str] | None = None,
+    ) -> None:
         self.simulation = Simulation(seed)
         self.settings = settings or ConsulConfig()
         """A node reads these when it starts."""
-        service = Service("consul", ConsulStore, lambda *parts: create_service(self.settings).create_frontend(*parts))
+        self.tokens = dict(tokens or {})
+        """The contents of the token files, by dotted key."""
+        context = ServiceContext(read_token=self.tokens.get)
+        service = Service(
+            "consul", ConsulStore, lambda *parts: create_service(self.settings, context).create_frontend(*parts)
+        )
         self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
         self.node_count = node_count
         for node in range(node_count):

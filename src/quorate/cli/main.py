@@ -37,11 +37,14 @@ SECTIONS = MappingProxyType(
             "certs",
         ),
         "Back up and recover": ("snapshot", "export", "import", "recover", "wal"),
-        "Simulate and analyze": ("lab", "demo", "exercise", "docs", "simulate", "check", "compare", "availability"),
+        "Learn": ("lab", "demo", "exercise", "docs"),
+        "Test": ("simulate", "check-history", "compare", "availability"),
     }
 )
 """Maps each help heading to its commands, in display order."""
 COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
+LAB_COMMANDS = (*SECTIONS["Learn"], *SECTIONS["Test"])
+"""The commands of the lab, which are provisional: any release may change them."""
 WINDOWS_COMMANDS = ("get", "put", "delete", "ls", "watch", "unlock", "lab", "docs")
 """The commands that also run on Windows. The others only show their help there."""
 
@@ -49,7 +52,7 @@ _SUBPACKAGES = MappingProxyType(
     {
         **dict.fromkeys(COMMANDS, "ops"),
         **dict.fromkeys(SECTIONS["Use a cluster"], "kv"),
-        **dict.fromkeys(SECTIONS["Simulate and analyze"], "lab"),
+        **dict.fromkeys(LAB_COMMANDS, "lab"),
         **dict.fromkeys(("up", "serve", "node", "agent", "schema"), "run"),
         "doctor": "doctor",
         **dict.fromkeys(("object", "export", "import"), "objects"),
@@ -76,7 +79,7 @@ class LazyGroup(click.Group):
         if cmd_name not in COMMANDS:
             return None
         # A name ends with an underscore if it would be a keyword, or shadow a builtin.
-        name = f"{cmd_name}_" if cmd_name in ("import", "object") else cmd_name
+        name = f"{cmd_name}_" if cmd_name in ("import", "object") else cmd_name.replace("-", "_")
         module = importlib.import_module(f"quorate.cli.{_SUBPACKAGES[cmd_name]}.{name}")
         command = getattr(module, "compile_" if name == "compile" else name)
         assert isinstance(command, click.Command)

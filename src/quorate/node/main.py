@@ -193,6 +193,7 @@ def build_service(name: str, config: NodeConfig, authorizer: Authorizer | None =
         config.log,
         tokens.authenticate if tokens is not None else None,
         passwords.find_password if passwords is not None else None,
+        authorizer.read_token if authorizer is not None else lambda key: None,
     )
     spec = SERVICES[name]
     service = spec.create_service(config.service_configs[name], context)

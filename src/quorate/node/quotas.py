@@ -27,7 +27,7 @@ class QuotaTracker:
     def __init__(
         self, config: NodeConfig, memory_limit_bytes: int | None, groups: Mapping[int, ReplicatedGroup]
     ) -> None:
-        self._quotas = {name: StorageQuota(quota_bytes(config, name, memory_limit_bytes)) for name in SERVICES}
+        self._quotas = {name: StorageQuota(quota_bytes(config, memory_limit_bytes)) for name in SERVICES}
         self._groups = groups
         self._reports: dict[NodeId, Mapping[str, QuotaReport]] = {}
         """The last report of each member. It outlives the connection, because the member will have to catch up."""

@@ -87,7 +87,7 @@ from quorate.services.membership.store import ClusterStore
 from quorate.storage.datadir.quarantine import has_quarantined_member
 
 MAX_PEER_FRAME_BYTES = 256 << 20
-"""Larger than the most that one flush can send to a peer, which is `limits.max_in_flight_bytes` plus one entry."""
+"""Larger than the most that one flush can send to a peer, which is `replication.max_in_flight_bytes` plus one entry."""
 
 
 class BaseStage:

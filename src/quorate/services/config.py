@@ -18,15 +18,11 @@ class ServiceConfig:
     """The base class of a service's section in the configuration file.
 
     The field names are the TOML keys, and the field docstrings are the configuration reference. A field is a string,
-    a boolean or a tuple of strings with a default, or is declared with `int_setting`, `path_setting`,
-    `secret_setting` or `internal`.
+    a boolean or a tuple of strings with a default, or is declared with a function of `quorate.services.settings`.
     """
 
-    def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
-        """Yield the dotted key, value and requirement of each setting that contradicts another one.
-
-        `max_command_bytes` is the size of the largest command that the node can replicate.
-        """
+    def problems(self) -> Iterator[tuple[str, object, str]]:
+        """Yield the dotted key, value and requirement of each setting that contradicts another one."""
         return iter(())
 
     def missing_settings(self) -> dict[str, str]:
@@ -64,3 +60,5 @@ class ServiceContext:
     """Returns the owner of a bearer token, or None for an unknown token. It is None if callers need no token."""
     find_password: Callable[[str], str | None] | None = None
     """Returns the password of a SASL user, or None for an unknown user. It is None if there is no file of users."""
+    read_token: Callable[[str], str | None] = lambda key: None
+    """Returns the current token of a `token_setting`, by dotted key, or None if its file is unset or unusable."""

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Final
 from quorate.services.config import ServiceConfig, ServiceContext
 from quorate.services.consul.agent.monitoring import CONSUL_MONITORING
 from quorate.services.consul.config import ConsulConfig
-from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.etcd.common.config import ETCD_REQUEST_BYTES, EtcdConfig
 from quorate.services.etcd.common.monitoring import ETCD_MONITORING
 from quorate.services.monitoring import ServiceMonitoring
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.monitoring import OBJECTS_MONITORING
+from quorate.services.settings import DEFAULT_REQUEST_BYTES
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.monitoring import ZOOKEEPER_MONITORING
 
@@ -81,8 +82,8 @@ class ServiceSpec:
     """Tells the operator what the clients observe after a restore that advances the revision."""
     extra_listeners: tuple[ListenerSpec, ...] = ()
     """Further listeners, which never use TLS. The frontend finds them in `FrontendConfig.extra_addresses`."""
-    quota_setting: str = "limits.quota_bytes"
-    """The dotted key of the service's storage quota."""
+    default_request_bytes: int = DEFAULT_REQUEST_BYTES
+    """The size of the largest request that the frontend accepts if `limits.max_request_bytes` is unset."""
     free_space_advice: str = "delete data"
     """Tells the operator how to get below the storage quota."""
     monitoring: ServiceMonitoring = field(default_factory=ServiceMonitoring)
@@ -91,7 +92,7 @@ class ServiceSpec:
     @property
     def quota_advice(self) -> str:
         """The remedies for a storage quota that is reached."""
-        return f"{self.free_space_advice}, or raise {self.quota_setting} on every node and restart them in turn"
+        return f"{self.free_space_advice}, or raise limits.quota_bytes on every node and restart them in turn"
 
     @property
     def listeners(self) -> tuple[ListenerSpec, ...]:
@@ -146,7 +147,7 @@ _SPECS: Final = (
         alpn=("h2", "http/1.1"),
         is_default=True,
         restore_effect="the revision is marked compacted, so a watch that resumes is cancelled and must list again",
-        quota_setting="etcd.quota_bytes",
+        default_request_bytes=ETCD_REQUEST_BYTES,
         free_space_advice="delete keys and then compact the history (`etcdctl del`, `etcdctl compact REVISION`)",
     ),
     ServiceSpec(

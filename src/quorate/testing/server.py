@@ -112,8 +112,8 @@ class Server:
                 being sent.
             start_time: The time from which the server's clock runs, with a time zone and in the years 1971 to 2150.
                 `None` uses the system's time.
-            settings: Values for the `[etcd]`, `[zookeeper]`, `[consul]`, `[objects]` and `[outbound]` by name, such as
-                `{"zookeeper.max_session_timeout_ms": 90_000}`.
+            settings: Values for `[etcd]`, `[zookeeper]`, `[consul]`, `[objects]`, `[limits]` and `[outbound]` by name,
+                such as `{"zookeeper.max_session_timeout_ms": 90_000}`.
 
         Raises:
             ValueError: A setting or `start_time` is invalid, or an activity to replace is not served.
@@ -414,6 +414,7 @@ class Server:
             storage=storage,
             services=ALL_SERVICES,
             service_configs=self._settings.service_configs,
+            limits=self._settings.limits,
             outbound=self._settings.outbound,
         )
 
@@ -489,8 +490,8 @@ def _read_settings(settings: Mapping[str, Any]) -> NodeConfig:
     for name in settings:
         if name in ("objects.code", "objects.token_file", "objects.call_timeout_ms", "objects.max_memory_bytes"):
             raise ValueError(f"{name} cannot be set here: this server needs no tokens, and has no worker process")
-        if not name.startswith(tuple(f"{service}." for service in (*ALL_SERVICES, "objects", "outbound"))):
-            sections = "[etcd], [zookeeper], [consul], [objects] or [outbound]"
+        if not name.startswith(tuple(f"{service}." for service in (*ALL_SERVICES, "objects", "limits", "outbound"))):
+            sections = "[etcd], [zookeeper], [consul], [objects], [limits] or [outbound]"
             raise ValueError(f"{name} cannot be set here: expected {sections}")
     required = {"cluster": "quorate", "node": 0, "data": ".", "members": {"0": str(_UNUSED_PEER_ADDRESS)}}
     try:

@@ -17,9 +17,10 @@ import pytest
 from quorate.common.security.ca import CertificateAuthority
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.wire.etcd import etcd_pb2 as pb
-from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.gateway import MAX_UNCHUNKED_BYTES
+from quorate.services.settings import ClientLimits
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.differential import REVISION_FIELDS
@@ -244,7 +245,7 @@ def test_large_response_is_chunked_and_complete(frontends: ClusterHarness) -> No
 
 
 def test_rejected_calls_report_the_reason() -> None:
-    with running_frontends(options=EtcdConfig(max_request_bytes=10_000)) as frontends:
+    with running_frontends(limits=ClientLimits(max_request_bytes=10_000)) as frontends:
         server = endpoint_of(frontends)
         status, payload = fetch(server, PUT, json.dumps({"key": "YQ==", "value": "AAAA" * 4_000}))
         assert (status, payload["message"]) == (400, "etcdserver: request is too large")
@@ -266,8 +267,7 @@ def test_rejected_calls_report_the_reason() -> None:
 
 
 def test_health_probes_report_failing_checks() -> None:
-    options = EtcdConfig(quota_bytes=500)
-    with running_frontends(options=options) as frontends:
+    with running_frontends(quota=StorageQuota(500)) as frontends:
         server = endpoint_of(frontends)
         assert fetch(server, "/readyz?verbose")[1].splitlines()[-1] == "ok"
         assert fetch(server, "/readyz/linearizable_read") == (200, "ok\n")

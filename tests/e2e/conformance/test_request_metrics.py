@@ -21,7 +21,7 @@ pytestmark = pytest.mark.processes
 
 DURATIONS = "quorate_request_duration_seconds"
 ERRORS = "quorate_request_errors_total"
-FAILURES = "quorate_request_failures_total"
+SERVER_FAULTS = "quorate_request_server_faults_total"
 
 
 def scrape(driver: Driver) -> str:
@@ -62,11 +62,11 @@ def test_write_at_the_quota_is_the_fault_of_the_server(start_driver: StartDriver
     driver = start_driver(quota_settings(1 << 20))
     client = driver.connect(driver.root)
     errors = total(driver, ERRORS, fault="server")
-    assert f'{FAILURES}{{service="{driver.service}"}} ' in scrape(driver), "the series precedes the first failure"
+    assert f'{SERVER_FAULTS}{{service="{driver.service}"}} ' in scrape(driver), "the series precedes the first failure"
     with pytest.raises(Refused):
         for number in range(100):
             client.write(f"large-{number}", b"x" * 200_000)
-    assert total(driver, ERRORS, fault="server") == total(driver, FAILURES) == errors + 1
+    assert total(driver, ERRORS, fault="server") == total(driver, SERVER_FAULTS) == errors + 1
 
 
 def test_write_without_a_quorum_is_the_fault_of_the_server(tmp_path: Path) -> None:
@@ -92,10 +92,10 @@ def test_oversized_or_undecodable_grpc_request_is_the_fault_of_the_client(tmp_pa
     """Regression test: their codes are those of server faults, so an anonymous client could raise a critical alert."""
     with running_drivers(tmp_path, ["etcd"], {}) as drivers:
         driver = drivers["etcd"]
-        before = total(driver, ERRORS, fault="client"), total(driver, FAILURES)
+        before = total(driver, ERRORS, fault="client"), total(driver, SERVER_FAULTS)
         with grpc.insecure_channel(str(driver.node.config.listen["etcd"])) as channel:
             call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/etcdserverpb.KV/Range")
             for message in (b"\xff", bytes(3 << 20)):
                 with pytest.raises(grpc.RpcError):
                     call(message, timeout=READY_TIMEOUT_S)
-        assert (total(driver, ERRORS, fault="client"), total(driver, FAILURES)) == (before[0] + 2, before[1])
+        assert (total(driver, ERRORS, fault="client"), total(driver, SERVER_FAULTS)) == (before[0] + 2, before[1])

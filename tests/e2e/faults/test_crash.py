@@ -55,7 +55,7 @@ def kill_random_nodes(cluster: Cluster, rng: random.Random, seconds: float) -> i
 def test_acknowledged_writes_survive_kill_9(make_cluster: MakeCluster) -> None:
     print(f"QUORATE_CRASH_SEED={SEED}")
     rng = random.Random(SEED)
-    cluster = make_cluster(settings={**SMALL_STORAGE, "limits": {"max_log_cache_bytes": 1 << 16}}).start()
+    cluster = make_cluster(settings={**SMALL_STORAGE, "replication": {"max_log_cache_bytes": 1 << 16}}).start()
     writers = [Writer(cluster, f"writer-{i}") for i in range(WRITERS)]
     phases = max(2, round(CRASH_SECONDS / PHASE_SECONDS))
     kills = 0

@@ -121,7 +121,7 @@ def test_repeatedly_wiped_leader_is_resynced_each_time(make_cluster: MakeCluster
 
 def test_second_wiped_node_does_not_vote_while_first_is_resyncing(make_cluster: MakeCluster) -> None:
     """Resyncing many megabytes takes long enough to suspend the node while it is a learner."""
-    cluster = make_cluster(settings={"limits": {"max_log_cache_bytes": 1 << 16}}).start()
+    cluster = make_cluster(settings={"replication": {"max_log_cache_bytes": 1 << 16}}).start()
     client = cluster.client()
     for number in range(100):
         client.create(f"/large-{number}", bytes(500_000))

@@ -86,7 +86,7 @@ def test_status_exit_code_reports_quorum(cluster: Cluster) -> None:
 
 
 def test_follower_behind_compacted_log_receives_snapshot(make_cluster: MakeCluster) -> None:
-    settings = {**SMALL_STORAGE, "limits": {"max_log_cache_bytes": 1 << 16}}
+    settings = {**SMALL_STORAGE, "replication": {"max_log_cache_bytes": 1 << 16}}
     cluster = make_cluster(settings=settings).start()
     lagging = cluster.followers()[0]
     client = cluster.client([node for node in cluster.nodes if node is not lagging])

@@ -17,7 +17,7 @@ from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 
-SETTINGS = {"objects": {"code": str(Path(bank.__file__))}, "limits": {"max_log_cache_bytes": 1 << 16}}
+SETTINGS = {"objects": {"code": str(Path(bank.__file__))}, "replication": {"max_log_cache_bytes": 1 << 16}}
 KEYS = [f"{number:0200}" for number in range(120)]
 """The log cache is too small for one write to each of these accounts."""
 

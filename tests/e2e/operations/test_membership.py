@@ -166,7 +166,7 @@ def roles(members: Mapping[str, Any]) -> dict[int, str]:
 def test_membership_changes_lose_no_writes_under_load_and_kill_9(make_cluster: MakeCluster) -> None:
     print(f"QUORATE_CRASH_SEED={SEED}")
     rng = random.Random(SEED)
-    cluster = make_cluster(nodes=1, settings={**SMALL_STORAGE, "limits": {"max_log_cache_bytes": 1 << 16}}).start()
+    cluster = make_cluster(nodes=1, settings={**SMALL_STORAGE, "replication": {"max_log_cache_bytes": 1 << 16}}).start()
     writers = [Writer(cluster, f"writer-{i}", WINDOW, PAUSE_S) for i in range(WRITERS)]
     changer = MembershipChanger(cluster, writers, rng)
     phase = 0

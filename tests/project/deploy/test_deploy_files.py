@@ -82,5 +82,5 @@ def test_systemd_unit_is_valid(tmp_path: Path, name: str) -> None:
 def test_quotas_of_all_services_fit_into_the_memory_limit_of_a_pod() -> None:
     variables = dict(re.findall(r"^(\w+)=(.*)", (DEPLOY / "kubernetes/settings.env").read_text(), re.MULTILINE))
     [limit_gib] = re.findall(r"limits: \{memory: (\d+)Gi", (DEPLOY / "kubernetes/statefulset.yaml").read_text())
-    quotas = [int(variables[variable_for(spec.quota_setting)]) for spec in SERVICES.values()]
+    quotas = [int(variables[variable_for("limits.quota_bytes")])] * len(SERVICES)
     assert needed_memory_bytes(quotas, int(variables["QUORATE_LIMITS_MEMORY_BYTES"])) <= int(limit_gib) << 30

@@ -31,7 +31,7 @@ from quorate.lab.simulation.workloads.zookeeper.observed_store import (
     make_observed_zookeeper,
 )
 from quorate.net.wire.zookeeper.protocol import PASSWORD_BYTES, Create, Op
-from quorate.node.config.config import LimitsConfig, StorageConfig
+from quorate.node.config.config import ReplicationConfig, StorageConfig
 from quorate.services.api import Service
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.services.zookeeper.store.commands import create_session, write
@@ -44,7 +44,7 @@ NODES = 3
 SETTINGS = ClusterSettings(
     NODES,
     [ZOOKEEPER],
-    limits=LimitsConfig(max_log_cache_bytes=64 << 10, max_message_bytes=16 << 10),
+    replication=ReplicationConfig(max_log_cache_bytes=64 << 10, max_message_bytes=16 << 10),
     storage=StorageConfig(segment_bytes=1 << 16, snapshot_threshold_bytes=1 << 17),
 )
 

@@ -24,8 +24,8 @@ from quorate.net.http2.limits import Http2Limits
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import Op
-from quorate.services.registry import SERVICES
 from tests.support.conformance.driver import USERS, Client, Credential, Driver, Refused
+from tests.support.consul.token_files import write_token
 from tests.support.e2e.cluster import Cluster, eventually
 from tests.support.e2e.raw_zookeeper_client import buffer, connect_body, create_body, frame, request_body
 
@@ -498,7 +498,7 @@ class ConsulDriver(Driver):
 
     @classmethod
     def configure(cls, directory: Path) -> dict[str, Any]:
-        return {"acl_enabled": True, "acl_management_token": ROOT.secret}
+        return {"acl_enabled": True, "acl_management_token_file": write_token(directory / "root.token", ROOT.secret)}
 
     def _create_policy(self) -> bool:
         with suppress(Refused), self.dial() as connection:
@@ -524,8 +524,7 @@ DRIVERS: Mapping[str, type[Driver]] = {
 
 def quota_settings(quota_bytes: int) -> dict[str, dict[str, int]]:
     """Return the configuration sections that give every service this storage quota."""
-    keys = [spec.quota_setting.partition(".") for spec in SERVICES.values()]
-    return {section: {key: quota_bytes} for section, _, key in keys}
+    return {"limits": {"quota_bytes": quota_bytes}}
 
 
 @contextmanager

@@ -10,11 +10,12 @@ from tests.support.consul_cluster import Cluster
 
 ROOT_SECRET = "11111111-2222-3333-4444-555555555555"
 ROOT = {"x-consul-token": ROOT_SECRET}
-ENFORCED = ConsulConfig(acl_enabled=True, acl_management_token=ROOT_SECRET)
+ENFORCED = ConsulConfig(acl_enabled=True)
+TOKENS = {"consul.acl_management_token_file": ROOT_SECRET}
 
 
 def secured_cluster(node_count: int = 3) -> Cluster:
-    cluster = Cluster(settings=ENFORCED, node_count=node_count)
+    cluster = Cluster(settings=ENFORCED, node_count=node_count, tokens=TOKENS)
     cluster.sleep(2)
     return cluster
 

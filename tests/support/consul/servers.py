@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.net.port_reservation import PortReservation
+from tests.support.consul.token_files import write_token
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually
 from tests.support.programs import require_program
 
@@ -142,7 +143,7 @@ def quorate_server(directory: Path, *, acl: dict[str, Any] | None = None) -> Ite
     if acl is not None:
         settings = {"acl_enabled": True, "acl_default_policy": acl["default_policy"]}
     if token:
-        settings["acl_management_token"] = token
+        settings["acl_management_token_file"] = write_token(directory / "management.token", token)
     cluster = Cluster(directory, 1, {"consul": settings}, services=["consul"], spare_services=["dns"])
     with contextlib.closing(cluster):
         agent = agent_of(cluster.start().nodes[0], token)

@@ -56,7 +56,6 @@ class MonitoredCluster:
             "timing": {"election_timeout_ms": 1500},
             "storage": {"segment_bytes": 1 << 18},
             "limits": {"quota_bytes": 1 << 20},
-            "etcd": {"quota_bytes": 1 << 20},
             "objects": {"code": str(code)},
         }
         library = build_library(directory, FAULTY_DISK)

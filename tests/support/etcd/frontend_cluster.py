@@ -103,7 +103,7 @@ class FrontendNode:
         self.store: EtcdStore = service.create_store()
         self.group = FakeGroup(cluster, node_id)
         self.cluster = FakeClusterAdmin(cluster, node_id)
-        config = dataclasses.replace(config, cluster=self.cluster, quota=StorageQuota(options.quota_bytes or 2 << 30))
+        config = dataclasses.replace(config, cluster=self.cluster)
         frontend = service.create_frontend(self.store, self.group, config)
         assert isinstance(frontend, EtcdFrontend)
         self.frontend = frontend
@@ -132,6 +132,7 @@ class FrontendCluster(FakeLog):
             "host": host,
             "port": 0,
             "cluster_id": CLUSTER_ID,
+            "quota": StorageQuota(2 << 30),
         }
 
     async def start(self) -> None:

@@ -15,7 +15,7 @@ from quorate.common.runtime.memory import WATCHES, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.common.quota import StorageQuota
-from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.etcd.common.config import ETCD_REQUEST_BYTES, EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store import commands
@@ -122,7 +122,7 @@ def events_of(response: pb.WatchResponse) -> list[tuple[int, bytes, bytes]]:
 class WatchHarness:
     """A store and a `WatchManager` on an event loop that runs only on demand."""
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, max_request_bytes: int = ETCD_REQUEST_BYTES, **options: Any) -> None:
         self._loop = asyncio.new_event_loop()
         self.errors: list[dict[str, Any]] = []
         self._loop.set_exception_handler(lambda _, context: self.errors.append(context))
@@ -134,6 +134,7 @@ class WatchHarness:
             HeaderWriter(1, 2),
             make_authenticator(self.store),
             EtcdConfig(**options),
+            max_request_bytes,
             Scheduler(lambda: 0.0),
             memory,
             StorageQuota(),

@@ -17,7 +17,7 @@ from quorate.lab.simulation.harness.cluster import (
     node_host,
 )
 from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.node.config.config import LimitsConfig
+from quorate.node.config.config import ReplicationConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.node import Node
@@ -48,10 +48,10 @@ class ZooKeeperCluster(SimulatedCluster):
         seed: int = 0,
         *,
         spares: int = 0,
-        limits: LimitsConfig | None = None,
+        replication: ReplicationConfig | None = None,
         protocol: str = PROTOCOL,
     ) -> None:
-        settings = ClusterSettings(count, [ZOOKEEPER], protocol, spares, limits or LimitsConfig())
+        settings = ClusterSettings(count, [ZOOKEEPER], protocol, spares, replication or ReplicationConfig())
         super().__init__(Simulation(seed), settings, services=lambda node: [self._create_service(node)])
         self.random = Random(seed)
         self.stores: dict[int, ZooKeeperStore] = {}

@@ -24,7 +24,7 @@ POLICY = OutboundPolicy(
         ClusterListener(8000, ("down.example",), is_wildcard=True),
     ),
     deny=tuple(map(parse_destination, ["LB.example:443", "198.51.100.0/24", "[2001:db8::/32]:80"])),
-    allow=tuple(map(parse_destination, ["169.254.1.1:8080", "[::ffff:198.51.100.7]"])),
+    exempt=tuple(map(parse_destination, ["169.254.1.1:8080", "[::ffff:198.51.100.7]"])),
 )
 RESOLVED = {"remote.example": ["203.0.113.1"], "lb.example": ["203.0.113.9"]}
 
@@ -46,7 +46,7 @@ RESOLVED = {"remote.example": ["203.0.113.1"], "lb.example": ["203.0.113.9"]}
 def test_decision_depends_on_the_address_and_the_port(port: int, refused: str, allowed: str) -> None:
     resolved = {name: RESOLVED.get(name, []) for name in POLICY.names_to_resolve(port)}
     for address in refused.split():
-        with pytest.raises(DestinationRefused, match=r"outbound\.allow"):
+        with pytest.raises(DestinationRefused, match=r"outbound\.exempt"):
             POLICY.check("any.example", address, port, resolved, is_local_address)
     for address in allowed.split():
         assert POLICY.check("any.example", address, port, resolved, is_local_address) == address

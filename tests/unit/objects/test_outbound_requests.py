@@ -174,7 +174,7 @@ def test_proxy_does_not_lead_around_the_policy(
         return look_up(host, *arguments, **options)
 
     def send(url: str) -> int:
-        policy = OutboundPolicy((ClusterListener(4181, ("127.0.0.1",)),), allow=(Destination("b.example", 4181),))
+        policy = OutboundPolicy((ClusterListener(4181, ("127.0.0.1",)),), exempt=(Destination("b.example", 4181),))
         return send_request(OutboundRequest(1, url, b"", (), policy)).status
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)

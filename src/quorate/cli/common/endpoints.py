@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import os
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -17,6 +18,7 @@ from quorate.cli.common.errors import CliError
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address, parse_address
 
+ENDPOINTS_ENV_VAR = "QUORATE_ADMIN_ENDPOINTS"
 DEFAULT_ENDPOINTS = tuple(f"127.0.0.1:{port}" for port in (4181, 4182, 4183))
 """The default admin addresses of `quorate up`. All three are listed so that commands work while node 0 is down."""
 
@@ -30,8 +32,11 @@ Command = Callable[..., None]
 
 
 def _parse_endpoints(context: click.Context, option: click.Parameter, value: Sequence[str]) -> list[Address]:
+    if not value:
+        raise click.BadParameter(f"{ENDPOINTS_ENV_VAR} contains no address")
     try:
-        return [parse_address(endpoint) for endpoint in value]
+        # Click splits the variable at whitespace, so a comma that is followed by a space ends an item.
+        return [parse_address(endpoint.strip()) for item in value for endpoint in item.removesuffix(",").split(",")]
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
 
@@ -44,11 +49,14 @@ def endpoint_option(command: Command) -> Command:
         "addresses",
         metavar="HOST:PORT",
         multiple=True,
+        envvar=ENDPOINTS_ENV_VAR,
+        show_envvar=True,
         default=default_endpoints,
         show_default=f"the nodes in ./{DEFAULT_DATA_DIR} or ./NAME-data, or {', '.join(DEFAULT_ENDPOINTS)}",
         callback=_parse_endpoints,
-        help="Admin address of any node. The other nodes are discovered from it. Can be repeated: the first node that "
-        "responds runs the command, and the member list comes from the most up-to-date node.",
+        help="Admin address of any node. The other nodes are discovered from it. Repeat the option or use commas to "
+        "give several: the first node that responds runs the command, and the member list comes from the most "
+        "up-to-date node.",
     )
     @certificate_options
     @token_option
@@ -84,7 +92,8 @@ def timeout_option(default_s: float, help_text: str) -> Callable[[Command], Comm
 def format_command(command: str, endpoints: Endpoints) -> str:
     """Return a `quorate` command line to suggest to the user, including any non-default connection options."""
     addresses = tuple(str(address) for address in endpoints.addresses)
-    options = "" if addresses == default_endpoints() else "".join(f" --endpoint {address}" for address in addresses)
+    is_default = addresses == default_endpoints() and not os.environ.get(ENDPOINTS_ENV_VAR)
+    options = "" if is_default else "".join(f" --endpoint {address}" for address in addresses)
     return f"quorate {command}{options}{endpoints.credentials.cli_flags}"
 
 
@@ -96,7 +105,7 @@ def to_command_error(error: AdminRequestError) -> CliError:
         return CliError(f"no node could be queried ({error})")
     return CliError(
         f"no node responded ({error}). Check that the cluster is running (`quorate up`), or pass an admin address "
-        "with --endpoint."
+        f"with --endpoint or {ENDPOINTS_ENV_VAR}."
     )
 
 

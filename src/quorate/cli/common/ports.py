@@ -38,13 +38,13 @@ def check_ports(ports: BasePorts, nodes: int) -> None:
     problems: list[str] = []
     for node in range(nodes):
         for listener, address in ports.addresses(node).items():
-            description = f"port {address.port} ({_port_option(listener)}, node {node})"
+            description = f"port {address.port} (--{listener}-port, node {node})"
             if not 1 <= address.port <= 65535:
                 problems.append(f"{description} is out of range: ports must be between 1 and 65535")
             elif address.port in owners:
                 problems.append(f"{description} conflicts with {owners[address.port]}")
             else:
-                owners[address.port] = f"{_port_option(listener)} of node {node}"
+                owners[address.port] = f"--{listener}-port of node {node}"
                 problem = address_problem(address, listener)
                 if problem:
                     problems.append(f"{description} {problem}")
@@ -70,9 +70,4 @@ def reserve_base_port(listener: str, other_ports: BasePorts, nodes: int) -> Iter
             if not any(address in used or address_problem(address, listener) for address in addresses):
                 yield port
                 return
-    raise CliError(f"found no free ports for {listener}; choose them with {_port_option(listener)}")
-
-
-def _port_option(listener: str) -> str:
-    """Return the option that sets a listener's port. The main port of `quorate serve` is `--port`."""
-    return "--port" if listener in SERVICES and SERVICES[listener].launcher else f"--{listener}-port"
+    raise CliError(f"found no free ports for {listener}; choose them with --{listener}-port")

@@ -37,7 +37,6 @@ from quorate.node.config.shared_settings import is_listed, shared_settings, unkn
 from quorate.node.host.memory_limit import needed_memory_bytes
 from quorate.node.monitoring.conditions import BACKUP_FAILING, DISK_FULL, DISK_HUNG, DISK_LOW, NOT_MEMBER
 from quorate.node.monitoring.loop_lag import RECENT_WINDOW_S
-from quorate.services.registry import SERVICES
 
 EXPIRY_FAILURE_S = 14 * 86_400
 """The alert `QuorateCertificateExpiring` has the same threshold."""
@@ -55,7 +54,7 @@ MACHINE_DEPENDENT = (
     "storage",
     "limits.memory_bytes",
     "limits.max_connections",
-    *(spec.quota_setting for spec in SERVICES.values()),
+    "limits.quota_bytes",
 )
 """Shared settings that differ for a good reason if the machines do. A difference is only a warning."""
 
@@ -376,12 +375,11 @@ def _check_memory(survey: Survey) -> Iterator[Finding]:
         quotas_bytes = [quota.own_limit_bytes for quota in status.quotas.values()]
         needed_bytes = needed_memory_bytes(quotas_bytes, status.client_memory_bytes)
         if status.memory_limit_bytes is not None and needed_bytes > status.memory_limit_bytes:
-            settings = dict.fromkeys(spec.quota_setting for name, spec in SERVICES.items() if name in status.quotas)
             yield Finding(
                 Result.WARN,
                 f"node {status.node} may need {format_bytes(needed_bytes)} when its quotas are full, but its memory "
                 f"limit is {format_bytes(status.memory_limit_bytes)}",
-                f"give it more memory, or lower {' or '.join([*settings, 'limits.memory_bytes'])}",
+                "give it more memory, or lower limits.quota_bytes or limits.memory_bytes",
             )
         yield from _check_protobuf_trim(status)
     yield Finding(Result.OK, "the quotas have room, and fit into the memory of every node")

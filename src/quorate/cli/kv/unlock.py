@@ -21,7 +21,7 @@ KINDS: Final = ("lock", "election", "rwlock", "semaphore")
 EPILOG = """\b
 Examples:
   quorate unlock backup                      show the holder and ask for confirmation
-  quorate unlock backup --token 812          only if the holder still has this fencing token
+  quorate unlock backup --fencing-token 812  only if the holder still has this fencing token
   quorate unlock scheduler --kind election   end the leader's term
 
 The holder is notified and keeps its other locks. The next waiter acquires the lock immediately, with a higher fencing
@@ -39,7 +39,13 @@ Exit codes: 0 released; 1 not held, or the holder has changed; 2 invalid argumen
 
 @click.command(epilog=EPILOG)
 @click.argument("name", callback=require_nonempty)
-@click.option("--token", type=click.IntRange(1), metavar="N", help="Release only the holder with this fencing token.")
+@click.option(
+    "--fencing-token",
+    "token",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Release only the holder with this fencing token.",
+)
 @click.option(
     "--kind",
     type=click.Choice(KINDS),
@@ -90,7 +96,7 @@ def _select_holder(holders: list[Contender], token: int | None, description: str
         return matching[0]
     holder_list = ", ".join(map(_describe_holder, holders))
     if matching:
-        raise CliError(f"{description} has several holders: {holder_list}. Choose one with --token.")
+        raise CliError(f"{description} has several holders: {holder_list}. Choose one with --fencing-token.")
     raise CliError(f"no holder of {description} has token {token}. It is held by {holder_list}. Nothing was released.")
 
 

@@ -21,7 +21,7 @@ from quorate.common.security.ip_addresses import is_loopback
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, SettingValue, listen_value, load_config
 from quorate.node.config.protocols import CLUSTER_SERVICE, format_protocols, parse_stored_protocols
-from quorate.node.config.reader import toml_value
+from quorate.node.config.reader import toml_key, toml_value
 from quorate.services.registry import SERVICES, listeners_of
 
 Settings: TypeAlias = Mapping[str, Any]
@@ -228,7 +228,7 @@ def _rename_files(settings: dict[str, Any], old_node: int, node: int, *, shares_
 def _toml_lines(section: Settings, comments: Mapping[str, str], prefix: str = "") -> Iterator[str]:
     for name, value in section.items():
         if not isinstance(value, Mapping):
-            line = f"{name} = {toml_value(value)}"
+            line = f"{toml_key(name)} = {toml_value(value)}"
             comment = comments.get(prefix + name) or comments.get(name)
             yield f"{line:{_COMMENT_COLUMN - 1}} # {comment}" if comment else line
     for name, value in section.items():

@@ -18,13 +18,9 @@ from quorate.cli.ops.member import NODE_ID_TYPE, parse_peer_address
 from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
 from quorate.cli.ops.snapshot import (
     create_recovery_options,
-    describe_backup,
-    describe_partial,
     describe_resumed_recovery,
     format_next_steps,
     group_names,
-    load_backup,
-    run_restore,
 )
 from quorate.node.config.address import Address
 from quorate.node.config.config import NodeConfig
@@ -39,10 +35,9 @@ Examples:
   quorate recover --data /var/lib/quorate
   quorate recover --config /etc/quorate/node.toml
   quorate recover --data /var/lib/quorate/damaged-1       use quarantined data, if it is readable
-  quorate recover --from-backup backup.quorate --data /var/lib/quorate --node 0 --peer 10.0.0.1:3181
 
 Use this only if so many voters are permanently lost that the rest cannot form a quorum. While a majority is alive,
-use `quorate member replace`, which loses no data.
+use `quorate member replace`, which loses no data. To start from a backup, use `quorate snapshot restore`.
 
 \b
   1. Stop all remaining nodes.
@@ -52,6 +47,12 @@ use `quorate member replace`, which loses no data.
   3. Recover that directory and start its node.
   4. Empty the other nodes' data directories, and add the nodes with `quorate member add`.
 """
+WARNING = """\
+This creates a new one-node cluster with a new ID:
+- writes that only the lost members had are lost, even if they were acknowledged;
+- writes whose outcome was unknown may take effect;
+- former members cannot join it with their data, and this node cannot return to the old cluster.
+If a majority of the voters is still alive, use `quorate member replace` instead, which loses no data."""
 
 
 @click.command(epilog=EPILOG)
@@ -78,13 +79,6 @@ use `quorate member replace`, which loses no data.
     help="Address at which other nodes will reach the node.  [default: its previous address]",
 )
 @click.option(
-    "--from-backup",
-    "backup",
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="Restore the data from a backup. DIR must be empty.",
-)
-@click.option(
     "--accept-partial-transactions",
     is_flag=True,
     help="Recover a sharded cluster although a recent transaction may be applied on only some of its shards.",
@@ -96,7 +90,6 @@ def recover(
     file: Path | None,
     node_id: int | None,
     peer: Address | None,
-    backup: Path | None,
     accept_partial_transactions: bool,
     yes: bool,
     revision_bump: int,
@@ -115,26 +108,7 @@ def recover(
         )
     options = create_recovery_options(node_id, peer, revision_bump)
     options = replace(options, accepts_partial_transactions=accept_partial_transactions)
-    if backup is not None:
-        _recover_from_backup(backup, data, options, yes, template)
-    else:
-        _recover_from_directory(data, options, yes, template)
-
-
-def _recover_from_backup(
-    backup: Path, data: Path, options: RecoveryOptions, yes: bool, template: NodeConfig | None
-) -> None:
-    if options.node is None or options.peer is None:
-        raise click.UsageError(
-            "--from-backup needs --node ID and --peer HOST:PORT, because a backup does not belong to any node"
-        )
-    info, source = load_backup(backup)
-    if info.header.omitted_groups:
-        raise CliError(f"{describe_partial(info)}. To accept the loss, use `quorate snapshot restore --partial`.")
-    click.echo(f"{describe_backup(info)}\n\n{format_warning('made after this backup')}\n")
-    if not yes:
-        click.confirm(f"Create a new cluster from {backup}?", abort=True)
-    click.echo(run_restore(str(backup), backup, data, options, source, template))
+    _recover_from_directory(data, options, yes, template)
 
 
 def _recover_from_directory(data: Path, options: RecoveryOptions, yes: bool, template: NodeConfig | None) -> None:
@@ -150,7 +124,7 @@ def _recover_from_directory(data: Path, options: RecoveryOptions, yes: bool, tem
             return
         source = inspect_data_dir(disk)
         click.echo(describe_source(source, directory))
-        click.echo(f"\n{format_warning('that only the lost members had')}\n")
+        click.echo(f"\n{WARNING}\n")
         if not yes:
             click.confirm(f"Create a new cluster from {directory}?", abort=True)
         recovery = asyncio.run(recover_directory(disk, source, options, "a new cluster was made by quorate recover"))
@@ -204,7 +178,7 @@ def _open_disk(directory: Path) -> Iterator[PosixDisk]:
     except (RecoveryError, CorruptWalError, CorruptSnapshotError, CorruptIdentityError, MissingSnapshotError) as error:
         raise CliError(
             f"{directory} cannot be recovered: {error}. Nothing was changed. Use another survivor's data directory, "
-            "or a backup: quorate recover --from-backup FILE --data EMPTY-DIR --node ID --peer HOST:PORT"
+            "or a backup: quorate snapshot restore FILE --data EMPTY-DIR --node ID --peer HOST:PORT"
         ) from error
     except IdentityMismatchError as error:
         raise CliError(f"{directory}: {error}. Nothing was changed.") from error
@@ -241,12 +215,3 @@ def describe_source(source: RecoverySource, directory: Path) -> str:
         lines.append("The log ends in a write that a crash cut short. It was never acknowledged and will be discarded.")
     lines += [f"Warning: {warning}." for warning in source.data_loss_warnings()]
     return "\n".join(lines)
-
-
-def format_warning(lost_writes: str) -> str:
-    return f"""\
-This creates a new one-node cluster with a new ID:
-- writes {lost_writes} are lost, even if they were acknowledged;
-- writes whose outcome was unknown may take effect;
-- former members cannot join it with their data, and this node cannot return to the old cluster.
-If a majority of the voters is still alive, use `quorate member replace` instead, which loses no data."""

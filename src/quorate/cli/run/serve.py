@@ -63,7 +63,7 @@ from quorate.services.objects.config import ObjectsConfig
 SERVICES = ("etcd", "objects")
 """The services of a local cluster. `quorate.Client` uses etcd for its keys, locks and queues."""
 DEFAULT_ETCD_PORT = registry.SERVICES["etcd"].port
-OVERRIDABLE_SECTIONS = ("objects", "etcd", "timing", "limits", "storage", "log", "advertise")
+OVERRIDABLE_SECTIONS = ("objects", "etcd", "timing", "limits", "replication", "storage", "log", "advertise")
 """The configuration sections that --set may change in a local cluster. This command generates the others."""
 LOAD_WARNING_DELAY_S = 10
 """If the user's file takes longer than this to load, print a hint that it may contain code that never returns."""
@@ -72,7 +72,7 @@ EPILOG = """\b
 Examples:
   quorate serve shop.py                      three local nodes on ports 8000-8002, with data in ./shop-data
   quorate serve shop.app                     load a module by name, or use its path: shop/app.py
-  quorate serve shop.py --port 8100          use other ports
+  quorate serve shop.py --objects-port 8100  use other ports
   quorate serve shop.py --nodes 6 --shards 16
                                              divide the objects over six nodes
   quorate serve shop.py --reload             restart the nodes after each edit
@@ -108,12 +108,14 @@ cannot read its stored objects, the command exits and explains what to add.
     metavar="N",
     help="Number of replicas of each shard. 5 tolerate two failures.  [default: 3, or that of the existing cluster]",
 )
-@port_option("--port", default=registry.SERVICES["objects"].port, help="HTTP port of node 0. Node I uses PORT + I.")
+@port_option(
+    "--objects-port", default=registry.SERVICES["objects"].port, help="HTTP port of node 0. Node I uses PORT + I."
+)
 @port_option(
     "--etcd-port",
     help=f"Port of node 0 for keys, locks and queues.  [default: {DEFAULT_ETCD_PORT}, or a free port if that is taken]",
 )
-@peer_and_admin_port_options("--port")
+@peer_and_admin_port_options("--objects-port")
 @click.option(
     "--data",
     type=click.Path(readable=False, path_type=Path),
@@ -142,7 +144,7 @@ def serve(
     nodes: int | None,
     shards: int | None,
     replicas: int | None,
-    port: int,
+    objects_port: int,
     etcd_port: int | None,
     peer_port: int | None,
     admin_port: int | None,
@@ -174,7 +176,7 @@ def serve(
         asyncio.run(watcher.wait_for_new_code())
     schema = load_schema(file)
     data = data or Path(f"{location.path.name}-data")
-    ports = resolve_ports({"objects": port}, port, peer_port, admin_port)
+    ports = resolve_ports({"objects": objects_port}, objects_port, peer_port, admin_port)
     if etcd_port is None:
         node_count = nodes or max(DEFAULT_NODES, len(local_endpoints("admin", data)))
         etcd_port = click.get_current_context().with_resource(reserve_base_port("etcd", ports, node_count))
@@ -252,7 +254,7 @@ def _local_cluster_settings(
             problem = f"without --config, {name} must be in one of {sections}, or be admin.allowed_hosts"
             raise click.BadParameter(problem, param_hint="--set")
     if cors_origins:
-        for _, _, requirement in ObjectsConfig(cors_origins=cors_origins).problems(0):
+        for _, _, requirement in ObjectsConfig(cors_origins=cors_origins).problems():
             raise click.BadParameter(requirement, param_hint="--cors-origin")
     flags = {"objects.code": str(file.absolute()), "objects.cors_origins": ",".join(cors_origins) or None}
     return merge_settings(overrides, flags)
@@ -281,7 +283,8 @@ def _reject_local_cluster_options(context: click.Context, config: Path) -> None:
             raise click.UsageError(
                 f"--{name} only applies to a local cluster. Start the nodes, then run `quorate shard reshard`."
             )
-    for name in ("nodes", "port", "etcd_port", "peer_port", "admin_port", "data", "fresh", "reload", "cors_origin"):
+    ports = ("objects_port", "etcd_port", "peer_port", "admin_port")
+    for name in ("nodes", *ports, "data", "fresh", "reload", "cors_origin"):
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             option = f"--{name.replace('_', '-')}"
             raise click.UsageError(

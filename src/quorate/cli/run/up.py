@@ -45,7 +45,7 @@ LOCAL_SERVICES = tuple(name for name, spec in SERVICES.items() if not spec.launc
 """The services that this command can run, and with which it forms a new cluster. Each has ports even while it is
 disabled.
 """
-OVERRIDABLE_SECTIONS = ("timing", "limits", "storage", *LOCAL_SERVICES, "log", "advertise")
+OVERRIDABLE_SECTIONS = ("timing", "limits", "replication", "storage", *LOCAL_SERVICES, "log", "advertise")
 """The configuration sections that --set may change. This command generates the others."""
 
 EPILOG = """\b

@@ -73,7 +73,7 @@ class AllowList:
 
 
 class Destination(msgspec.Struct, frozen=True):
-    """An entry of `outbound.allow` or `outbound.deny`."""
+    """An entry of `outbound.exempt` or `outbound.deny`."""
 
     host: str
     """A host name, an IP address or a network."""
@@ -110,7 +110,7 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
 
     listeners: tuple[ClusterListener, ...] = ()
     deny: tuple[Destination, ...] = ()
-    allow: tuple[Destination, ...] = ()
+    exempt: tuple[Destination, ...] = ()
     """Exceptions from `listeners`, `deny` and the metadata services, but not from `allow_list`."""
     allow_list: tuple[str, ...] = ()
     """If this is not empty, only its hosts are allowed. See `AllowList`."""
@@ -123,7 +123,7 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
     def names_to_resolve(self, port: int) -> list[str]:
         """Return the names whose addresses `check` needs for this port. Most ports need none."""
         hosts = [host for listener in self.listeners if listener.port == port for host in listener.hosts]
-        hosts += [entry.host for entry in (*self.deny, *self.allow) if entry.port in (0, port)]
+        hosts += [entry.host for entry in (*self.deny, *self.exempt) if entry.port in (0, port)]
         return [host for host in dict.fromkeys(hosts) if not _is_network(host)]
 
     def check(
@@ -153,7 +153,7 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
                     f"{host} has the internal address {address}, which is not in {self.allow_list_setting}"
                 )
         reason = self._refusal_reason(target, port, resolved, is_local)
-        if reason and not _is_listed(self.allow, target, port, resolved):
+        if reason and not _is_listed(self.exempt, target, port, resolved):
             raise _refusal(f"[{dialed}]" if dialed.version == 6 else str(dialed), port, reason)
         return str(dialed)
 
@@ -163,7 +163,7 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
         The proxy resolves the name again, and its owner can then answer with the address of a member.
         """
         name = host.lower().removesuffix(".")
-        if _is_network(host) or any(entry.host == name and entry.port in (0, port) for entry in self.allow):
+        if _is_network(host) or any(entry.host == name and entry.port in (0, port) for entry in self.exempt):
             return
         if any(each.port == port and (not each.is_advertised or name in each.hosts) for each in self.listeners):
             raise _refusal(name, port, "would be resolved by a proxy, and has the port of a listener of this cluster")
@@ -186,7 +186,7 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
 
 
 def _refusal(host: str, port: int, reason: str) -> DestinationRefused:
-    return DestinationRefused(f"{host}:{port} {reason}: to permit it, an operator must add it to outbound.allow")
+    return DestinationRefused(f"{host}:{port} {reason}: to permit it, an operator must add it to outbound.exempt")
 
 
 @lru_cache(maxsize=1024)

@@ -309,4 +309,4 @@ QUEUE = Model("queue", (), MappingProxyType({"enqueue": _enqueue, "dequeue": _de
 LOCK = Model("lock", None, MappingProxyType({"acquire": _acquire, "release": _release}), _format_lock)
 
 MODELS = MappingProxyType({model.name: model for model in (REGISTER, KV, QUEUE, LOCK)})
-"""The models that `quorate check --model` accepts, by name."""
+"""The models that `quorate check-history --model` accepts, by name."""

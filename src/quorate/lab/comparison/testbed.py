@@ -32,7 +32,7 @@ from quorate.lab.simulation.runtime.machine import Machine
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.wire.etcd.etcd_pb2 import PutRequest, RangeRequest
-from quorate.node.config.config import LimitsConfig, StorageConfig
+from quorate.node.config.config import ReplicationConfig, StorageConfig
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.service import create_service
 from quorate.services.sharded import AnyService
@@ -85,7 +85,7 @@ class ClusterTestbed:
                 config.nodes,
                 services or [create_service(EtcdConfig())],
                 config.variant.protocol,
-                limits=LimitsConfig(),
+                replication=ReplicationConfig(),
                 storage=StorageConfig(segment_bytes=1 << 20),
             ),
             protocols=self._protocols_for,

@@ -156,16 +156,29 @@ class LimitsConfig(ClientLimits):
     """The `[limits]` section: resource limits at which a node applies backpressure or rejects requests."""
 
     quota_bytes: int | None = memory_setting(1 << 20)
-    """The storage quota, in bytes, which applies separately to ZooKeeper, objects and Consul. Once it is reached,
-    writes that add data are rejected. The etcd service uses `etcd.quota_bytes` instead. Defaults to a sixteenth of the
+    """The storage quota, in bytes, which applies to each service separately. Once a service reaches it, writes that add
+    data are rejected. For etcd it includes the history, like `--quota-backend-bytes`. Defaults to a sixteenth of the
     memory limit of the cgroup or machine, up to 2 GiB. If the nodes differ, the smallest quota applies.
     """
     memory_bytes: int | None = memory_setting(MIN_MEMORY_BYTES)
     """The memory that the node may hold for its clients, in bytes: buffered requests and responses, watches, and
     queued reads and writes. Each of these gets a fixed share. It does not cover the stored data, the log or snapshots.
-    It must be at least 32 times `max_request_bytes` and `etcd.max_request_bytes`. Defaults to a quarter of the
-    memory limit of the cgroup or machine, up to 2 GiB.
+    It must be at least 32 times `max_request_bytes`. Defaults to a quarter of the memory limit of the cgroup or
+    machine, up to 2 GiB.
     """
+    leader_wait_timeout_ms: int = int_setting(3_000, 0, 60_000)
+    """Milliseconds that a write waits for a leader to be elected before it is rejected."""
+
+    @property
+    def largest_request_bytes(self) -> int:
+        """The size of the largest request that any service accepts."""
+        return max(self.request_limit_bytes(spec.default_request_bytes) for spec in SERVICES.values())
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicationConfig:
+    """The `[replication]` section: the sizes of the buffers and messages that carry the log between nodes."""
+
     max_in_flight_bytes: int = int_setting(16 << 20, 64 << 10, 128 << 20)
     """The maximum number of bytes of log entries that a leader has sent to one peer without an acknowledgment. At the
     limit, replication to that peer pauses. A node's shards share this limit.
@@ -176,16 +189,13 @@ class LimitsConfig(ClientLimits):
     """
     max_uncommitted_bytes: int = int_setting(64 << 20, 64 << 10, 4 << 30)
     """The maximum number of bytes of uncommitted log entries on a leader. At the limit, the leader accepts no more
-    writes until some are committed. It must be at least `max_request_bytes` and `etcd.max_request_bytes`. A node's
-    shards share this limit.
+    writes until some are committed. It must be at least `limits.max_request_bytes`. A node's shards share this limit.
     """
     max_log_cache_bytes: int = int_setting(32 << 20, 64 << 10, 4 << 30)
     """The maximum number of bytes of applied log entries that are kept in memory for lagging peers. It is divided by
     the number of shards, and is at most a sixteenth of a service's storage quota. A node also keeps the entries that a
     peer lacks, until its next snapshot. A peer that falls further behind receives a snapshot instead.
     """
-    leader_wait_timeout_ms: int = int_setting(3_000, 0, 60_000)
-    """Milliseconds that a write waits for a leader to be elected before it is rejected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,6 +339,7 @@ class NodeConfig:
     name: str = name_setting(64)
     """The member name that etcd clients see for this node. Defaults to `node-N`, where N is the node's ID."""
     placement: PlacementConfig = PlacementConfig()
+    replication: ReplicationConfig = ReplicationConfig()
     backup: BackupConfig = field(default_factory=BackupConfig)
     role: str = field(default="core", metadata={"pattern": "core|data", "expected": '"core" or "data"'})
     """Either `core` or `data`. Up to 9 core nodes vote on the membership and host all services. A data node hosts only
@@ -543,9 +554,9 @@ def _parse_override(dotted_key: str, text: str) -> object:
         return text == "true"
     if int in types and re.fullmatch(r"-?[0-9]{1,30}(_[0-9]{3}){0,9}", text):
         return int(text)
-    if get_origin(declared) is tuple:
-        if not text.startswith("["):
-            return text.split(",") if text else []
+    if get_origin(declared) is tuple and not text.startswith("["):
+        return text.split(",") if text else []
+    if get_origin(types[0]) in (tuple, Mapping):
         with suppress(tomllib.TOMLDecodeError):
             return tomllib.loads(f"value = {text}")["value"]
     return text
@@ -605,6 +616,7 @@ _NODE_SECTIONS: Mapping[str, type] = MappingProxyType(
     {
         "timing": TimingConfig,
         "limits": LimitsConfig,
+        "replication": ReplicationConfig,
         "storage": StorageConfig,
         "placement": PlacementConfig,
         "backup": BackupConfig,
@@ -631,6 +643,8 @@ _KNOWN_KEYS = (
 )
 SETTING_KEYS = tuple(key for key in _KNOWN_KEYS if key not in ("listen", "advertise", *_SECTION_TYPES))
 """The dotted key of every setting. `members` counts as one setting."""
+PROVISIONAL_SECTIONS = ("replication",)
+"""The sections that follow the implementation, so that any release may change them."""
 
 
 class _NodeConfigReader(SettingsReader):
@@ -650,13 +664,13 @@ class _NodeConfigReader(SettingsReader):
         values["advertise"] = self._read_advertise()
         values |= {name: self.read_fields(name, section_type) for name, section_type in _NODE_SECTIONS.items()}
         values["backup"] = self._resolve_backup(values["backup"] or BackupConfig())
-        values["service_configs"] = self._read_service_configs(services, values["limits"])
+        values["service_configs"] = self._read_service_configs(services)
         values["tls"], values["tls_overrides"] = read_tls(self)
         values["insecure"] = read_insecure(self)
         if values["timing"] is not None:
             self._check_timing(values["timing"])
         if values["limits"] is not None:
-            self._check_limits(values["limits"])
+            self._check_limits(values["limits"], values["replication"] or ReplicationConfig())
         if values["storage"] is not None:
             self._check_storage(values["storage"])
         if values["outbound"] is not None:
@@ -676,7 +690,7 @@ class _NodeConfigReader(SettingsReader):
                 self._report_unknown_key(f"{prefix}{name}")
             elif "." in name:  # In TOML, the dots of a quoted key do not separate sections.
                 self.problems.append(f'{prefix}"{name}": no such setting; remove the quotes')
-            elif isinstance(value, dict) and name != "members":
+            elif isinstance(value, dict) and f"{prefix}{name}" not in SETTING_KEYS:
                 self._check_unknown_keys(value, f"{prefix}{name}.")
 
     def _report_unknown_key(self, name: str) -> None:
@@ -857,19 +871,15 @@ class _NodeConfigReader(SettingsReader):
             self.report_invalid(f"advertise.{name}", value, f'must be one "host:port" that clients can connect to{url}')
         return MappingProxyType(advertised)
 
-    def _read_service_configs(
-        self, enabled: Collection[str], limits: LimitsConfig | None
-    ) -> Mapping[str, ServiceConfig]:
+    def _read_service_configs(self, enabled: Collection[str]) -> Mapping[str, ServiceConfig]:
         configs, listen = {}, self.tree.get("listen")
         for name, spec in SERVICES.items():
             config = self.read_fields(name, spec.config_type)
             if config is None:
                 continue
             configs[name] = config.resolve_paths(self.directory)
-            for problem in config.problems((limits or LimitsConfig()).max_uncommitted_bytes):
+            for problem in config.problems():
                 self.report_invalid(*problem)
-            if limits is not None and hasattr(config, "max_request_bytes"):
-                self._check_memory(limits, name, config.max_request_bytes)
             missing = config.missing_settings()
             if name in enabled:
                 for key, hint in missing.items():
@@ -897,28 +907,25 @@ class _NodeConfigReader(SettingsReader):
                 f"must be at least timing.election_timeout_ms ({timing.election_timeout_ms}), or 0",
             )
 
-    def _check_memory(self, limits: LimitsConfig, section: str, max_request_bytes: int) -> None:
-        if limits.memory_bytes is not None and limits.memory_bytes < MIN_MEMORY_PER_REQUEST_BYTE * max_request_bytes:
+    def _check_limits(self, limits: LimitsConfig, replication: ReplicationConfig) -> None:
+        largest_bytes = limits.largest_request_bytes
+        if limits.memory_bytes is not None and limits.memory_bytes < MIN_MEMORY_PER_REQUEST_BYTE * largest_bytes:
             self.report_invalid(
                 "limits.memory_bytes",
                 limits.memory_bytes,
-                f"must be at least {MIN_MEMORY_PER_REQUEST_BYTE} times {section}.max_request_bytes "
-                f"({max_request_bytes}), so that a listener's share holds the largest request",
+                f"must be at least {MIN_MEMORY_PER_REQUEST_BYTE} times limits.max_request_bytes "
+                f"({largest_bytes}), so that a listener's share holds the largest request",
             )
-
-    def _check_limits(self, limits: LimitsConfig) -> None:
-        self._check_memory(limits, "limits", limits.max_request_bytes)
-        for name in ("max_uncommitted_bytes", "max_output_buffer_bytes"):
-            if getattr(limits, name) < limits.max_request_bytes:
-                self.report_invalid(
-                    f"limits.{name}",
-                    getattr(limits, name),
-                    f"must be at least limits.max_request_bytes ({limits.max_request_bytes}), so that the largest "
-                    "request fits",
-                )
+        for key, value, least in (
+            ("replication.max_uncommitted_bytes", replication.max_uncommitted_bytes, largest_bytes),
+            ("limits.max_output_buffer_bytes", limits.max_output_buffer_bytes, limits.request_limit_bytes()),
+        ):
+            if value < least:
+                requirement = f"must be at least limits.max_request_bytes ({least}), so that the largest request fits"
+                self.report_invalid(key, value, requirement)
 
     def _check_outbound(self, outbound: OutboundConfig) -> None:
-        for key, entries in (("allow", outbound.allow), ("deny", outbound.deny)):
+        for key, entries in (("exempt", outbound.exempt), ("deny", outbound.deny)):
             for entry in entries:
                 try:
                     parse_destination(entry)

@@ -5,6 +5,7 @@ A field's metadata, usually written by a function of `quorate.services.settings`
 - `low` and `high`: the range of an integer.
 - `path`: the value is a path, and this text says of what.
 - `choices` or `pattern`: the allowed strings. If the default is a tuple, they apply to each item of a list.
+- `is_table`: the value is a table of integers, with any keys.
 - `expected`: replaces the description of the valid values in an error message.
 - `required`: the advice to give if a field without a default is not set.
 """
@@ -94,6 +95,9 @@ def _unmet_expectation(setting: Field[Any], value: object) -> str | None:
     if "low" in declared:
         is_valid = type(value) is int and declared["low"] <= value <= declared["high"]
         expected = f"an integer from {declared['low']} to {declared['high']}"
+    elif "is_table" in declared:
+        is_valid = isinstance(value, dict) and all(type(key) is str and type(value[key]) is int for key in value)
+        expected = "a table of integers, such as { name = 30 }"
     elif isinstance(setting.default, bool):
         is_valid, expected = isinstance(value, bool), "true or false"
     elif isinstance(setting.default, tuple):
@@ -120,8 +124,16 @@ def render_section(name: str, section: Any, defaults: Any) -> Iterator[str]:
             yield f"{setting.name} = {toml_value(value)}"
 
 
+def toml_key(name: str) -> str:
+    """Format a name as a TOML key, with quotes if it needs them."""
+    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else toml_value(name)
+
+
 def toml_value(value: int | str | Path | Collection[str]) -> str:
     """Format a value as a TOML literal."""
+    if isinstance(value, Mapping):
+        # The keys are sorted because `quorate doctor` compares the settings of the nodes as text.
+        return "{" + ", ".join(f"{toml_key(key)} = {toml_value(value[key])}" for key in sorted(value)) + "}"
     # TOML basic strings match JSON strings, except that TOML has no surrogate pairs and requires DEL to be escaped.
     serializable = str(value) if isinstance(value, Path) else value
     return json.dumps(serializable, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -111,7 +111,7 @@ class OutboundConfig:
     where HOST is a name, an address or a CIDR network, in brackets for IPv6. Use the same values on every node.
     """
 
-    allow: tuple[str, ...] = ()
+    exempt: tuple[str, ...] = ()
     """The destinations that are allowed although they are refused by default or listed in `deny`. A client that can
     register a check or choose a URL can send any request to them.
     """

@@ -32,6 +32,7 @@ from quorate.node.config.config import (
 PREFIX: Final = "QUORATE_"
 CLIENT_VARIABLES: Final = frozenset(
     {
+        "QUORATE_ADMIN_ENDPOINTS",
         "QUORATE_ADMIN_TOKEN",
         "QUORATE_ADMIN_TOKEN_FILE",
         "QUORATE_CA",

@@ -165,11 +165,11 @@ class ReplicaFactory:
         return self._quotas.quota_of(service).own_limit_bytes // 4 if service in SERVICES else sys.maxsize
 
     def _replica_config(self, record: GroupRecord) -> ReplicaConfig:
-        timing, limits = self._config.timing, self._config.limits
+        timing, replication = self._config.timing, self._config.replication
         # All groups share one connection to each peer. This window is fixed, so it uses the planned number of shards.
         known = self._metadata.topology
         shards = max(1, known.count_replicas(self._config.node) if known and known.service == record.service else 1)
-        in_flight_bytes = max(limits.max_in_flight_bytes // shards, limits.max_message_bytes)
+        in_flight_bytes = max(replication.max_in_flight_bytes // shards, replication.max_message_bytes)
         initial = record.initial_configuration
         return ReplicaConfig(
             node_id=self._config.node,
@@ -178,10 +178,10 @@ class ReplicaFactory:
             election_timeout_ms=timing.election_timeout_ms,
             max_election_timeout_ms=timing.longest_election_timeout_ms,
             heartbeat_interval_ms=timing.heartbeat_interval_ms,
-            max_in_flight_bytes=min(in_flight_bytes, limits.max_in_flight_bytes),
-            max_message_bytes=limits.max_message_bytes,
-            max_uncommitted_bytes=limits.max_uncommitted_bytes,
-            max_log_cache_bytes=min(limits.max_log_cache_bytes, self._max_log_bytes(record.service) // 4),
+            max_in_flight_bytes=min(in_flight_bytes, replication.max_in_flight_bytes),
+            max_message_bytes=replication.max_message_bytes,
+            max_uncommitted_bytes=replication.max_uncommitted_bytes,
+            max_log_cache_bytes=min(replication.max_log_cache_bytes, self._max_log_bytes(record.service) // 4),
             group_id=record.group,
         )
 

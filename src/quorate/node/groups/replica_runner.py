@@ -125,7 +125,7 @@ class ReplicaRunner:
         shards = [group for group in self.groups.values() if group.service_name == service and group.shard is not None]
         for group in shards:
             shard_count = max(len(shards), len(known.shard_map.groups) if known is not None else 1)
-            group.set_share(shard_count, self._config.limits.max_uncommitted_bytes // len(shards))
+            group.set_share(shard_count, self._config.replication.max_uncommitted_bytes // len(shards))
 
     def _address_replicas(self, record: GroupRecord) -> None:
         """Tell the outbox which replica IDs the group's messages must carry."""

@@ -52,14 +52,13 @@ def _read(file: Path) -> str:
         return ""
 
 
-def quota_bytes(config: NodeConfig, service: str, memory_limit_bytes: int | None) -> int:
-    """Return a node's own quota for a registered service.
+def quota_bytes(config: NodeConfig, memory_limit_bytes: int | None) -> int:
+    """Return a node's own quota for each service.
 
     By default, the data of all services may use half of the memory. Services that are not enabled get their share too,
     because enabling one must not shrink the quotas of the others.
     """
-    section, _, key = SERVICES[service].quota_setting.partition(".")
-    configured: int | None = getattr(config.service_configs.get(section, config.limits), key)
+    configured = config.limits.quota_bytes
     if configured is not None or memory_limit_bytes is None:
         return configured or MAX_DEFAULT_QUOTA_BYTES
     return min(memory_limit_bytes // 2 // MEMORY_PER_QUOTA_BYTE // len(SERVICES), MAX_DEFAULT_QUOTA_BYTES)
@@ -69,10 +68,8 @@ def client_memory_bytes(config: NodeConfig, memory_limit_bytes: int | None) -> i
     """Return `limits.memory_bytes`. By default, it is a quarter of the memory, but enough for the largest request."""
     if config.limits.memory_bytes is not None or memory_limit_bytes is None:
         return config.limits.memory_bytes or DEFAULT_MEMORY_BYTES
-    sections = (config.limits, *config.service_configs.values())
-    request_bytes: int = max(getattr(section, "max_request_bytes", 0) for section in sections)
     share_bytes = min(memory_limit_bytes // 4, DEFAULT_MEMORY_BYTES)
-    return max(share_bytes, MIN_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE * request_bytes)
+    return max(share_bytes, MIN_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE * config.limits.largest_request_bytes)
 
 
 def needed_memory_bytes(quotas_bytes: Iterable[int], client_bytes: int) -> int:

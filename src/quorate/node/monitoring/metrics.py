@@ -467,7 +467,7 @@ def _service_metrics(groups: Sequence[GroupStatus], routers: Sequence[RouterStat
         yield family
     service_values = GaugeMetricFamily(
         "quorate_service_value",
-        "Service-specific statistics about the replicated data (store) and this node's clients (frontend).",
+        "Provisional: further statistics about the replicated data (store) and this node's clients (frontend).",
         labels=["part", "name", *_GROUP_LABELS],
     )
     for labels, part, statistics in sources:
@@ -561,8 +561,8 @@ def _latency_metrics(metrics: NodeMetrics) -> Iterator[Metric]:
         labels=["service", "operation", "code", "fault"],
     )
     # Prometheus cannot see the errors with which a series first appears, and a short outage may have no others.
-    failures = CounterMetricFamily(
-        "quorate_request_failures",
+    server_faults = CounterMetricFamily(
+        "quorate_request_server_faults",
         "Client requests that failed through the server's fault. Unlike the errors by code, this series starts at 0.",
         labels=["service"],
     )
@@ -577,7 +577,7 @@ def _latency_metrics(metrics: NodeMetrics) -> Iterator[Metric]:
                 counts[service, operation.name, code, "server" if is_server_fault else "client"] += count
         for error_labels, count in counts.items():
             errors.add_metric(error_labels, count)
-        failures.add_metric([service], sum(count for key, count in counts.items() if key[-1] == "server"))
+        server_faults.add_metric([service], sum(count for key, count in counts.items() if key[-1] == "server"))
     round_trips = HistogramMetricFamily(
         "quorate_peer_round_trip_seconds",
         "Round-trip time to the peer, including queued messages and both event loops. It is measured every second.",
@@ -585,4 +585,4 @@ def _latency_metrics(metrics: NodeMetrics) -> Iterator[Metric]:
     )
     for peer, histogram in metrics.peer_round_trips.items():
         round_trips.add_metric([str(peer)], histogram.buckets(), histogram.sum_s)
-    yield from (durations, errors, failures, round_trips)
+    yield from (durations, errors, server_faults, round_trips)

@@ -28,7 +28,8 @@ from quorate.net.http1.messages import (
 )
 from quorate.net.http1.rebinding import HostPolicy, normalize_host
 from quorate.node.config.config import NodeConfig
-from quorate.node.security.bearer_tokens import TokenFile
+from quorate.node.config.reader import keys_of
+from quorate.node.security.bearer_tokens import SingleTokenFile, TokenFile
 from quorate.node.security.browser_sessions import BrowserSessionSigner
 from quorate.node.security.password_file import PasswordFile
 
@@ -90,6 +91,12 @@ class Authorizer:
             if (path := service_config.password_file()) is not None
         }
         """The users of the services that authenticate their clients with SASL."""
+        self._own_tokens = {
+            f"{name}.{key.name}": SingleTokenFile(f"{name}.{key.name}", path, *key.metadata["token"])
+            for name, service_config in config.service_configs.items()
+            for key in keys_of(service_config)
+            if "token" in key.metadata and (path := getattr(service_config, key.name)) is not None
+        }
         self._cluster = config.cluster
         self.is_open = not self._tokens and (tls is None or tls.ca is None)
         """True if no authentication is configured, so that every caller is an operator. Such a listener is open to
@@ -110,8 +117,17 @@ class Authorizer:
         """Reload the token and password files and the certificate's host names. Return the files' errors."""
         with contextlib.suppress(OSError):  # `TlsFiles` logs the error and also keeps the old certificate
             self._cert_hosts = self._read_cert_hosts()
-        files = [*self._tokens.values(), *self.caller_tokens.values(), *self.passwords.values()]
+        files = [
+            *self._tokens.values(),
+            *self.caller_tokens.values(),
+            *self.passwords.values(),
+            *self._own_tokens.values(),
+        ]
         return [error for file in files if (error := file.refresh())]
+
+    def read_token(self, key: str) -> str | None:
+        """Implement `ServiceContext.read_token`."""
+        return self._own_tokens[key].token if key in self._own_tokens else None
 
     def _read_cert_hosts(self) -> tuple[str, ...]:
         """Return the host names in this node's certificate. A foreign website cannot be served under these names."""

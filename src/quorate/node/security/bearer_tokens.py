@@ -112,3 +112,23 @@ class TokenFile(CredentialFile):
         """Return the name and token of the first entry that satisfies `predicate`, or None. Every token is tested."""
         matches = [entry for entry in self._entries if predicate(entry[1])]
         return matches[0] if matches else None
+
+
+class SingleTokenFile(CredentialFile):
+    """A reloadable file with exactly one token, which the node itself uses."""
+
+    def __init__(self, setting: str, path: Path, description: str, pattern: str) -> None:
+        """Load the file. Raises OSError, naming `setting`, unless it has one token that matches `pattern`."""
+        self._description = description
+        self._pattern = pattern.encode()
+        super().__init__(setting, path)
+
+    def _set_entries(self, entries: list[tuple[str, bytes]]) -> None:
+        self.token = entries[0][1].decode("utf-8", "replace") if entries else None
+        """The token, or None while the file is unusable."""
+
+    def _parse(self, content: bytes) -> Iterator[tuple[str, bytes]]:
+        words = [word for line in content.splitlines() for word in _COMMENT.sub(b"", line).split()]
+        if len(words) != 1 or not re.fullmatch(self._pattern, words[0]):
+            raise OSError(f"{self._setting}: {self._path} must contain exactly one {self._description}")
+        yield "", words[0]

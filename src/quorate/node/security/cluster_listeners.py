@@ -77,7 +77,7 @@ class ClusterListeners:
         return OutboundPolicy(
             tuple(dict.fromkeys(listeners)),
             tuple(map(parse_destination, config.outbound.deny)),
-            tuple(map(parse_destination, config.outbound.allow)),
+            tuple(map(parse_destination, config.outbound.exempt)),
         )
 
 

@@ -259,8 +259,8 @@ class Backend:
             raise ConsulError(400, f"Request decode failed: {error}") from None
         if is_unchecked:
             data = encode(Unchecked(self.group.node_id, data))
-        if len(data) > limits.max_request_bytes:
-            raise ConsulError(413, f"Request too large, max size: {limits.max_request_bytes} bytes")
+        if len(data) > limits.request_limit_bytes():
+            raise ConsulError(413, f"Request too large, max size: {limits.request_limit_bytes()} bytes")
         return data
 
     def _schedule_flush(self) -> None:

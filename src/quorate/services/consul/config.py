@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 from quorate.common.security.outbound_policy import NETWORK_RULE, AllowList
 from quorate.services.config import ServiceConfig
 from quorate.services.consul.dns_settings import MAX_RECORD_LIMIT, MAX_TTL_S, DnsSettings, parse_recursor
 from quorate.services.consul.uuids import UUID
-from quorate.services.settings import REDACTED, host_names_setting, int_setting, secret_setting
+from quorate.services.settings import (
+    host_names_setting,
+    int_setting,
+    int_table_setting,
+    token_setting,
+)
 
 NODE_NAME = re.compile(r"\w[\w.-]{0,127}", re.ASCII)
 
@@ -56,9 +62,9 @@ class ConsulConfig(ServiceConfig):
     """
     dns_node_ttl_s: int = int_setting(0, 0, MAX_TTL_S)
     """Seconds for which DNS clients may cache the records of a node."""
-    dns_service_ttl_s: tuple[str, ...] = ()
-    """Seconds for which DNS clients may cache the records of a service, such as `["web=30", "db-*=10", "*=5"]`. The
-    service's own name takes precedence, and then the longest prefix. Other services have a TTL of 0.
+    dns_service_ttl_s: Mapping[str, int] | None = int_table_setting()
+    """Seconds for which DNS clients may cache the records of a service, such as `{ web = 30, "db-*" = 10, "*" = 5 }`.
+    The service's own name takes precedence, and then the longest prefix. Other services have a TTL of 0.
     """
     dns_only_passing: bool = False
     """Whether DNS omits instances with a `warning` check, in addition to those with a `critical` one."""
@@ -70,12 +76,16 @@ class ConsulConfig(ServiceConfig):
     """Whether requests are checked against ACL tokens. All nodes enforce ACLs as long as one of them enables them."""
     acl_default_policy: str = "deny"
     """Whether to `allow` or `deny` a request that no ACL rule covers. If nodes differ, all of them deny it."""
-    acl_management_token: str = secret_setting()
-    """The secret, a UUID, of a management token that the node creates at startup unless it exists. This replaces
-    `consul acl bootstrap`, and restores access if the last management token is lost.
+    acl_management_token_file: Path | None = token_setting("UUID", UUID.pattern)
+    """The path of a file with the secret, a UUID, of a management token. The node creates the token, unless it exists,
+    at startup and when the secret changes. This replaces `consul acl bootstrap`, and restores access if the last
+    management token is lost. An earlier token stays valid until it is deleted. The file must not be world-readable.
     """
-    dns_token: str = secret_setting()
-    """The secret of the ACL token whose permissions DNS queries have. The default is the anonymous token."""
+    dns_token_file: Path | None = token_setting()
+    """The path of a file with the secret of the ACL token whose permissions DNS queries have. If unset, they have those
+    of the anonymous token. The file must not be world-readable. Changes take effect within seconds, and while the file
+    is unusable, the ACLs permit no query.
+    """
 
     def required_schemes(self) -> tuple[str, ...]:
         return ("token",) if self.acl_enabled and self.acl_default_policy == "deny" else ()
@@ -98,16 +108,13 @@ class ConsulConfig(ServiceConfig):
         return [parse_recursor(text) for text in self.dns_recursors]
 
     def _service_ttls(self) -> dict[str, int]:
-        pairs = [text.rpartition("=") for text in self.dns_service_ttl_s]
-        if not all(pattern and seconds.strip().isdecimal() for pattern, _, seconds in pairs):
-            raise ValueError('must list items of the form "SERVICE=SECONDS", such as "*=5"')
-        return {pattern.strip(): int(seconds) for pattern, _, seconds in pairs}
+        return dict(self.dns_service_ttl_s or {})
 
-    def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
+    def problems(self) -> Iterator[tuple[str, object, str]]:
         dns_checks: list[tuple[str, object, Callable[[], object]]] = [
             ("domain", self.dns_domain, lambda: DnsSettings(domain=self.dns_domain)),
             ("alt_domain", self.dns_alt_domain, lambda: DnsSettings(alt_domain=self.dns_alt_domain)),
-            ("service_ttl_s", list(self.dns_service_ttl_s), lambda: DnsSettings(service_ttl_s=self._service_ttls())),
+            ("service_ttl_s", self.dns_service_ttl_s, lambda: DnsSettings(service_ttl_s=self._service_ttls())),
             ("recursors", list(self.dns_recursors), self.recursor_addresses),
         ]
         for key, value, check in dns_checks:
@@ -117,9 +124,8 @@ class ConsulConfig(ServiceConfig):
                 yield f"consul.dns_{key}", value, str(error)
         if self.acl_default_policy not in ("allow", "deny"):
             yield "consul.acl_default_policy", self.acl_default_policy, 'must be "allow" or "deny"'
-        secret = self.acl_management_token
-        if secret and not (self.acl_enabled and UUID.fullmatch(secret)):
-            yield "consul.acl_management_token", REDACTED, "must be a UUID, and needs consul.acl_enabled = true"
+        if (path := self.acl_management_token_file) is not None and not self.acl_enabled:
+            yield "consul.acl_management_token_file", str(path), "needs consul.acl_enabled = true"
         if self.node_name and not NODE_NAME.fullmatch(self.node_name):
             yield (
                 "consul.node_name",

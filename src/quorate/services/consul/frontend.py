@@ -10,6 +10,7 @@ from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.common.browse import DataBrowser
 from quorate.services.common.table import Row
+from quorate.services.config import ServiceContext
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.agent.client_liveness import ClientLiveness
@@ -120,9 +121,11 @@ class ComponentHost:
 class ConsulFrontend(ComponentHost):
     """Serves the Consul API on one node. Implements `Frontend` and `OutboundResumer`."""
 
-    def __init__(self, store: ConsulStore, group: Group, config: FrontendConfig, settings: ConsulConfig) -> None:
+    def __init__(
+        self, store: ConsulStore, group: Group, config: FrontendConfig, settings: ConsulConfig, context: ServiceContext
+    ) -> None:
         backend = Backend(store, group, config, settings)
-        access_control = AccessControl(backend)
+        access_control = AccessControl(backend, context.read_token)
         backend.components += [access_control, BlockingQueries(backend), ResponseCache(backend)]
         timers = Timers(backend)  # It must handle a restore before the components that set timers.
         checks = CheckRunner(backend, timers)
@@ -136,7 +139,7 @@ class ConsulFrontend(ComponentHost):
         self.router: Final = Router(backend)
         options = HttpOptions(
             config.limits.max_connections,
-            config.limits.max_request_bytes,
+            config.limits.request_limit_bytes(),
             KEEP_ALIVE_S,
             response_timeout_s=None,
             allow_half_close=False,  # A parked query is freed as soon as its client disconnects.

@@ -13,7 +13,7 @@ from quorate.services.consul.store.store import ConsulStore
 
 def create_service(config: ConsulConfig, context: ServiceContext | None = None) -> Service:
     """Return the Consul service for one node."""
-    return Service("consul", ConsulStore, partial(ConsulFrontend, settings=config))
+    return Service("consul", ConsulStore, partial(ConsulFrontend, settings=config, context=context or ServiceContext()))
 
 
 def create_store() -> ConsulStore:

@@ -29,7 +29,7 @@ from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.passwords import PasswordHasher
 from quorate.services.etcd.auth.tokens import TokenProvider
 from quorate.services.etcd.browse import EtcdBrowser
-from quorate.services.etcd.common.config import ADMIN_METHOD, GRPC_OVERHEAD_BYTES, EtcdConfig
+from quorate.services.etcd.common.config import ADMIN_METHOD, ETCD_REQUEST_BYTES, GRPC_OVERHEAD_BYTES, EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter, etcd_cluster_id, etcd_member_id
 from quorate.services.etcd.gateway.gateway import Gateway
 from quorate.services.etcd.gateway.http_endpoints import HttpEndpoints
@@ -113,19 +113,27 @@ class EtcdFrontend:
         self._range_streams = RangeStreams(
             store, self._read_queue, self._header, self._authenticator, config.scheduler, config.memory.for_use(WATCHES)
         )
+        self._max_request_bytes = config.limits.request_limit_bytes(ETCD_REQUEST_BYTES)
         self._write_queue = WriteQueue(
             group,
             self._header,
             self._authenticator,
             config.quota,
             store.is_cleanup,
-            options.max_request_bytes,
+            self._max_request_bytes,
             timeout_ms,
             self._schedule_flush,
             self._complete_write,
         )
         self._watch_manager = WatchManager(
-            store, self._header, self._authenticator, options, config.scheduler, config.memory, config.quota
+            store,
+            self._header,
+            self._authenticator,
+            options,
+            self._max_request_bytes,
+            config.scheduler,
+            config.memory,
+            config.quota,
         )
         self.lessor = Lessor(
             store,
@@ -168,7 +176,7 @@ class EtcdFrontend:
         endpoints = HttpEndpoints(
             group, ETCD_VERSION, alarms, self._probe_read, self._metrics.render, config.unready_reason
         )
-        max_message_bytes = options.max_request_bytes + GRPC_OVERHEAD_BYTES
+        max_message_bytes = self._max_request_bytes + GRPC_OVERHEAD_BYTES
         gateway = Gateway(
             methods,
             endpoints.handlers(),

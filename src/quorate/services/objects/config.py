@@ -65,7 +65,7 @@ class ObjectsConfig(ServiceConfig):
     secrets_dir: Path | None = path_setting("directory with one file per secret")
     """The path of the directory in which `quorate.Secret` names a file."""
 
-    def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
+    def problems(self) -> Iterator[tuple[str, object, str]]:
         if not all(_ORIGIN.fullmatch(origin) for origin in self.cors_origins):
             requirement = 'must list "*" or origins such as "https://shop.example.com", without a path or final slash'
             yield "objects.cors_origins", list(self.cors_origins), requirement

@@ -81,7 +81,7 @@ class ZooKeeperConfig(ServiceConfig):
     def password_file(self) -> Path | None:
         return self.sasl_users_file
 
-    def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
+    def problems(self) -> Iterator[tuple[str, object, str]]:
         if self.super_digest and not re.fullmatch(r"[^:]*:[A-Za-z0-9+/]{27}=", self.super_digest):
             yield (
                 "zookeeper.super_digest",

@@ -52,7 +52,7 @@ def configure(cluster: FakeCluster, **settings: object) -> None:
         ("members", Result.FAIL, lambda c: c.group(2).update(has_applied_read_index=False)),
         ("members", Result.WARN, lambda c: c.statuses[0]["membership"].update(pending_groups={"1": 0})),
         ("configuration", Result.FAIL, lambda c: configure(c, etcd={"max_txn_ops": 1})),
-        ("configuration", Result.WARN, lambda c: configure(c, etcd={"quota_bytes": 1 << 20})),
+        ("configuration", Result.WARN, lambda c: configure(c, limits={"quota_bytes": 1 << 20})),
         ("configuration", Result.FAIL, lambda c: configure(c, secret_file="/etc/secret")),
         ("configuration", Result.WARN, lambda c: configure(c, limits={"memory_bytes": 1 << 33})),
         ("configuration", Result.UNKNOWN, lambda c: configure(c, timing={"from_the_future": 1})),
@@ -134,7 +134,9 @@ def test_checks_that_need_diagnostics_are_unknown_without_them() -> None:
 def test_paths_and_secrets_are_compared_only_by_presence() -> None:
     def settings(text: str) -> dict[str, str]:
         etcd = {"auth_token": f"jwt,pub-key=/{text}/a.pub,sign-method=RS256"}
-        return shared_settings({"tls": {"etcd": {"cert": f"/{text}"}}, "consul": {"dns_token": text}, "etcd": etcd})
+        return shared_settings(
+            {"tls": {"etcd": {"cert": f"/{text}"}}, "zookeeper": {"super_digest": text}, "etcd": etcd}
+        )
 
     assert settings("one") == settings("two") != shared_settings({})
 

@@ -18,7 +18,7 @@ def test_the_holder_is_notified_and_keeps_its_other_locks(server: Server) -> Non
         lock, lost = client.lock("stuck"), threading.Event()
         lock.on_lost(lost.set)
         token = lock.acquire()
-        wrong_token = invoke_cli(server.address, "unlock", "stuck", "--token", str(token + 1))
+        wrong_token = invoke_cli(server.address, "unlock", "stuck", "--fencing-token", str(token + 1))
         assert wrong_token.exit_code == 1 and f"held by ann (token {token})" in wrong_token.output and lock.holders()
         result = invoke_cli(server.address, "unlock", "stuck")
         assert (result.exit_code, result.output) == (0, f"released lock 'stuck', held by ann (token {token})\n")
@@ -44,7 +44,10 @@ def test_one_of_several_holders_needs_a_token(server: Server) -> None:
         first.acquire()
         token = second.acquire()
         assert "several holders" in invoke_cli(server.address, "unlock", "table", "--kind", "rwlock").output
-        assert invoke_cli(server.address, "unlock", "table", "--kind", "rwlock", "--token", str(token)).exit_code == 0
+        assert (
+            invoke_cli(server.address, "unlock", "table", "--kind", "rwlock", "--fencing-token", str(token)).exit_code
+            == 0
+        )
         assert [holder.token for holder in first.holders()] == [first.token]
 
 

@@ -63,7 +63,8 @@ PRODUCTION: dict[str, Any] = {
     },
     "audit": {"file": "audit.log", "requests": ["writes"]},
     "objects": {"code": "shop.py", "token_file": "tokens"},
-    "etcd": {"quota_bytes": 1 << 33},
+    "limits": {"quota_bytes": 1 << 33},
+    "consul": {"dns_service_ttl_s": {"web.v1": 30, "*": 5}},
     "timing": {"election_timeout_ms": 1000},
     "log": {"format": "json"},
 }

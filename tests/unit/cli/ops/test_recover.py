@@ -15,7 +15,7 @@ from quorate.node.config.config import make_config
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.datadir.quarantine import quarantine
 from quorate.storage.disk.posix import PosixDisk
-from tests.support.node.data_dirs import CLUSTER_ID, INCARNATIONS, make_backup, write_data_dir, zookeeper_state
+from tests.support.node.data_dirs import CLUSTER_ID, INCARNATIONS, write_data_dir, zookeeper_state
 
 
 def recover(*arguments: str | Path, stdin: str | None = None) -> Result:
@@ -165,32 +165,16 @@ def test_corrupt_data_is_rejected_with_hint(data_dir: Path) -> None:
     result = recover("--data", data_dir / "damaged-1", "--yes")
     assert result.exit_code == 1
     assert "cannot be recovered: log/" in result.output
-    assert "Use another survivor's data directory, or a backup: quorate recover --from-backup" in result.output
+    assert "Use another survivor's data directory, or a backup: quorate snapshot restore" in result.output
     after = read_files(data_dir / "damaged-1")
     assert {name: after[name] for name in before} == before
 
 
-@pytest.mark.parametrize("arguments", [(), ("--from-backup", "b")])
-def test_missing_options_are_usage_errors(arguments: tuple[str, ...], tmp_path: Path) -> None:
-    assert recover(*arguments).exit_code == 2
-    assert recover("--from-backup", "b", "--data", tmp_path, "--node", "1").exit_code == 2
+def test_missing_options_are_usage_errors() -> None:
+    assert recover().exit_code == 2
 
 
 def test_unrelated_directory_is_rejected(tmp_path: Path) -> None:
     result = recover("--data", tmp_path, "--yes")
     assert result.exit_code == 1
     assert "is not a node's data directory" in result.output
-
-
-def test_recover_from_backup_requires_confirmation(tmp_path: Path) -> None:
-    file = tmp_path / "lab.quorate"
-    with closing(PosixDisk(tmp_path / "served")) as disk:
-        file.write_bytes(make_backup(disk))
-    arguments = ("--from-backup", file, "--data", tmp_path / "new", "--node", "0", "--peer", "127.0.0.1:9")
-    declined = recover(*arguments, stdin="n\n")
-    assert declined.exit_code == 1
-    assert "- writes made after this backup are lost" in declined.output
-    assert not (tmp_path / "new").exists()
-    result = recover(*arguments, "--yes")
-    assert result.exit_code == 0, result.output
-    assert load_identity(tmp_path / "new").recovered_from == CLUSTER_ID

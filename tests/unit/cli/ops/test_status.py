@@ -316,7 +316,7 @@ def test_unready_leader_and_exceeded_quota_are_failures() -> None:
     assert "node 0 is the leader of zookeeper but is not ready for requests yet\n" in result.output
     [message] = [line for line in result.output.splitlines() if "etcd is rejecting writes that add data" in line]
     assert "it uses 700 B of its quota of 600 B, which is that of node 0; delete keys and then compact" in message
-    assert "raise etcd.quota_bytes" in message
+    assert "raise limits.quota_bytes" in message
 
 
 def test_an_alarm_that_a_client_raised_is_not_blamed_on_the_quota() -> None:

@@ -27,8 +27,8 @@ def serve(*arguments: object) -> Result:
 def test_port_in_use_is_reported_with_its_option(file: Path) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         port = server.getsockname()[1]
-        result = serve(file, "--nodes", 1, "--port", port, "--data", file.parent / "data")
-    assert f"port {port} (--port, node 0) is in use by another program" in result.output
+        result = serve(file, "--nodes", 1, "--objects-port", port, "--data", file.parent / "data")
+    assert f"port {port} (--objects-port, node 0) is in use by another program" in result.output
 
 
 @pytest.mark.integration
@@ -36,12 +36,12 @@ def test_port_in_use_is_reported_with_its_option(file: Path) -> None:
 def test_more_replicas_than_nodes_are_rejected(file: Path, options: tuple[str, ...]) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as server:  # keeps the nodes from starting in any case
         port = server.getsockname()[1]
-        result = serve(file, "--replicas", 5, *options, "--port", port, "--data", file.parent / "data")
+        result = serve(file, "--replicas", 5, *options, "--objects-port", port, "--data", file.parent / "data")
     assert result.exit_code == 2 and "5 replicas of each shard need as many nodes" in result.output
     assert not (file.parent / "data" / "cluster.toml").exists()
 
 
-@pytest.mark.parametrize("option", [("--port", "8100"), ("--data", "elsewhere"), ("--fresh",)])
+@pytest.mark.parametrize("option", [("--objects-port", "8100"), ("--data", "elsewhere"), ("--fresh",)])
 def test_local_cluster_options_are_rejected_with_config(file: Path, option: tuple[str, ...]) -> None:
     result = serve(file, "--config", file.parent / "node.toml", *option)
     assert result.exit_code == 2

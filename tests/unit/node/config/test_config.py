@@ -18,6 +18,7 @@ from quorate.node.config.config import (
     LimitsConfig,
     ListenConfig,
     NodeConfig,
+    ReplicationConfig,
     StorageConfig,
     TimingConfig,
     TlsConfig,
@@ -70,7 +71,7 @@ def test_minimal_file_gets_the_defaults(tmp_path: Path) -> None:
     assert config.service_configs["etcd"] == EtcdConfig(None, 3 << 19, 128, 600_000)
     assert config.tls is None
     assert (config.timing, config.limits, config.storage) == (TimingConfig(), LimitsConfig(), StorageConfig())
-    assert config.limits.max_request_bytes == 1 << 20
+    assert config.limits.request_limit_bytes() == 1 << 20
     assert config.storage.snapshot_threshold_bytes == 64 << 20
 
 
@@ -142,7 +143,7 @@ def test_error_names_the_file_and_lists_the_problems(tmp_path: Path) -> None:
         ({"timing": {"max_connections": 4}}, "no such setting; did you mean limits.max_connections?"),
         ({"tls.client_ca": "ca.pem"}, '"tls.client_ca": no such setting; remove the quotes'),
         ({"tls": {"etcd.client_ca": "ca.pem"}}, 'tls."etcd.client_ca": no such setting; remove the quotes'),
-        ({"outbound": {"allow": ["10.1.2.3/8"]}}, "a network must be written with its first address"),
+        ({"outbound": {"exempt": ["10.1.2.3/8"]}}, "a network must be written with its first address"),
         ({"services": ["consul"], "consul": {"check_allow_list": ["10.1.2.3/8"]}}, "with its first address"),
         ({"timing": {"qqq": 4}}, "valid settings are timing.election_timeout_ms, timing.max_election_timeout_ms"),
         ({"timing": {"heartbeat_interval_ms": 101}}, "must be at most a third of timing.election_timeout_ms (300)"),
@@ -167,16 +168,16 @@ def test_error_names_the_file_and_lists_the_problems(tmp_path: Path) -> None:
             {"objects": {"code": "a.py", "call_timeout_ms": 9}},
             "objects.call_timeout_ms = 9: must be an integer from 100",
         ),
-        ({"etcd": {"quota_bytes": 5}}, "etcd.quota_bytes = 5: must be an integer from 1048576"),
-        ({"etcd": {"quota-bytes": 5}}, "etcd.quota-bytes: no such setting; did you mean etcd.quota_bytes?"),
+        ({"limits": {"quota_bytes": 5}}, "limits.quota_bytes = 5: must be an integer from 1048576"),
+        ({"limits": {"quota-bytes": 5}}, "limits.quota-bytes: no such setting; did you mean limits.quota_bytes?"),
         (
-            {"etcd": {"max_request_bytes": 64 << 20}, "limits": {"max_uncommitted_bytes": 32 << 20}},
-            "must be at least etcd",
+            {"replication": {"max_uncommitted_bytes": 1 << 20}},
+            "must be at least limits.max_request_bytes (1572864)",
         ),
         ({"limits": {"memory_bytes": 1 << 20}}, "limits.memory_bytes = 1048576: must be an integer from 268435456"),
         (
-            {"etcd": {"max_request_bytes": 64 << 20}, "limits": {"memory_bytes": 1 << 30}},
-            "must be at least 32 times etcd.max_request_bytes",
+            {"limits": {"max_request_bytes": 64 << 20, "max_output_buffer_bytes": 64 << 20, "memory_bytes": 1 << 30}},
+            "must be at least 32 times limits.max_request_bytes",
         ),
         ({"tls": {"cert": "a"}}, "tls.key is not set: TLS requires the node's private key"),
         ({"tls": {"client_ca": "a"}}, "tls.cert is not set"),
@@ -291,7 +292,7 @@ def configs(draw: st.DrawFn) -> NodeConfig:
             "members": {str(node): f"10.0.0.{node}:{draw(st.integers(1, 1000))}" for node in ids},
             "listen": {"zookeeper": "[::1]:2000", "admin": "0.0.0.0:2001", "etcd": "10.1.1.1:2379"},
             "services": draw(st.lists(st.sampled_from([*SERVICES]), min_size=1)),
-            "etcd": section(EtcdConfig, "quota_bytes", "max_txn_ops"),
+            "etcd": section(EtcdConfig, "max_txn_ops"),
             "objects": {"code": "shop.py", **section(ObjectsConfig, "call_timeout_ms", "max_memory_bytes")},
             **draw(
                 st.sampled_from(
@@ -300,7 +301,9 @@ def configs(draw: st.DrawFn) -> NodeConfig:
             ),
             "disable_protobuf_trim": draw(st.booleans()),
             "timing": section(TimingConfig, "election_timeout_ms"),
-            "limits": section(LimitsConfig, "max_connections", "max_log_cache_bytes", "leader_wait_timeout_ms"),
+            "limits": section(LimitsConfig, "max_connections", "quota_bytes", "leader_wait_timeout_ms"),
+            "replication": section(ReplicationConfig, "max_log_cache_bytes"),
+            "consul": draw(st.sampled_from([{}, {"dns_service_ttl_s": {"web.v1": 30, "*": 5}}])),
             "storage": section(StorageConfig, "snapshot_threshold_bytes"),
             "log": draw(st.sampled_from([{}, {"format": "json", "level": "error"}])),
         }

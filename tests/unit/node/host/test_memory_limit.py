@@ -37,16 +37,17 @@ def test_smallest_cgroup_limit_applies(tmp_path: Path, cgroups: str, files: dict
 
 @pytest.mark.parametrize("memory_bytes", [GIB, 3 * GIB, 32 * GIB, 1024 * GIB])
 def test_defaults_of_all_services_fit_into_the_memory_limit(memory_bytes: int) -> None:
-    quotas = [quota_bytes(config_with(), service, memory_bytes) for service in SERVICES]
+    quotas = [quota_bytes(config_with(), memory_bytes)] * len(SERVICES)
     assert set(quotas) == {min(memory_bytes // 16, 2 * GIB)}
     assert needed_memory_bytes(quotas, client_memory_bytes(config_with(), memory_bytes)) <= memory_bytes
 
 
 def test_configured_limits_ignore_the_memory_limit() -> None:
-    config = config_with(etcd={"quota_bytes": 5 * GIB}, limits={"quota_bytes": 6 * GIB, "memory_bytes": 7 * GIB})
-    assert [quota_bytes(config, service, GIB) for service in ("etcd", "consul")] == [5 * GIB, 6 * GIB]
+    config = config_with(limits={"quota_bytes": 6 * GIB, "memory_bytes": 7 * GIB})
+    assert quota_bytes(config, GIB) == 6 * GIB
     assert client_memory_bytes(config, GIB) == 7 * GIB
 
 
 def test_default_budget_for_clients_holds_the_largest_request() -> None:
-    assert client_memory_bytes(config_with(etcd={"max_request_bytes": 16 * MIB}), GIB) == 512 * MIB
+    config = config_with(limits={"max_request_bytes": 16 * MIB, "max_output_buffer_bytes": 16 * MIB})
+    assert client_memory_bytes(config, GIB) == 512 * MIB

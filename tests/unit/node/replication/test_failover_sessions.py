@@ -10,7 +10,7 @@ import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.net.wire.zookeeper.protocol import PING_XID, Create, Op
-from quorate.node.config.config import LimitsConfig, NodeConfig, TimingConfig
+from quorate.node.config.config import NodeConfig, ReplicationConfig, TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.storage.snapshot_transfers import SnapshotTransfers
 from tests.support.marks import soak
@@ -20,7 +20,7 @@ from tests.support.zookeeper.raw_client import RawClient
 pytestmark = pytest.mark.integration
 
 
-SMALL_LOG_CACHE = LimitsConfig(max_log_cache_bytes=64 << 10)
+SMALL_LOG_CACHE = ReplicationConfig(max_log_cache_bytes=64 << 10)
 LOADING_S = 6.0
 
 
@@ -48,7 +48,7 @@ def write_many(cluster: ZooKeeperCluster, node: int) -> None:
 def test_leader_elected_during_snapshot_install_expires_restored_sessions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster = ZooKeeperCluster(3, seed=1, limits=SMALL_LOG_CACHE)
+    cluster = ZooKeeperCluster(3, seed=1, replication=SMALL_LOG_CACHE)
     leader = cluster.start_all()
     loading, lagging = (node for node in cluster.nodes if node != leader)
     cluster.lose_power(loading)

@@ -10,7 +10,7 @@ import pytest
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ServerError
 from quorate.consensus.raft.state import RaftState
-from quorate.node.config.config import LimitsConfig
+from quorate.node.config.config import ReplicationConfig
 from quorate.node.storage.snapshot_transfers import SnapshotTransfers
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.storage.snapshots import SnapshotReceiver, SnapshotWriter
@@ -18,7 +18,7 @@ from quorate.storage.wal.log import WriteAheadLog
 from tests.support.marks import soak
 from tests.support.node.simulated_cluster import PROTOCOL, ZooKeeperCluster, endpoint_of
 
-SMALL_LOG_CACHE = LimitsConfig(max_log_cache_bytes=64 << 10, max_message_bytes=16 << 10)
+SMALL_LOG_CACHE = ReplicationConfig(max_log_cache_bytes=64 << 10, max_message_bytes=16 << 10)
 
 
 def make_client(cluster: ZooKeeperCluster, *nodes: int) -> ZooKeeperClient:
@@ -38,10 +38,10 @@ def write_many(cluster: ZooKeeperCluster, node: int, count: int) -> None:
 
 
 def start_cluster(
-    count: int = 3, limits: LimitsConfig | None = None, protocol: str = PROTOCOL
+    count: int = 3, replication: ReplicationConfig | None = None, protocol: str = PROTOCOL
 ) -> tuple[ZooKeeperCluster, int, int]:
     """Start a cluster and return it with its leader and one follower."""
-    cluster = ZooKeeperCluster(count, seed=1, limits=limits, protocol=protocol)
+    cluster = ZooKeeperCluster(count, seed=1, replication=replication, protocol=protocol)
     leader = cluster.start_all()
     return cluster, leader, next((node for node in cluster.nodes if node != leader), leader)
 
@@ -65,7 +65,7 @@ def assert_catches_up(cluster: ZooKeeperCluster, node: int, leader: int) -> None
 
 @pytest.mark.integration
 def test_follower_handles_a_newer_snapshot_while_loading_an_older_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, leader, lagging = start_cluster(limits=SMALL_LOG_CACHE)
+    cluster, leader, lagging = start_cluster(replication=SMALL_LOG_CACHE)
     cluster.lose_power(lagging)
     write_many(cluster, leader, 600)
     slow_down_installs(monkeypatch, 4.0)
@@ -89,7 +89,7 @@ def test_follower_handles_a_newer_snapshot_while_loading_an_older_one(monkeypatc
 
 @pytest.mark.integration
 def test_follower_handles_a_newer_snapshot_before_an_older_one_is_durable(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, leader, lagging = start_cluster(limits=SMALL_LOG_CACHE)
+    cluster, leader, lagging = start_cluster(replication=SMALL_LOG_CACHE)
     cluster.lose_power(lagging)
     write_many(cluster, leader, 200)
     install = SnapshotTransfers.install
@@ -111,7 +111,7 @@ def test_follower_handles_a_newer_snapshot_before_an_older_one_is_durable(monkey
 
 @pytest.mark.integration
 def test_snapshot_from_a_peer_supersedes_a_local_one() -> None:
-    cluster, leader, lagging = start_cluster(limits=SMALL_LOG_CACHE)
+    cluster, leader, lagging = start_cluster(replication=SMALL_LOG_CACHE)
     write_many(cluster, leader, 60)
     cluster.pass_time(1)
     cluster.lose_power(lagging)

@@ -12,7 +12,7 @@ import pytest
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.common.runtime.scheduler import Priority
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
-from quorate.node.config.config import LimitsConfig
+from quorate.node.config.config import ReplicationConfig
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.pinned_snapshot import PinnedSnapshot
 from quorate.node.storage import snapshotter
@@ -20,7 +20,7 @@ from quorate.node.storage.snapshot_transfers import SnapshotTransfers
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
 VALUE_BYTES = 4_000
-SMALL_CACHE = LimitsConfig(max_log_cache_bytes=2 * VALUE_BYTES)
+SMALL_CACHE = ReplicationConfig(max_log_cache_bytes=2 * VALUE_BYTES)
 
 
 def write(cluster: ZooKeeperCluster, znodes: int, updates: int, nodes: Sequence[int] = ()) -> None:
@@ -98,7 +98,7 @@ def test_snapshots_of_a_large_store_are_proportional_to_the_writes_and_staggered
 @pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_node_that_needs_evicted_entries_gets_a_new_snapshot(protocol: str) -> None:
-    cluster = ZooKeeperCluster(limits=SMALL_CACHE, protocol=protocol)
+    cluster = ZooKeeperCluster(replication=SMALL_CACHE, protocol=protocol)
     leader = cluster.start_all()
     write(cluster, 2, 6)
     assert evicted_index(cluster, leader) > group_of(cluster, leader).snapshot_index == 0
@@ -110,7 +110,7 @@ def test_node_that_needs_evicted_entries_gets_a_new_snapshot(protocol: str) -> N
 
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_stopped_follower_catches_up_from_the_log_of_a_new_leader(protocol: str) -> None:
-    cluster = ZooKeeperCluster(limits=SMALL_CACHE, protocol=protocol)
+    cluster = ZooKeeperCluster(replication=SMALL_CACHE, protocol=protocol)
     leader = cluster.start_all()
     stopped, running = (leader + 1) % 3, (leader + 2) % 3
     cluster.kill(stopped)
@@ -122,7 +122,7 @@ def test_stopped_follower_catches_up_from_the_log_of_a_new_leader(protocol: str)
 
 
 def test_failed_snapshot_is_retried_soon_if_a_peer_needs_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = ZooKeeperCluster(limits=SMALL_CACHE)
+    cluster = ZooKeeperCluster(replication=SMALL_CACHE)
     leader = cluster.start_all()
     write(cluster, 2, 6)
     store = cluster.nodes[leader].snapshotter._snapshots
@@ -140,7 +140,7 @@ def test_failed_snapshot_is_retried_soon_if_a_peer_needs_it(monkeypatch: pytest.
 @pytest.mark.integration
 @pytest.mark.parametrize("node_count", [3, 5])
 def test_leadership_reaches_the_only_node_with_space_for_a_snapshot(node_count: int) -> None:
-    cluster = ZooKeeperCluster(node_count, limits=SMALL_CACHE)
+    cluster = ZooKeeperCluster(node_count, replication=SMALL_CACHE)
     leader = cluster.start_all()
     *full, with_space, wiped = sorted(cluster.nodes.keys() - {leader})
     evict_and_limit_space(cluster, [leader, *full])
@@ -152,7 +152,7 @@ def test_leadership_reaches_the_only_node_with_space_for_a_snapshot(node_count: 
 
 @pytest.mark.integration
 def test_operator_is_told_if_no_node_has_space_for_a_snapshot(caplog: pytest.LogCaptureFixture) -> None:
-    cluster = ZooKeeperCluster(limits=SMALL_CACHE)
+    cluster = ZooKeeperCluster(replication=SMALL_CACHE)
     cluster.start_all()
     evict_and_limit_space(cluster, [0, 1])
     restart_wiped(cluster, 2)
@@ -200,7 +200,7 @@ def test_only_a_routine_snapshot_is_paced_by_the_writes(monkeypatch: pytest.Monk
 @pytest.mark.integration
 def test_entries_are_not_rewritten_while_a_snapshot_is_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Trying that on every tick starved the installation of a large snapshot under load."""
-    cluster = ZooKeeperCluster(limits=SMALL_CACHE)
+    cluster = ZooKeeperCluster(replication=SMALL_CACHE)
     leader = cluster.start_all()
     write(cluster, 2, 6)
     wiped, rewrites = (leader + 1) % 3, list[int]()
@@ -215,7 +215,7 @@ def test_entries_are_not_rewritten_while_a_snapshot_is_installed(monkeypatch: py
 
 
 def test_restart_replays_evicted_entries() -> None:
-    cluster = ZooKeeperCluster(1, limits=SMALL_CACHE)
+    cluster = ZooKeeperCluster(1, replication=SMALL_CACHE)
     node = cluster.start_all()
     write(cluster, 2, 6)
     digests = cluster.store_digests()

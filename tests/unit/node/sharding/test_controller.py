@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from quorate.node.config.config import LimitsConfig, NodeConfig, PlacementConfig
+from quorate.node.config.config import NodeConfig, PlacementConfig, ReplicationConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import HostedService
 from quorate.node.membership.reconciler import MembershipReconciler
@@ -163,7 +163,9 @@ def test_move_is_reverted_if_its_target_dies(is_wiped: bool) -> None:
 def test_move_is_reverted_if_the_disk_of_its_target_is_too_small(cache_bytes: int) -> None:
     class CachingCluster(PlacedCluster):
         def config(self, node: int) -> NodeConfig:
-            return dataclasses.replace(super().config(node), limits=LimitsConfig(max_log_cache_bytes=cache_bytes))
+            return dataclasses.replace(
+                super().config(node), replication=ReplicationConfig(max_log_cache_bytes=cache_bytes)
+            )
 
     cluster = CachingCluster(4, 2)
     nodes, group = cluster.shard(1).nodes, cluster.shard_groups()[1]

@@ -12,7 +12,7 @@ from quorate.services.consul.acl.permissions import RuleAuthorizer
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store import acl, acl_rows, kv
 from quorate.services.consul.store.acl_rows import Rule
-from tests.support.consul.acl_helpers import ENFORCED, ROOT, create_token, secured_cluster
+from tests.support.consul.acl_helpers import ENFORCED, ROOT, TOKENS, create_token, secured_cluster
 from tests.support.consul_cluster import Cluster
 
 WRITE_KEYS = {"key_prefix": {"": {"policy": "write"}}}
@@ -116,7 +116,7 @@ def test_node_that_missed_a_revocation_serves_only_stale_reads() -> None:
 
 @pytest.mark.integration
 def test_all_nodes_enforce_acls_until_the_last_one_disables_them(caplog: pytest.LogCaptureFixture) -> None:
-    cluster = Cluster()
+    cluster = Cluster(tokens=TOKENS)
 
     def restart(settings: ConsulConfig) -> None:
         cluster.nodes.kill(2)

@@ -8,6 +8,7 @@ import random
 import sys
 from collections.abc import AsyncIterator
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import dns.asyncquery
@@ -168,10 +169,17 @@ def test_corrupt_queries_get_a_response_or_none(service: DnsService) -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("token", "is_allowed"), [("", False), ("unknown", False), ("root", True)])
-def test_queries_have_the_permissions_of_the_dns_token(token: str, is_allowed: bool) -> None:
-    settings = ConsulConfig(acl_enabled=True, acl_default_policy="deny", acl_management_token="root", dns_token=token)
-    cluster = Cluster(settings=settings)
+@pytest.mark.parametrize(
+    ("policy", "token", "is_allowed"),
+    [("deny", "", False), ("allow", "", True), ("allow", None, False), ("deny", "x", False), ("deny", "root", True)],
+)
+def test_queries_have_the_permissions_of_the_dns_token(policy: str, token: str | None, is_allowed: bool) -> None:
+    """An empty token means that no file is configured, and None that the file has become unusable."""
+    file = None if token == "" else Path("dns.token")
+    settings = ConsulConfig(acl_enabled=True, acl_default_policy=policy, dns_token_file=file)
+    cluster = Cluster(settings=settings, tokens={"consul.acl_management_token_file": "root"})
+    if token:
+        cluster.tokens["consul.dns_token_file"] = token
     cluster.sleep(1)
     listener = cluster.frontend(0).backend.component(DnsListener)
     for name in ("consul.service.consul", "node-0.node.consul"):
@@ -264,12 +272,12 @@ def test_a_record_limit_is_not_a_truncation(service: DnsService) -> None:
     [
         *[("dns_domain", text) for text in ("", "a..b", "a" * 64, "a." * 100)],
         ("dns_alt_domain", "a b"),
-        *[("dns_service_ttl_s", (text,)) for text in ("5", "web=5s", "*web=5", "web=4294967296")],
+        *[("dns_service_ttl_s", table) for table in ({"": 5}, {"web": -1}, {"*web": 5}, {"web": 1 << 32})],
         *[("dns_recursors", (text,)) for text in ("", "example.com", "10.0.0.1:0", "0.0.0.0", "[::1]:65536")],
     ],
 )
 def test_invalid_setting_is_reported(key: str, value: Any) -> None:
-    assert [problem[0] for problem in ConsulConfig(**{key: value}).problems(0)] == [f"consul.{key}"]
+    assert [problem[0] for problem in ConsulConfig(**{key: value}).problems()] == [f"consul.{key}"]
 
 
 def test_recursor_forms() -> None:

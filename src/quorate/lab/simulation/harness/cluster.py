@@ -20,10 +20,10 @@ from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.node.config.address import Address
 from quorate.node.config.config import (
     MAX_CORE_NODES,
-    LimitsConfig,
     ListenConfig,
     NodeConfig,
     PlacementConfig,
+    ReplicationConfig,
     StorageConfig,
 )
 from quorate.node.config.protocols import CLUSTER_GROUP
@@ -85,7 +85,7 @@ class ClusterSettings:
     """Consensus protocol as in `NodeConfig`."""
     spares: int = 0
     """Number of additional nodes, which are not members until they are added."""
-    limits: LimitsConfig = field(default_factory=lambda: LimitsConfig(max_log_cache_bytes=1 << 11))
+    replication: ReplicationConfig = field(default_factory=lambda: ReplicationConfig(max_log_cache_bytes=1 << 11))
     storage: StorageConfig = field(
         default_factory=lambda: StorageConfig(segment_bytes=1 << 14, snapshot_threshold_bytes=1 << 16)
     )
@@ -173,7 +173,7 @@ class SimulatedCluster:
             protocol=self.settings.protocol,
             join=node not in self.initial_members or None,
             advertise=advertise,
-            limits=self.settings.limits,
+            replication=self.settings.replication,
             storage=self.settings.storage,
             placement=self._placement(node),
             role="data" if node in self.data_nodes else "core",

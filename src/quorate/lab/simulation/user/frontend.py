@@ -175,7 +175,7 @@ class Connection(asyncio.Protocol):
         self.in_flight = 0
         """The number of commands that were accepted and have no reply yet."""
         self.is_open = True
-        self._frames = FrameDecoder(frontend.config.limits.max_request_bytes, REQUEST_HEADER.size)
+        self._frames = FrameDecoder(frontend.config.limits.request_limit_bytes(), REQUEST_HEADER.size)
         self._requests: deque[bytes] = deque()
         """Received frames that have not been accepted yet. Reading is paused while they cannot be."""
         self._pending_replies: list[bytes] = []

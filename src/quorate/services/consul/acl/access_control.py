@@ -11,7 +11,8 @@ the last node disables them. `acl.Unchecked` covers the writes through a node th
 from __future__ import annotations
 
 import logging
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from quorate.services.consul.acl.permissions import RuleAuthorizer, rules_of
@@ -61,7 +62,7 @@ class AccessControl(TokenResolver):
 
     watched_prefixes = (acl_rows.MODES, acl_rows.VERSIONS + acl_rows.POLICIES, acl_rows.VERSIONS + acl_rows.ROLES)
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, read_token: Callable[[str], str | None]) -> None:
         super().__init__(backend)
         settings = backend.settings
         self._own_mode = Mode[settings.acl_default_policy.upper()] if settings.acl_enabled else Mode.DISABLED
@@ -71,8 +72,9 @@ class AccessControl(TokenResolver):
         self._authorizers: dict[Hashable, Authorizer] = {}
         """Tokens with the same links share an authorizer."""
         self._cached_rules = 0
-        self._management_secret = settings.acl_management_token if settings.acl_enabled else ""
-        """The configured secret, until this process has seen its token exist."""
+        self._read_token = read_token
+        self._created_secret = ""
+        """The last configured management secret whose token has existed. If the token is deleted, it stays deleted."""
         self._is_open = False
         self._is_proposing = False
         self._next_proposal_ms = 0
@@ -124,11 +126,12 @@ class AccessControl(TokenResolver):
         return token is not None and not any(token.links)
 
     def dns_authorizer(self) -> Authorizer:
-        """Return the permissions of DNS queries. An unknown token allows nothing."""
-        try:
-            return self.resolve(self.backend.settings.dns_token)
-        except ConsulError:
-            return RuleAuthorizer((), allows_by_default=False)
+        """Return the permissions of DNS queries. An unknown token or an unusable token file allows nothing."""
+        uses_file = self.mode and self.backend.settings.dns_token_file is not None
+        if (secret := self._read_token("consul.dns_token_file") if uses_file else "") is not None:
+            with suppress(ConsulError):
+                return self.resolve(secret)
+        return RuleAuthorizer((), allows_by_default=False)
 
     def _clear_cache(self) -> None:
         self._authorizers.clear()
@@ -151,11 +154,12 @@ class AccessControl(TokenResolver):
     def _due_command(self) -> Command | None:
         """Return the next command that this node should propose, if there is one."""
         backend, group = self.backend, self.backend.group
-        if self._management_secret:
-            if acl_rows.token_by_secret(backend.store, self._management_secret) is None:
-                token = management_token(backend, self._management_secret, "Initial Management Token")
+        secret = self._read_token("consul.acl_management_token_file")
+        if self._own_mode and secret and secret != self._created_secret:
+            if acl_rows.token_by_secret(backend.store, secret) is None:
+                token = management_token(backend, secret, "Initial Management Token")
                 return acl.Bootstrap(token, is_configured=True)
-            self._management_secret = ""
+            self._created_secret = secret
         if self._modes.get(group.node_id, Mode.DISABLED) != self._own_mode:
             return acl.SetAclMode(group.node_id, self._own_mode)
         if not self.mode or group.leadership.leader != group.node_id:

@@ -134,7 +134,9 @@ def set_token(request: Request) -> Response:
     """Refuse to set a token. A server writes to the log directly, and needs none."""
     if not request.backend.component(AccessControl).mode:
         raise ConsulError(401, "ACL support disabled")
-    raise ConsulError(501, "Quorate's servers have no tokens: give policies to the anonymous token, or set dns_token")
+    raise ConsulError(
+        501, "Quorate's servers have no tokens: give policies to the anonymous token, or set consul.dns_token_file"
+    )
 
 
 ROUTES: Final = (

@@ -129,7 +129,7 @@ async def _stage(request: Request, restore_id: str) -> tuple[int, bool]:
     limits, run = request.backend.config.limits, request.backend.config.scheduler.run
     size_bytes, quota_bytes = 0, request.backend.config.quota.limit_bytes
     reader = ArchiveReader(request.http.body, min(MAX_STATE_BYTES, int(MAX_QUOTA_RATIO * quota_bytes)))
-    part_bytes = min(MAX_PART_BYTES, limits.max_request_bytes // 2)
+    part_bytes = min(MAX_PART_BYTES, limits.request_limit_bytes() // 2)
     try:
         index = await run(reader.open(), Priority.BULK)
         first = await run(reader.next_record(), Priority.BULK)

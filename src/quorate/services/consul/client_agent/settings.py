@@ -192,15 +192,15 @@ class DnsConfig(msgspec.Struct, frozen=True):
 class OutboundSettings(msgspec.Struct, frozen=True):
     """The `outbound` block, which restricts the targets of checks like a server's `[outbound]` section."""
 
-    allow: tuple[str, ...] = ()
+    exempt: tuple[str, ...] = ()
     deny: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         self.policy()
 
     def policy(self) -> OutboundPolicy:
-        allow, deny = (tuple(map(parse_destination, entries)) for entries in (self.allow, self.deny))
-        return OutboundPolicy(allow=allow, deny=deny)
+        exempt, deny = (tuple(map(parse_destination, entries)) for entries in (self.exempt, self.deny))
+        return OutboundPolicy(exempt=exempt, deny=deny)
 
 
 class AgentSettings(TlsFiles, frozen=True):

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Self
 
 from quorate.services.config import ServiceConfig
-from quorate.services.settings import host_names_setting, int_setting, internal, memory_setting
+from quorate.services.settings import host_names_setting, int_setting, internal
 
+ETCD_REQUEST_BYTES: Final = 3 << 19
+"""The default of etcd's `--max-request-bytes`."""
 GRPC_OVERHEAD_BYTES: Final = 512 << 10
 """gRPC accepts messages this much larger than the largest command. Sizes in between fail with "request is too large".
 As in etcd, a watch response is fragmented above the same size.
@@ -24,16 +25,10 @@ cluster through the etcd port.
 class EtcdConfig(ServiceConfig):
     """The `[etcd]` section: settings of the etcd service. Use the same values on every node.
 
-    The defaults match etcd's, except that automatic compaction is enabled and the quota follows the memory limit.
+    The defaults match etcd's, except that automatic compaction is enabled. The storage quota and the
+    maximum size of a request are in `[limits]`.
     """
 
-    quota_bytes: int | None = memory_setting(1 << 20)
-    """The storage quota for keys, values and their history, in bytes. Once it is reached, writes are rejected until
-    space is freed (etcd's `--quota-backend-bytes`). Defaults to a sixteenth of the memory limit of the cgroup or
-    machine, up to 2 GiB. If the nodes differ, the smallest quota applies.
-    """
-    max_request_bytes: int = int_setting(3 << 19, 1 << 10, 64 << 20)
-    """The maximum size of an etcd request, in bytes. Larger requests are rejected (etcd's `--max-request-bytes`)."""
     max_txn_ops: int = int_setting(128, 1, 1_000_000)
     """The maximum number of operations in one branch of a transaction. Larger transactions are rejected (etcd's
     `--max-txn-ops`).
@@ -77,14 +72,6 @@ class EtcdConfig(ServiceConfig):
     """The number of rounds for which a bulk fan-out waits for its clients to read. Watchers that are still waiting then
     catch up separately.
     """
-
-    def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
-        if max_command_bytes < self.max_request_bytes:
-            yield (
-                "limits.max_uncommitted_bytes",
-                max_command_bytes,
-                f"must be at least etcd.max_request_bytes ({self.max_request_bytes}), so that the largest request fits",
-            )
 
     def resolve_paths(self, directory: Path) -> Self:
         options = (

@@ -77,6 +77,7 @@ class WatchManager:
         header: HeaderWriter,
         authenticator: Authenticator,
         options: EtcdConfig,
+        max_request_bytes: int,
         scheduler: Scheduler,
         memory: MemoryBudget,
         quota: StorageQuota,
@@ -91,7 +92,7 @@ class WatchManager:
         self._step_delay_s = options.watch_step_delay_ms / 1000
         self._response_bytes = options.watch_response_bytes
         self._unsent = UnsentResponses(store, quota)
-        fragment_bytes = options.max_request_bytes + GRPC_OVERHEAD_BYTES
+        fragment_bytes = max_request_bytes + GRPC_OVERHEAD_BYTES
         self._sender = WatchSender(fragment_bytes, options.watch_round_bytes, self._unsent, self._block)
         self._bulk_fanout = BulkFanout(store, header, self._sender, options, self._block, self._cancel_oversized)
         self._memory = memory.for_use(WATCHES)

@@ -212,7 +212,7 @@ class HttpListener:
         self._cors = CorsPolicy(executor.settings) if executor.settings.cors_origins else None
         options = HttpOptions(
             config.limits.max_connections,
-            config.limits.max_request_bytes,
+            config.limits.request_limit_bytes(),
             KEEP_ALIVE_S,
             response_timeout_s=None,
             connections=config.connections,

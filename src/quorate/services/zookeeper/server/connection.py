@@ -375,7 +375,7 @@ class Connection(asyncio.Protocol):
 
         As in ZooKeeper, any other request ends the connection, even a ping, and these requests are no keep-alives.
         """
-        max_frame_bytes = self.context.config.limits.max_request_bytes
+        max_frame_bytes = self.context.config.limits.request_limit_bytes()
         offset = self.requests.needed_bytes = 0
         while not self.pause_reasons:
             if self.authenticator.is_admitted:
@@ -405,7 +405,7 @@ class Connection(asyncio.Protocol):
         in_flight = self.replies.in_flight
         inline_read_op = 4 if self.audit is None or not self.audit.sink.logs_reads else None  # See `_handle_local`.
         append_output = self.replies.output.append
-        max_frame_bytes = context.config.limits.max_request_bytes
+        max_frame_bytes = context.config.limits.request_limit_bytes()
         unpack_header_and_length = FRAME_HEADER_AND_PATH_LENGTH.unpack_from
         size, readable_acl = len(data), OPEN_ACL  # The last ACL that allowed a read needs no second check.
         offset = produced_bytes = count = hits = misses = self.requests.needed_bytes = 0

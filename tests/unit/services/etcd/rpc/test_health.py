@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
-from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.common.quota import StorageQuota
 from tests.support.deadlines import scaled
 from tests.support.etcd.frontend_cluster import running_frontends
 from tests.support.etcd.servers import EtcdApiCluster
@@ -48,8 +48,7 @@ def test_health_watch_reports_status_immediately(etcd: EtcdApiCluster, quorate: 
 
 
 def test_nospace_alarm_is_raised_and_puts_fail_until_space_is_freed() -> None:
-    options = EtcdConfig(quota_bytes=5_000)
-    with running_frontends(options=options) as frontends:
+    with running_frontends(quota=StorageQuota(5_000)) as frontends:
         assert not frontends.call(ALARM, b"", pb.AlarmResponse).alarms
         for key in (b"a", b"b"):
             frontends.call(PUT, pb.PutRequest(key=key, value=bytes(2_500)), pb.PutResponse)

@@ -275,7 +275,7 @@ def test_paths_are_revealed_only_if_enabled(allowed: tuple[str, ...], monkeypatc
 
 
 def test_unknown_command_in_the_allow_list_is_a_configuration_error() -> None:
-    [(key, value, _)] = ZooKeeperConfig(four_letter_commands=("ruok", "kill")).problems(1 << 20)
+    [(key, value, _)] = ZooKeeperConfig(four_letter_commands=("ruok", "kill")).problems()
     assert (key, value) == ("zookeeper.four_letter_commands", "kill")
 
 

@@ -1,4 +1,4 @@
-"""Tests for the output and exit codes of `quorate check`."""
+"""Tests for the output and exit codes of `quorate check-history`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli.lab.check import EPILOG
+from quorate.cli.lab.check_history import EPILOG
 from quorate.cli.main import main
 
 VALID = """\
@@ -40,7 +40,7 @@ EDN = "{:process 0, :type :invoke, :f :write, :value [3 4]}\n{:process 0, :type 
 
 
 def check(*arguments: str | Path, stdin: str | bytes = "") -> Result:
-    return CliRunner().invoke(main, ["check", *map(str, arguments)], input=stdin)
+    return CliRunner().invoke(main, ["check-history", *map(str, arguments)], input=stdin)
 
 
 def test_valid_history_exits_with_0(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_internal_error_is_not_reported_as_invalid_history(monkeypatch: pytest.M
     def check_history(*_: object) -> None:
         raise RecursionError("too deep")
 
-    monkeypatch.setattr("quorate.cli.lab.check.check_history", check_history)
+    monkeypatch.setattr("quorate.cli.lab.check_history.check", check_history)
     result = check("-", "--model", "kv", stdin=VALID)
     assert result.exit_code == 2
     assert (
@@ -158,7 +158,7 @@ def test_progress_is_shown_on_terminal_and_ctrl_c_exits_with_130() -> None:
     """Ctrl-C must not look like an invalid history, which exits with 1."""
     master_fd, slave_fd = pty.openpty()
     process = subprocess.Popen(
-        [sys.executable, "-m", "quorate", "check", "-", "--model", "kv", "--max-steps", "1000000000"],
+        [sys.executable, "-m", "quorate", "check-history", "-", "--model", "kv", "--max-steps", "1000000000"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=slave_fd,

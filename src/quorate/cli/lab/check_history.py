@@ -1,4 +1,4 @@
-"""`quorate check`: checks whether a recorded history of operations is linearizable."""
+"""`quorate check-history`: checks whether a recorded history of operations is linearizable."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from quorate.cli.common.tables import render_table
 from quorate.common.docs_links import docs_help
 from quorate.lab.checking.history import HistoryError, Operation, format_value, read_json_lines
 from quorate.lab.checking.jepsen import read_jepsen
-from quorate.lab.checking.linearizability import DEFAULT_MAX_STEPS, CheckResult
-from quorate.lab.checking.linearizability import check as check_history
+from quorate.lab.checking.linearizability import DEFAULT_MAX_STEPS, CheckResult, check
 from quorate.lab.checking.models import MODELS, Model
 
 EXIT_INVALID = 1
@@ -33,9 +32,9 @@ TIMELINE_WIDTH = 60
 
 EPILOG = """\b
 Examples:
-  quorate check history.jsonl --model kv
-  quorate check store/latest/history.edn --model register --independent
-  my-recorder | quorate check - --model lock && echo valid
+  quorate check-history history.jsonl --model kv
+  quorate check-history store/latest/history.edn --model register --independent
+  my-recorder | quorate check-history - --model lock && echo valid
 
 \b
 A JSON Lines history has one event per line, in chronological order:
@@ -65,7 +64,7 @@ cluster, use `quorate schema check`.
 """ + docs_help("guides/check-histories.md")
 
 
-@click.command(epilog=EPILOG)
+@click.command("check-history", epilog=EPILOG)
 @click.argument("file", metavar="FILE", type=click.Path(path_type=Path, allow_dash=True))
 @click.option(
     "--model",
@@ -93,7 +92,7 @@ cluster, use `quorate schema check`.
     show_default=True,
     help="Give up after this many search steps. 20 million steps take 5 to 26 seconds and up to 1 GB.",
 )
-def check(file: Path, model_name: str, file_format: str, independent: bool, max_steps: int) -> None:
+def check_history(file: Path, model_name: str, file_format: str, independent: bool, max_steps: int) -> None:
     """Check whether a history of operations is linearizable.
 
     FILE contains the requests of clients and their responses. Use - to read standard input. A history is linearizable
@@ -105,7 +104,7 @@ def check(file: Path, model_name: str, file_format: str, independent: bool, max_
         operations = _read_history(file, file_format, independent, model)
         with ProgressDisplay(sys.stderr) as progress:
             on_progress = partial(_show_progress, progress, len(operations)) if sys.stderr.isatty() else None
-            result = check_history(operations, model, max_steps, on_progress)
+            result = check(operations, model, max_steps, on_progress)
     except HistoryError as error:
         raise _UnreadableHistoryError(f"{_display_name(file)}: {error}") from error
     except OSError as error:
