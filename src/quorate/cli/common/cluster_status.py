@@ -175,7 +175,7 @@ class ClusterView:
         if not self.statuses():
             return []
         found = [condition for status in self.statuses() for condition in status.conditions]
-        found += [report_resync(member.node) for member in self.newest_status().members if member.resyncing]
+        found += [report_resync(member.node) for member in self.newest_status().members if member.role == "resyncing"]
         found = [each for each in found if each.severity is not Severity.INFO and each.code not in _ONE_SIDED_CODES]
         found.sort(key=lambda condition: condition.severity is not Severity.CRITICAL)
         return [self._explain(condition) for condition in dict.fromkeys(found)]

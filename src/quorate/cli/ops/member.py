@@ -18,7 +18,7 @@ from quorate.cli.common.tables import render_table
 from quorate.cli.ops.config_template import NodeSpec, listening_addresses, render_node_config, start_command
 from quorate.cli.ops.member_change import MembershipWaiter, change_members
 from quorate.common.docs_links import docs_help
-from quorate.net.wire.admin import MemberList, MemberStatus, NodeStatus
+from quorate.net.wire.admin import MemberList, NodeStatus
 from quorate.node.config.address import Address, parse_address, unreachable_reason
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.registry import SERVICES
@@ -156,7 +156,7 @@ def members_to_dict(view: ClusterView) -> dict[str, object]:
         "members": [
             {
                 "node": m.node,
-                "role": member_role(m),
+                "role": m.role,
                 "peer": m.peer,
                 "admin": m.admin or None,
                 "connected": m.connected,
@@ -169,23 +169,13 @@ def members_to_dict(view: ClusterView) -> dict[str, object]:
     }
 
 
-def member_role(member: MemberStatus) -> str:
-    if member.leaving:
-        return "leaving"
-    if member.resyncing:
-        return "resyncing"
-    if member.data_node:
-        return "data"
-    return "voter" if member.voter else "learner"
-
-
 def format_members(view: ClusterView) -> str:
     status = best_membership_source(view)
     lags = replication_lags(view)
     rows = [
         [
             str(m.node),
-            member_role(m) if m.replaces is None or m.voter else f"{member_role(m)}, replaces {m.replaces}",
+            m.role if m.replaces is None or m.voter else f"{m.role}, replaces {m.replaces}",
             m.peer,
             m.admin or "?",
             "yes" if m.connected else "no",

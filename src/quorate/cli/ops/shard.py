@@ -366,6 +366,13 @@ def reshard(
         return
     if shards is None and replicas is None:
         raise click.UsageError("pass --shards, --replicas or both")
+    if replicas is not None and replicas < 3:
+        risk = "loses its data with one disk" if replicas == 1 else "needs both for a quorum"
+        click.echo(
+            f"warning: a shard with {_count(replicas, 'replica')} {risk}, and is unavailable during a restart. "
+            "Use --replicas 3 to tolerate one failure.",
+            err=True,
+        )
 
     def describe(listing: ShardList) -> str:
         lines = [f"the cluster has {_count(len(listing.shards), 'shard')}"]

@@ -82,6 +82,17 @@ class MemberStatus(msgspec.Struct, frozen=True):
     data_node: bool = False
     """Whether the member hosts only shards. It votes in those, but `voter` is false."""
 
+    @property
+    def role(self) -> str:
+        """The role that operators see. A member that has lost its data is "resyncing" only while it is connected."""
+        if self.leaving:
+            return "leaving"
+        if self.resyncing and self.connected:
+            return "resyncing"
+        if self.data_node:
+            return "data"
+        return "voter" if self.voter else "learner"
+
 
 class MembershipStatus(msgspec.Struct, frozen=True):
     """The cluster's membership version and the consensus groups that have not adopted it."""

@@ -24,7 +24,6 @@ from quorate.net.wire.admin import (
     BackupStatus,
     GroupStatus,
     HealthCheck,
-    MemberStatus,
     NodeStatus,
     QuotaStatus,
     RouterStatus,
@@ -305,7 +304,7 @@ def _node_metrics(status: NodeStatus) -> Iterator[Metric]:
 
     roles = dict.fromkeys(("voter", "learner", "data", "resyncing", "leaving"), 0)
     for member in status.members:
-        roles[_member_role(member)] += 1
+        roles[member.role] += 1
     members = GaugeMetricFamily("quorate_members", "Number of cluster members by role.", None, ["role"])
     for role, count in roles.items():
         members.add_metric([role], float(count))
@@ -377,16 +376,6 @@ def _flow_control_metrics(scheduler: Scheduler, memory: MemoryBudget) -> Iterato
             used.add_metric([listener, use], budget.used_bytes)
             limit.add_metric([listener, use], budget.limit_bytes)
     yield from (jobs, busy, used, limit)
-
-
-def _member_role(member: MemberStatus) -> str:
-    if member.leaving:
-        return "leaving"
-    if member.resyncing:
-        return "resyncing"
-    if member.data_node:
-        return "data"
-    return "voter" if member.voter else "learner"
 
 
 def _label_values(name: str) -> list[str]:

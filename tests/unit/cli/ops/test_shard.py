@@ -159,3 +159,11 @@ class TestWithActivities:
         [node] = [node for node in cluster.routers() if cluster.frontend(node).stats()["running_attempts"]]
         assert shard("drain", str(node)).exit_code == 0
         assert events == ["start", "end"]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+def test_reshard_warns_if_no_failure_would_be_tolerated(shard: Shard, replicas: int) -> None:
+    result = shard("reshard", "--shards", "2", "--replicas", str(replicas))
+    assert result.exit_code == 0, result.output
+    assert ("warning: a shard with" in result.stderr) == (replicas < 3)

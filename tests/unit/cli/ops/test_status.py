@@ -547,3 +547,29 @@ def test_joining_node_shows_what_it_waits_for() -> None:
     assert result.exit_code == 0, result.output
     assert rows(result)["2"][1] == "joining"
     assert "node 2 is joining: no member has been reached yet" in result.output
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_lost_node_counts_as_resyncing_only_while_it_runs(is_running: bool) -> None:
+    def status(node: int, admins: Any) -> dict[str, Any]:
+        document = make_node_status(node, admins)
+        lost = {"node": 3, "admin": "", "voter": False, "resyncing": True, "connected": is_running}
+        return document | {"members": [*document["members"], document["members"][0] | lost]}
+
+    with fake_cluster(status) as admins:
+        for command in (["status"], ["member", "list"]):
+            output = CliRunner().invoke(main, [*command, "--endpoint", admins[0]]).output
+            assert "\n3 " in output and ("resyncing" in output) == is_running, output
+
+
+def test_endpoints_come_from_the_variable_unless_the_option_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
+    with fake_cluster(make_node_status) as admins:
+        for separator in (",", ", "):
+            monkeypatch.setenv("QUORATE_ADMIN_ENDPOINTS", separator.join(admins))
+            assert run_status().exit_code == 0
+        for invalid in ("no-port", ",", " "):
+            monkeypatch.setenv("QUORATE_ADMIN_ENDPOINTS", invalid)
+            assert run_status().exit_code == 2, "an invalid value must not select the local cluster"
+        assert run_status(admins[0]).exit_code == 0
+    local = Endpoints(tuple(map(parse_address, default_endpoints())), Credentials())
+    assert "--endpoint" in format_command("status", local), "the suggestion would use the variable's cluster"
