@@ -142,3 +142,10 @@ def test_etcd_metrics_are_described() -> None:
     rows = table_rows("".join(reference.etcd_metrics()))
     assert "`etcd_server_has_leader`" in [name for name, *_ in rows]
     assert all(description.endswith(".") for *_, description in rows)
+
+
+def test_provisional_commands_and_settings_are_marked() -> None:
+    text = render("cli.md") + render("configuration.md")
+    marked = set(re.findall(rf"^#+ (.*)\n\n{re.escape(reference.PROVISIONAL)}", text, re.MULTILINE))
+    assert {"quorate simulate", "quorate exercise check", "`[replication]`"} <= marked
+    assert not {"quorate status", "quorate schema check", "`[limits]`"} & marked

@@ -6,7 +6,18 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-SURFACES: Final[Mapping[str, Callable[[], Iterable[str]]]] = {}
+from tests.project.interface import operations
+
+SURFACES: Final[Mapping[str, Callable[[], Iterable[str]]]] = {
+    "commands": operations.commands,
+    "exit_codes": operations.exit_codes,
+    "settings": operations.settings,
+    "agent_settings": operations.agent_settings,
+    "variables": operations.variables,
+    "error_codes": operations.error_codes,
+    "conditions": operations.conditions,
+    "metrics": operations.metrics,
+}
 """Maps the name of each golden file to the function that returns its lines."""
 
 

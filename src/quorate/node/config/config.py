@@ -697,7 +697,8 @@ class _NodeConfigReader(SettingsReader):
         # A valid key is often placed in the wrong section, so also compare the names without their sections.
         bare_name = name.rpartition(".")[2]
         by_bare_name = {key.rpartition(".")[2]: key for key in _KNOWN_KEYS if not key.startswith("advertise.")}
-        suggestions = difflib.get_close_matches(name, _KNOWN_KEYS, 1, 0.8)
+        namesakes = [key for key in _KNOWN_KEYS if key.endswith(f".{bare_name}")]
+        suggestions = namesakes if len(namesakes) == 1 else difflib.get_close_matches(name, _KNOWN_KEYS, 1, 0.8)
         suggestions = suggestions or [
             by_bare_name[match] for match in difflib.get_close_matches(bare_name, by_bare_name, 1, 0.75)
         ]

@@ -105,9 +105,12 @@ def _unknown(variables: Mapping[str, str]) -> Iterator[str]:
 def _spelling_hint(variable: str) -> str | None:
     """Return advice if an unknown variable is similar to a setting's or starts like one, and None otherwise."""
     name, names = variable.removeprefix(PREFIX).upper(), [each.removeprefix(PREFIX) for each in KEYS_BY_VARIABLE]
-    if similar := difflib.get_close_matches(name, names, 1, 0.75):
+    section, _, key = name.partition("_")
+    siblings = [PREFIX + each for each in names if each.partition("_")[0] == section]
+    # A valid key is often placed in the wrong section.
+    namesakes = [each for each in names if siblings and "_" in key and each.partition("_")[2] == key]
+    if similar := namesakes if len(namesakes) == 1 else difflib.get_close_matches(name, names, 1, 0.75):
         return f"did you mean {PREFIX}{similar[0]}?"
-    siblings = [PREFIX + each for each in names if each.partition("_")[0] == name.partition("_")[0]]
     return f"valid variables are {', '.join(siblings)}" if siblings else None
 
 

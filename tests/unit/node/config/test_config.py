@@ -68,7 +68,7 @@ def test_minimal_file_gets_the_defaults(tmp_path: Path) -> None:
     assert config.listen["etcd"] == Address("127.0.0.1", 2379)
     assert config.listen.admin == Address("127.0.0.1", 4181)
     assert config.services == ("zookeeper", "etcd")
-    assert config.service_configs["etcd"] == EtcdConfig(None, 3 << 19, 128, 600_000)
+    assert config.service_configs["etcd"] == EtcdConfig(128, 600_000)
     assert config.tls is None
     assert (config.timing, config.limits, config.storage) == (TimingConfig(), LimitsConfig(), StorageConfig())
     assert config.limits.request_limit_bytes() == 1 << 20

@@ -17,6 +17,7 @@ from quorate.node.config.variables import (
     resolve_config,
     variable_for,
 )
+from quorate.services.consul.config import ConsulConfig
 from tests.support.paths import ROOT
 
 MINIMAL = {
@@ -111,3 +112,31 @@ def test_variables_of_clients_and_kubernetes_are_ignored() -> None:
 def test_every_variable_in_the_source_is_known() -> None:
     text = "".join(path.read_text() for path in (ROOT / "src" / "quorate").rglob("*.py"))
     assert set(re.findall(r'"(QUORATE_[A-Z_]+)"', text)) <= CLIENT_VARIABLES | KEYS_BY_VARIABLE.keys()
+
+
+@pytest.mark.parametrize(
+    ("key", "hint"),
+    [
+        *[(f"etcd.{name}_bytes", f"limits.{name}_bytes") for name in ("quota", "max_request")],
+        *[
+            (f"limits.max_{name}_bytes", f"replication.max_{name}_bytes")
+            for name in ("in_flight", "message", "uncommitted", "log_cache")
+        ],
+        *[(f"consul.{name}_token", f"consul.{name}_token_file") for name in ("acl_management", "dns")],
+        ("outbound.allow", "outbound.exempt"),
+    ],
+)
+def test_plausible_name_is_refused_with_the_right_one_and_without_its_value(key: str, hint: str) -> None:
+    with pytest.raises(ConfigError, match=f"{key}: no such setting.*{hint}") as as_key:
+        resolve_config(None, MINIMAL, {key: "hunter2"})
+    with pytest.raises(ConfigError, match=f"no such setting.*{variable_for(hint)}") as as_variable:
+        resolve(**{variable_for(key): "hunter2"})
+    assert "hunter2" not in f"{as_key.value}{as_variable.value}"
+
+
+def test_table_is_written_as_in_toml() -> None:
+    config = resolve(QUORATE_CONSUL_DNS_SERVICE_TTL_S='{ web = 30, "*" = 5 }')
+    assert config.service_configs["consul"] == ConsulConfig(dns_service_ttl_s={"web": 30, "*": 5})
+    for text in ("web=30", '["web=30"]', '{ web = "30s" }', "{ web = true }", "{ web.v1 = 5 }"):
+        with pytest.raises(ConfigError, match="must be a table of integers"):
+            resolve(QUORATE_CONSUL_DNS_SERVICE_TTL_S=text)
