@@ -1,4 +1,4 @@
-"""Tests the Kubernetes manifests, the Compose file and the agent's unit, following their pages in docs/operations."""
+"""Tests the Helm chart, the Compose file and the agent's unit, following their pages in docs/operations."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import ssl
 import subprocess
 import threading
 import uuid
+from collections.abc import Callable
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -22,62 +23,62 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
-import yaml
 
 import quorate
+from quorate.node.config.variables import resolve_config
 from tests.support.consul_http import call_consul
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually, running
 from tests.support.e2e.containers import ENTRYPOINT, IMAGE_USER, Container, ContainerSpec, Network, run_isolated, shell
-from tests.support.e2e.daemon_set import HOST_IP, NODE_NAME, DaemonSet
+from tests.support.e2e.daemon_set import DaemonSet
 from tests.support.e2e.kubernetes import ApiError, ApiServer
-from tests.support.e2e.stateful_set import TIMEOUT_S, StatefulSet, render
+from tests.support.e2e.stateful_set import TIMEOUT_S, StatefulSet
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.helm import ALL_FEATURES, CHART, HOST_IP, NODE_NAME, HelmError, find, helm, pod_variables, render
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(scaled(900))]
 
-MANIFESTS = ROOT / "deploy" / "kubernetes"
-AGENT_MANIFESTS = MANIFESTS / "consul-agents"
+SECRETS = {f"quorate-{name}": Path(name) for name in ("ca", "tls", "data-tls", "consul", "agent")}
 SERVICE = "quorate.quorate.svc"
 ACCOUNTS = "/api/v1/namespaces/quorate/serviceaccounts"
 STATEFUL_SETS = "/apis/apps/v1/namespaces/quorate/statefulsets"
 
 
-def copy_manifests(directory: Path, *, with_consul: bool) -> Path:
-    manifests = Path(shutil.copytree(MANIFESTS, directory / "manifests"))
-    if with_consul:
-        edit(manifests / "kustomization.yaml", "# components:", "components:")
-    return manifests
-
-
-def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    manifests = copy_manifests(tmp_path, with_consul=True)  # The components only add to the base.
-    edit(manifests / "kustomization.yaml", "[consul]", "[consul, data-nodes]")
-    objects = render(manifests)
+def test_api_server_accepts_the_chart(
+    make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path / "cache"))
+    # The custom resources of cert-manager and the Prometheus Operator are not defined here.
+    values = ALL_FEATURES | {"tls": {}, "monitoring": {"dashboard": {"enabled": True}}}
+    objects = render(values)
     require_program("kube-apiserver")
     [node] = make_cluster(1, services=("etcd",)).start().nodes
     # The controller that creates each namespace's service account does not run.
     flags = ["--disable-admission-plugins=ServiceAccount"]
     api = ApiServer(tmp_path / "api", [f"http://{node.config.listen['etcd']}"], flags)
 
-    def create(item: dict[str, object], namespace: str = "quorate") -> None:
-        group = "api/v1" if item["apiVersion"] == "v1" else f"apis/{item['apiVersion']}"
-        resource = f"{item['kind']}s".lower().replace("policys", "policies")
-        api.call("POST", f"/{group}/namespaces/{namespace}/{resource}?fieldValidation=Strict", item)
+    def create(item: dict[str, object]) -> None:
+        resource = f"{item['kind']}s".lower()
+        api.call("POST", f"/api/v1/namespaces/quorate/{resource}?fieldValidation=Strict", item)
+
+    def upgrade(assignments: str) -> None:
+        # Server-side apply rejects unknown fields.
+        options = ["--install", "--server-side=true", "--namespace=quorate", f"--set={assignments}"]
+        helm("upgrade", "quorate", CHART, *options, *api.helm_options(), values=values)
 
     try:
         api.start()
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "quorate", "labels": labels}})
-        for item in objects:
-            create(item)
+        api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "quorate-agents"}})
+        upgrade("bootstrap=true")
 
         # Pod Security is enforced on pods only, so create what the StatefulSet controller would.
         [spec, data_spec] = [item["spec"] for item in objects if item["kind"] == "StatefulSet"]
         [claim] = spec["volumeClaimTemplates"]
-        create({"apiVersion": "v1", "kind": "PersistentVolumeClaim", **claim})
+        create(claim)
         name, pod_spec = claim["metadata"]["name"], spec["template"]["spec"]
         pod_spec["volumes"].append({"name": name, "persistentVolumeClaim": {"claimName": name}})
         pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "quorate-0"}}
@@ -86,11 +87,6 @@ def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: P
         with pytest.raises(ApiError, match="unknown field"):
             create({**pod, "spec": {**pod_spec, "misspelled": True}})
         create({**pod, "spec": pod_spec})
-        create(yaml.safe_load((MANIFESTS / "maintenance-pod.yaml").read_text()))
-
-        api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "quorate-agents"}})
-        for item in render(AGENT_MANIFESTS):
-            create(item, "quorate-agents")
 
         # The hook gets a token that is bound to its pod, and the certificate with which to verify the server.
         data_pod_spec = data_spec["template"]["spec"]
@@ -98,11 +94,29 @@ def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: P
         create({**pod, "metadata": {"name": "quorate-data-101"}, "spec": data_pod_spec})
         token = issue_token(api, data_pod_spec["serviceAccountName"], "quorate-data-101")
         check_drain_permissions(api, token)
-        (manifests / "data-nodes" / "token").write_text(token)
-        shutil.copy(tmp_path / "api" / "apiserver.crt", manifests / "data-nodes" / "ca.crt")
-        check_drain_decisions(api, manifests / "data-nodes" / "pre_stop.py")
+        (tmp_path / "token").write_text(token)
+        (tmp_path / "hooks.py").write_text(find(objects, "ConfigMap", "quorate-hooks")["data"]["hooks.py"])
+        shutil.copy(tmp_path / "api" / "apiserver.crt", tmp_path / "ca.crt")
+        check_hooks(api, tmp_path / "hooks.py", upgrade)
+        api.call("GET", "/api/v1/namespaces/quorate/pods/quorate-maintenance")
     finally:
         api.close()
+
+
+def check_unsafe_upgrades(upgrade: Callable[[str], None]) -> None:
+    """Check the refusals that depend on the installed release, and leave that release in maintenance."""
+    for assignments, message in [
+        ("fullnameOverride=other", "empty volumes"),
+        ("cluster=other", "cannot change"),
+        ("core.replicas=5", "second cluster"),
+        ("bootstrap=false,core.replicas=1,removedMembers={1}", "quorate member remove 2"),
+        ("dataNodes.enabled=false", "quorate member remove 100"),
+    ]:
+        with pytest.raises(HelmError, match=message):
+            upgrade(assignments)
+    upgrade("bootstrap=false,core.replicas=1,removedMembers={1,2},maintenance.enabled=true,core.updateStrategy=OnDelete")
+    with pytest.raises(HelmError, match="cannot return to true"):
+        upgrade("core.replicas=1")
 
 
 def issue_token(api: ApiServer, account: str, pod: str = "") -> str:
@@ -111,7 +125,7 @@ def issue_token(api: ApiServer, account: str, pod: str = "") -> str:
 
 
 def check_drain_permissions(api: ApiServer, token: str) -> None:
-    """Check that the token allows only one request more than that of an account without roles."""
+    """Check that the token allows only two reads more than that of an account without roles."""
     api.call("POST", ACCOUNTS, {"metadata": {"name": "unprivileged"}})
     unprivileged = issue_token(api, "unprivileged")
 
@@ -124,11 +138,13 @@ def check_drain_permissions(api: ApiServer, token: str) -> None:
         common = rules(unprivileged, namespace)
         return [rule for rule in rules(token, namespace) if rule not in common]
 
-    eventually(lambda: extra_rules("quorate"), "the role is in effect", TIMEOUT_S)
+    machines = {"verbs": ["get"], "apiGroups": [""], "resources": ["nodes"]}
+    eventually(lambda: len(extra_rules("quorate")) >= 2, "the roles are in effect", TIMEOUT_S)
     assert extra_rules("quorate") == [
-        {"verbs": ["get"], "apiGroups": ["apps"], "resources": ["statefulsets"], "resourceNames": ["quorate-data"]}
+        machines,
+        {"verbs": ["get"], "apiGroups": ["apps"], "resources": ["statefulsets"], "resourceNames": ["quorate-data"]},
     ]
-    assert not extra_rules("quorate-agents")
+    assert extra_rules("quorate-agents") == [machines]
     for method, path in [
         ("GET", STATEFUL_SETS),
         ("GET", f"{STATEFUL_SETS}/quorate"),
@@ -140,60 +156,48 @@ def check_drain_permissions(api: ApiServer, token: str) -> None:
             api.call(method, path, authorization=f"Bearer {token}")
 
 
-def check_drain_decisions(api: ApiServer, hook: Path) -> None:
-    """Run the second data pod's hook against the API server. Only the address that it connects to is replaced."""
+def check_hooks(api: ApiServer, hook: Path, upgrade: Callable[[str], None]) -> None:
+    """Run the second data pod's hooks against the API server. Only the address that it connects to is replaced."""
     connect = socket.create_connection
-    environment = {"POD_INDEX": "101", "POD_NAMESPACE": "quorate", "QUORATE_NODE": "quorate-data-101", "no_proxy": "*"}
+    environment = {"NODE_NAME": NODE_NAME, "POD_NAMESPACE": "quorate", "POD_NAME": "quorate-data-101", "no_proxy": "*"}
     with (
         patch.dict(os.environ, environment),
         patch("socket.create_connection", lambda _, *options: connect(("127.0.0.1", api.port), *options)),
     ):
-        is_scaled_away = runpy.run_path(str(hook))["is_scaled_away"]
-        for replicas in (3, 2, 1, 0):
-            scale = {"metadata": {"name": "quorate-data"}, "spec": {"replicas": replicas}}
-            api.call("PUT", f"{STATEFUL_SETS}/quorate-data/scale", scale)
-            assert is_scaled_away() == (replicas == 1)
+        hooks = runpy.run_path(str(hook))
+        for replicas in (2, 1):
+            upgrade(f"dataNodes.replicas={replicas}")
+            assert hooks["is_scaled_away"]() == (replicas == 1)
+        check_unsafe_upgrades(upgrade)
+        assert not hooks["is_scaled_away"](), "maintenance drains no node"
 
-
-def test_network_policy_admits_the_documented_connections() -> None:
-    specs = {item["kind"]: item.get("spec") for item in render(MANIFESTS)}
-    policy, template = specs["NetworkPolicy"], specs["StatefulSet"]["template"]
-    nodes = {"matchLabels": template["metadata"]["labels"]}
-    assert policy["podSelector"] == nodes
-    sources = {
-        port["name"]: [
-            source
-            for rule in policy["ingress"]
-            if {"port": port["containerPort"]} in rule["ports"]
-            for source in rule["from"]
-        ]
-        for port in template["spec"]["containers"][0]["ports"]
-    }
-    assert sources["peer"] == [{"podSelector": nodes}] == sources["admin"][:1]
-    assert sources["etcd"] == sources["zookeeper"] == [{"namespaceSelector": {}}], "Kustomize must add no label"
+        api.call("POST", "/api/v1/nodes", {"metadata": {"name": NODE_NAME, "labels": {"zone": "eu-1"}}})
+        file = hook.with_name("zone.toml")
+        with pytest.raises(SystemExit, match="has no label rack"):
+            hooks["write_zone"]("rack", file)
+        hooks["write_zone"]("zone", file)
+    assert resolve_config(file, pod_variables(render({}), "quorate", 0), {}).placement.zone == "eu-1"
 
 
 def test_data_node_pods_join_and_are_drained_by_scaling(tmp_path: Path) -> None:
-    require_program("kubectl")
+    require_program("helm")
     run_isolated(scale_data_nodes, tmp_path)
 
 
 def scale_data_nodes(directory: Path) -> None:
     """Each shard has one replica, so a pod that left without a drain would take its data along."""
-    manifests = copy_manifests(directory, with_consul=False)
-    edit(manifests / "kustomization.yaml", "# components: [consul]", "components: [data-nodes]")
-    code = ROOT / "tests" / "support" / "e2e" / "documents.py"
-    edit(manifests / "settings.env", "zookeeper,etcd", "etcd,objects")
-    edit(manifests / "settings.env", "# QUORATE_OBJECTS_CODE=/app/shop.py\n# ", f"QUORATE_OBJECTS_CODE={code}\n")
-    create_certificates()
-    shell(
-        """for id in 100 101 102; do quorate certs node $id quorate-data-$id.quorate-nodes.quorate.svc 127.0.0.1; done
-        quorate certs node 999 kubernetes.default.svc; mkdir drain api; cp tls/ca.pem api/ca.crt; cd quorate-certs
-        cp node-10* ../tls; cp operator-ann.pem ../drain/tls.crt; cp operator-ann.key ../drain/tls.key"""
-    )
-    secrets = {"quorate-tls": Path("tls"), "quorate-drain": Path("drain"), "kube-root-ca.crt": Path("api")}
-    core = StatefulSet(Network(directory), manifests, secrets)
-    data = StatefulSet(core.network, manifests, secrets, "quorate-data")
+    code = (ROOT / "tests" / "support" / "e2e" / "documents.py").read_text()
+    values = {
+        "services": ["etcd", "objects"],
+        "objects": {"code": "documents.py", "files": {"documents.py": code}},
+        "dataNodes": {"enabled": True},
+        "settings": {"etcd": {"max_txn_ops": 256}},
+    }
+    run_script("kubernetes.md", "certs.sh")
+    run_script("data-nodes.md", "data-certs.sh")
+    shell("quorate certs node 999 kubernetes.default.svc; mkdir api; cp ca/ca.pem api/ca.crt")
+    core = StatefulSet(Network(directory), values, SECRETS)
+    data = StatefulSet(core.network, values, SECRETS | {"kube-root-ca.crt": Path("api")}, "quorate-data")
     stateful_set = serve_api_files(core.network) / "apis/apps/v1/namespaces/quorate/statefulsets/quorate-data"
     stateful_set.parent.mkdir(parents=True)
     for index in range(3):
@@ -203,14 +207,16 @@ def scale_data_nodes(directory: Path) -> None:
     eventually(partial(operate, core, "shard reshard --shards 6 --replicas 1"), "there are shards", TIMEOUT_S, 1)
     for index in data.pods:
         data.wait_until_ready(index)
-    context = ssl.create_default_context(cafile="tls/ca.pem")
-    context.load_cert_chain("drain/tls.crt", "drain/tls.key")
+    context = ssl.create_default_context(cafile="ca/ca.pem")
+    context.load_cert_chain("quorate-certs/operator-ann.pem", "quorate-certs/operator-ann.key")
 
     def replica_counts() -> dict[int, int]:
         with urlopen("https://quorate-0.quorate-nodes.quorate.svc:4181/shards", context=context) as response:
             return {node["node"]: node["replica_count"] for node in json.load(response)["nodes"]}
 
     eventually(lambda: [*replica_counts().values()] == 6 * [1], "every node has its share", TIMEOUT_S, 0.5)
+    assert core.pods[0].execute(["sh", "-c", "quorate doctor | grep 'the shared settings are equal'"])
+    assert not data.pods[100].execute(["quorate", "member", "remove", "101"]), "a data pod is no operator"
     stateful_set.write_text(json.dumps({"spec": data.spec | {"replicas": 1}}))
     for index in (101, 102):
         threading.Thread(target=data.run_pre_stop_hook, args=[index], daemon=True).start()
@@ -231,36 +237,18 @@ def serve_api_files(network: Network) -> Path:
     return Path("served")
 
 
-def test_agent_manifests_match_those_of_the_servers(tmp_path: Path) -> None:
-    servers = {item["kind"]: item.get("spec") for item in render(copy_manifests(tmp_path, with_consul=True))}
-    agents = {item["kind"]: item for item in render(AGENT_MANIFESTS)}
-    namespace = {"matchLabels": {"kubernetes.io/metadata.name": agents["DaemonSet"]["metadata"]["namespace"]}}
-    [sources] = [rule["from"] for rule in servers["NetworkPolicy"]["ingress"] if {"port": 8500} in rule["ports"]]
-    assert sources == [{"namespaceSelector": namespace}]
-
-    policy, template = agents["NetworkPolicy"]["spec"], agents["DaemonSet"]["spec"]["template"]
-    [rule], [agent], [init] = policy["ingress"], template["spec"]["containers"], template["spec"]["initContainers"]
-    assert policy["podSelector"] == {"matchLabels": template["metadata"]["labels"]}
-    assert rule["from"] == [{"namespaceSelector": {"matchLabels": {"quorate-agent-access": "true"}}}]
-    assert rule["ports"] == [{"port": port["containerPort"], "protocol": port["protocol"]} for port in agent["ports"]]
-    assert agent["image"] == init["image"] == servers["StatefulSet"]["template"]["spec"]["containers"][0]["image"]
-
-
 def test_pods_lose_no_write_in_the_documented_operations(tmp_path: Path) -> None:
-    require_program("kubectl")
+    require_program("helm")
     run_isolated(operate_pods, tmp_path)
 
 
-def create_certificates() -> None:
-    page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text()
-    shell(re.findall(r"# certs\.sh\n(.*?)```", page, re.DOTALL)[0])
+def run_script(page: str, name: str) -> None:
+    shell(re.findall(rf"# {name}\n(.*?)```", (ROOT / "docs" / "operations" / page).read_text(), re.DOTALL)[0])
 
 
-def install(directory: Path, *, with_consul: bool = False) -> tuple[StatefulSet, Path]:
-    """Start the pods, and return them with their copy of the manifests."""
-    create_certificates()
-    manifests = copy_manifests(directory, with_consul=with_consul)
-    pods = StatefulSet(Network(directory), manifests, {"quorate-tls": directory / "tls", "quorate-consul": directory})
+def install(directory: Path, **values: object) -> StatefulSet:
+    run_script("kubernetes.md", "certs.sh")
+    pods = StatefulSet(Network(directory), values, SECRETS)
     pods.start(0)
     assert not pods.probe(pods.pods[0], "readinessProbe")
     assert pods.spec["podManagementPolicy"] == "Parallel", "the first pod cannot become ready on its own"
@@ -270,21 +258,21 @@ def install(directory: Path, *, with_consul: bool = False) -> tuple[StatefulSet,
         pods.wait_until_ready(index)
     eventually(partial(pods.pods[0].execute, ["quorate", "status"]), "the cluster is healthy", TIMEOUT_S)
     os.environ.update(credentials("client-shop"), QUORATE_URL=f"{SERVICE}:2379")
-    return pods, manifests
+    return pods
 
 
 def operate_pods(directory: Path) -> None:
-    pods, manifests = install(directory)
+    pods = install(directory)
     acknowledged: list[str] = []
     with running(partial(write_continuously, acknowledged), count=3):
-        edit(manifests / "settings.env", "QUORATE_JOIN=false", "QUORATE_JOIN=true")
+        pods.values["bootstrap"] = False
         pods.load()
         for index in (2, 1, 0):
             replace_pod(pods, index, acknowledged)
         renew_certificate(pods)
         revoke_certificate(pods)
         replace_pod(pods, 1, acknowledged, loses_volume=True)
-        add_node(pods, manifests, acknowledged)
+        add_nodes(pods, acknowledged)
 
     for index in pods.pods:
         os.environ["QUORATE_URL"] = f"quorate-{index}.quorate-nodes.quorate.svc:2379"
@@ -297,11 +285,6 @@ def operate_pods(directory: Path) -> None:
 def credentials(holder: str) -> dict[str, str]:
     files = {"QUORATE_CA": "ca.pem", "QUORATE_CERT": f"{holder}.pem", "QUORATE_KEY": f"{holder}.key"}
     return {name: f"quorate-certs/{file}" for name, file in files.items()}
-
-
-def edit(path: Path, old: str, new: str) -> None:
-    assert old in path.read_text()
-    path.write_text(path.read_text().replace(old, new))
 
 
 def write_continuously(acknowledged: list[str], stopping: threading.Event) -> None:
@@ -345,9 +328,9 @@ def renew_certificate(pods: StatefulSet) -> None:
 
 
 def revoke_certificate(pods: StatefulSet) -> None:
-    shell("quorate certs client thief && quorate certs revoke client-thief && cp quorate-certs/crl.pem tls")
+    shell("quorate certs client thief && quorate certs revoke client-thief && cp quorate-certs/crl.pem ca")
     pods.update_secrets()
-    context = ssl.create_default_context(cafile="tls/ca.pem")
+    context = ssl.create_default_context(cafile="ca/ca.pem")
     context.load_cert_chain("quorate-certs/client-thief.pem", "quorate-certs/client-thief.key")
 
     def is_rejected() -> bool:
@@ -368,27 +351,28 @@ def operate(pods: StatefulSet, command: str) -> bool:
     return subprocess.run([*pods.pods[0].enter_network, *script], env=environment).returncode == 0
 
 
-def add_node(pods: StatefulSet, manifests: Path, acknowledged: list[str]) -> None:
-    issue_certificate(pods, 3)
-    assert operate(pods, "member add 3 quorate-3.quorate-nodes.quorate.svc:3181")
-    last = "2=quorate-2.quorate-nodes.$(POD_NAMESPACE).svc:3181"
-    edit(manifests / "statefulset.yaml", last, f"{last},{last.replace('2', '3')}")
+def add_nodes(pods: StatefulSet, acknowledged: list[str]) -> None:
+    pods.values["core"] = {"replicas": 5}
     pods.load()
-    pods.start(3)
-    pods.wait_until_ready(3)
+    for index in (3, 4):
+        issue_certificate(pods, index)
+        pods.start(index)
+    for index in (3, 4):
+        assert not pods.probe(pods.pods[index], "readinessProbe"), "the rollout must wait for the new members"
+        add_member(pods, index)
+        pods.wait_until_ready(index)
     replace_pod(pods, 2, acknowledged)  # A founding member restarts with the longer list.
-    eventually(partial(operate, pods, "member promote 3"), "node 3 is a voter", TIMEOUT_S, 1)
     wait_for_writes(acknowledged)
 
 
 def test_pods_recover_from_a_full_restart_rescaling_and_lost_volumes(tmp_path: Path) -> None:
-    require_program("kubectl")
+    require_program("helm")
     run_isolated(recover_pods, tmp_path)
 
 
 def recover_pods(directory: Path) -> None:
-    pods, manifests = install(directory)
-    edit(manifests / "settings.env", "QUORATE_JOIN=false", "QUORATE_JOIN=true")
+    pods = install(directory)
+    pods.values["bootstrap"] = False
     pods.load()
     with quorate.Client(timeout=TIMEOUT_S) as client:
         client.put("greeting", "hello")
@@ -427,7 +411,7 @@ def recover_lost_volumes(pods: StatefulSet, lost: list[int], diagnosis: str, com
         eventually(is_diagnosed, f"doctor names the cause in {pod.spec.name}", TIMEOUT_S, 1)
     for index in range(3):
         pods.delete(index)
-    maintenance = pods.start_other_pod(MANIFESTS / "maintenance-pod.yaml")
+    maintenance = pods.start_maintenance_pod()
     shell(f"install -m 644 backup.quorate {maintenance.spec.mounts['/tmp']}")
     for command in commands:
         assert maintenance.execute(command.split())
@@ -462,19 +446,20 @@ def assert_greeting(pods: StatefulSet) -> None:
 
 @pytest.mark.needs("dig")
 def test_agent_pod_keeps_its_lock_when_replaced_and_stays_live_without_servers(tmp_path: Path) -> None:
-    require_program("kubectl")
-    (tmp_path / "consul").symlink_to(require_program("consul"))
+    require_program("helm")
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin" / "consul").symlink_to(require_program("consul"))
     run_isolated(operate_agent_pod, tmp_path)
 
 
 def operate_agent_pod(directory: Path) -> None:
     page = (ROOT / "docs" / "operations" / "deploy-consul-agents.md").read_text()
     shell(re.findall(r"\$ (.*> management.token.*)", page)[0])
-    servers, _ = install(directory, with_consul=True)
-    eventually(partial(operate, servers, "service enable consul"), "Consul is enabled", TIMEOUT_S, 1)
+    shell("mkdir consul; cp management.token consul")
+    servers = install(directory, services=["etcd", "consul"], agents={"enabled": True})
     [script] = re.findall(r"# agent-credentials\.sh\n(.*?)```", page, re.DOTALL)
-    subprocess.run([*servers.pods[0].enter_network, "sh", "-c", f"PATH=$PWD:$PATH\n{script}"], check=True)
-    agent = DaemonSet(servers.network, AGENT_MANIFESTS, {"quorate-agent": directory / "agent"})
+    subprocess.run([*servers.pods[0].enter_network, "sh", "-c", f"PATH=$PWD/bin:$PATH\n{script}"], check=True)
+    agent = DaemonSet(servers.network, servers.values, SECRETS)
     management_token = Path("management.token").read_text()
 
     def call(method: str, path: str, body: object = None, token: str = management_token) -> Any:

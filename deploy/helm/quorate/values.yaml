@@ -97,7 +97,7 @@ core:
     size: 10Gi
     # Defaults to the default storage class.
     className: ""
-  # With OnDelete, an upgrade restarts no pod.
+  # With OnDelete, an upgrade restarts none of these pods.
   updateStrategy: RollingUpdate
   # For example, the IAM role for backups.
   serviceAccountAnnotations: {}

@@ -7,7 +7,7 @@ settings:
   limits: {quota_bytes: 268435456}
   outbound: {deny: [lb.example.com]}
   audit: {requests: [writes], file: /tmp/$(POD_NAME)}
-  consul: {dns_only_passing: true}
+  consul: {dns_only_passing: true, dns_service_ttl_s: {web: 30, "*": 5}}
 tls:
   certManager:
     enabled: true

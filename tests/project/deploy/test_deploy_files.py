@@ -13,9 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from quorate.node.config.variables import variable_for
-from quorate.node.host.memory_limit import needed_memory_bytes
-from quorate.services.registry import SERVICES
 from tests.support.deploy_metrics import DEPLOY
 
 ALERT_TESTS = Path(__file__).with_name("alerts.yml")
@@ -77,10 +74,3 @@ def test_systemd_unit_is_valid(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_text(unit.replace("/opt/quorate/bin/quorate", "/bin/true"))
     result = subprocess.run(["systemd-analyze", "verify", "--man=no", tmp_path / name], capture_output=True, text=True)
     assert (result.returncode, result.stdout + result.stderr) == (0, "")
-
-
-def test_quotas_of_all_services_fit_into_the_memory_limit_of_a_pod() -> None:
-    variables = dict(re.findall(r"^(\w+)=(.*)", (DEPLOY / "kubernetes/settings.env").read_text(), re.MULTILINE))
-    [limit_gib] = re.findall(r"limits: \{memory: (\d+)Gi", (DEPLOY / "kubernetes/statefulset.yaml").read_text())
-    quotas = [int(variables[variable_for("limits.quota_bytes")])] * len(SERVICES)
-    assert needed_memory_bytes(quotas, int(variables["QUORATE_LIMITS_MEMORY_BYTES"])) <= int(limit_gib) << 30

@@ -3,27 +3,25 @@
 from __future__ import annotations
 
 import os
-import re
 import tempfile
 from pathlib import Path
 from typing import Any
 
 from tests.support.e2e.cluster import eventually
 from tests.support.e2e.containers import ENTRYPOINT, Container, ContainerSpec, Network
-from tests.support.e2e.stateful_set import TIMEOUT_S, render, send_probe, write_secret
-
-NODE_NAME, HOST_IP = "worker-1.example", "192.0.2.1"
+from tests.support.e2e.stateful_set import TIMEOUT_S, send_probe, write_volume
+from tests.support.helm import HOST_IP, NODE_NAME, expand, find, render
 
 
 class DaemonSet:
-    """One machine's pod of the DaemonSet in a kustomization. Each Secret is a directory of files in `secrets`."""
+    """One machine's pod of the Helm chart's DaemonSet. Each Secret is a directory of files in `secrets`."""
 
-    def __init__(self, network: Network, manifests: Path, secrets: dict[str, Path]) -> None:
+    def __init__(self, network: Network, values: dict[str, Any], secrets: dict[str, Path]) -> None:
         self.pod: Container
         self._network = network
         self._secrets = secrets
-        self._objects = {each["kind"]: each for each in render(manifests)}
-        self._spec = self._objects["DaemonSet"]["spec"]["template"]["spec"]
+        self._objects = render(values)
+        self._spec = find(self._objects, "DaemonSet", "quorate-agent")["spec"]["template"]["spec"]
         [self._container] = self._spec["containers"]
 
     def start(self) -> None:
@@ -48,12 +46,7 @@ class DaemonSet:
         directory = Path(tempfile.mkdtemp(dir=self._network.directory))
         os.chown(directory, 0, self._spec["securityContext"]["fsGroup"])
         directory.chmod(0o2755)
-        if "secret" in volume:
-            write_secret(directory, volume["secret"], self._secrets)
-        else:
-            assert volume["configMap"]["name"] == self._objects["ConfigMap"]["metadata"]["name"]
-            for name, text in self._objects["ConfigMap"]["data"].items():
-                (directory / name).write_text(text)
+        write_volume(directory, volume, self._objects, self._secrets)
         return directory
 
     def _run(self, container: Any, volumes: dict[str, Path]) -> Container:
@@ -66,7 +59,7 @@ class DaemonSet:
         assert security["runAsUser"] or not security["runAsNonRoot"]
         spec = ContainerSpec(
             container["name"],
-            [re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], word) for word in words],
+            [expand(word, variables) for word in words],
             variables,
             {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]},
             security["runAsUser"],

@@ -79,6 +79,11 @@ class ApiServer:
         except (ApiError, OSError, HTTPException):
             return False
 
+    def helm_options(self) -> list[str]:
+        """Return the options with which Helm connects as the administrator."""
+        server = f"--kube-apiserver=https://127.0.0.1:{self.port}"
+        return ["--kubeconfig=/dev/null", server, f"--kube-token={self._token}", "--kube-insecure-skip-tls-verify"]
+
     def kill(self) -> None:
         if self._process is not None:
             self._process.kill()

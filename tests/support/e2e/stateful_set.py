@@ -3,50 +3,39 @@
 from __future__ import annotations
 
 import os
-import re
 import ssl
-import subprocess
 import tempfile
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.e2e.containers import ENTRYPOINT, Container, ContainerSpec, Network
-from tests.support.programs import require_program
+from tests.support.helm import expand, find, pod_variables, render
 
 TIMEOUT_S = scaled(90.0)
 
 
-def render(directory: Path) -> list[Any]:
-    """Return the objects of a kustomization."""
-    return list(yaml.safe_load_all(subprocess.check_output([require_program("kubectl"), "kustomize", directory])))
-
-
-def expand(text: str, variables: dict[str, str]) -> str:
-    return re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], text)
-
-
 class StatefulSet:
-    """The pods of a StatefulSet in a kustomization. Each Secret is a directory of files in `secrets`."""
+    """The pods of a StatefulSet of the Helm chart. Each Secret is a directory of files in `secrets`."""
 
-    def __init__(self, network: Network, manifests: Path, secrets: dict[str, Path], name: str = "quorate") -> None:
+    def __init__(
+        self, network: Network, values: dict[str, Any], secrets: dict[str, Path], name: str = "quorate"
+    ) -> None:
         self._name = name
         self.pods: dict[int, Container] = {}
         self._ready: set[int] = set()
         self.network = network
-        self._manifests = manifests
+        self.values = values
         self._secrets = secrets
         self.load()
 
     def load(self) -> None:
-        """Render the manifests again. Pods that start from now on use the result."""
-        self._objects = render(self._manifests)
-        [stateful_set] = [each for each in self._of_kind("StatefulSet") if each["metadata"]["name"] == self._name]
+        """Render the chart with the current `values`. Pods that start from now on use the result."""
+        self._objects = render(self.values)
+        stateful_set = find(self._objects, "StatefulSet", self._name)
         self._namespace = stateful_set["metadata"]["namespace"]
         self.spec = stateful_set["spec"]
         self._pod = self.spec["template"]["spec"]
@@ -59,7 +48,7 @@ class StatefulSet:
     def start(self, index: int) -> None:
         """Start a pod. Its name is published only once it is live, as if DNS were slow."""
         security, container = self._pod["securityContext"], self._container
-        variables = self._variables(index)
+        variables = pod_variables(self._objects, self._name, index)
         spec = ContainerSpec(
             f"{self._name}-{index}",
             [*container.get("command", ENTRYPOINT), *(expand(each, variables) for each in container["args"])],
@@ -73,9 +62,10 @@ class StatefulSet:
         self.pods[index] = pod
         self._publish()
 
-    def start_other_pod(self, manifest: Path) -> Container:
-        """Start the Pod in a file, which may mount a claim of the StatefulSet."""
-        pod = yaml.safe_load(manifest.read_text())
+    def start_maintenance_pod(self) -> Container:
+        objects = render(self.values | {"maintenance": {"enabled": True}})
+        assert find(objects, "StatefulSet")["spec"]["replicas"] == len(self.pods) == 0
+        pod = find(objects, "Pod", "quorate-maintenance")
         name, security, [container] = pod["metadata"]["name"], pod["spec"]["securityContext"], pod["spec"]["containers"]
         volumes = {}
         for volume in pod["spec"]["volumes"]:
@@ -106,26 +96,6 @@ class StatefulSet:
     def run_pre_stop_hook(self, index: int) -> bool:
         return self.pods[index].execute(self._container["lifecycle"]["preStop"]["exec"]["command"])
 
-    def _variables(self, index: int) -> dict[str, str]:
-        fields = {
-            "metadata.name": f"{self._name}-{index}",
-            "metadata.namespace": self._namespace,
-            "metadata.labels['apps.kubernetes.io/pod-index']": str(index),
-        }
-        config_maps = {each["metadata"]["name"]: each["data"] for each in self._of_kind("ConfigMap")}
-        variables: dict[str, str] = {}
-        for source in self._container["envFrom"]:
-            if not source.get("secretRef", {}).get("optional"):
-                variables |= config_maps[source["configMapRef"]["name"]]
-        for entry in self._container["env"]:
-            if secret := entry.get("valueFrom", {}).get("secretKeyRef"):
-                variables[entry["name"]] = (self._secrets[secret["name"]] / secret["key"]).read_text()
-            elif "valueFrom" in entry:
-                variables[entry["name"]] = fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
-            else:
-                variables[entry["name"]] = expand(entry["value"], variables)
-        return variables
-
     def volume(self, name: str, index: int) -> Path:
         """Return the directory of a pod's volume, after creating it as the kubelet would under `fsGroup`."""
         directory = self.network.directory / f"{name}-{self._name}-{index}"
@@ -138,36 +108,20 @@ class StatefulSet:
             (directory / "lost+found").mkdir(0o700)
             return directory
         [volume] = [each for each in self._pod["volumes"] if each["name"] == name]
-        if "secret" in volume:
-            write_secret(directory, volume["secret"], self._secrets)
-        for source in volume.get("projected", {}).get("sources", ()):
-            for file, text in self._projected_files(source).items():
-                (directory / file).write_text(text)
-                (directory / file).chmod(volume["projected"]["defaultMode"])
+        write_volume(directory, volume, self._objects, self._secrets)
         return directory
-
-    def _projected_files(self, source: Any) -> dict[str, str]:
-        """Return the files of one source. A ConfigMap that Kubernetes itself provides is looked up like a Secret."""
-        [(kind, reference)] = source.items()
-        if kind == "serviceAccountToken":
-            return {reference["path"]: self._pod["serviceAccountName"]}
-        for each in self._of_kind("ConfigMap"):
-            if each["metadata"]["name"] == reference["name"]:
-                return dict(each["data"])
-        return {file.name: file.read_text() for file in self._secrets[reference["name"]].iterdir()}
 
     def update_secrets(self) -> None:
         for volume in self._pod["volumes"]:
-            for index in self.pods if "secret" in volume else ():
-                write_secret(self.volume(volume["name"], index), volume["secret"], self._secrets)
+            for index in self.pods:
+                write_volume(self.volume(volume["name"], index), volume, self._objects, self._secrets)
 
     def _publish(self) -> None:
         """Publish the pods' names. The name of a Service with a cluster IP resolves to its ready pods instead."""
         records = []
         for service in self._of_kind("Service"):
             spec, name = service["spec"], service["metadata"]["name"]
-            assert spec["selector"].items() <= self.spec["template"]["metadata"]["labels"].items()
-            if not any(port["targetPort"] in self._ports for port in spec["ports"]):
+            if not spec["selector"].items() <= self.spec["template"]["metadata"]["labels"].items():
                 continue
             assert all(port["port"] == self._ports[port["targetPort"]] for port in spec["ports"])
             for index, pod in self.pods.items():
@@ -180,15 +134,32 @@ class StatefulSet:
         return send_probe(pod, self._container, kind)
 
 
-def write_secret(directory: Path, secret: Any, secrets: dict[str, Path]) -> None:
-    """Write a new version of the files, and switch to it by replacing the symbolic link `..data`."""
+def read_source(source: Any, objects: list[Any], secrets: dict[str, Path]) -> dict[str, str]:
+    """Return the files of a volume's source. A ConfigMap that Kubernetes itself provides is looked up like a Secret."""
+    [(kind, reference)] = source.items()
+    if kind == "serviceAccountToken":
+        return {reference["path"]: "token"}
+    name = reference.get("secretName") or reference["name"]
+    if name in secrets:
+        files = {file.name: file.read_text() for file in secrets[name].iterdir()}
+    else:
+        files = find(objects, "ConfigMap", name)["data"]
+    return {item["path"]: files[item["key"]] for item in reference["items"]} if "items" in reference else files
+
+
+def write_volume(directory: Path, volume: Any, objects: list[Any], secrets: dict[str, Path]) -> None:
+    """Write a new version of a volume's files, and switch to it by replacing the symbolic link `..data`."""
+    [kind] = volume.keys() - {"name"}
+    if kind == "emptyDir":
+        return
     version = Path(tempfile.mkdtemp(prefix="..", dir=directory))
     version.chmod(0o2755)
-    for source in secrets[secret["secretName"]].iterdir():
-        (version / source.name).write_bytes(source.read_bytes())
-        (version / source.name).chmod(secret.get("defaultMode", 0o644) | 0o440)
-        if not (directory / source.name).is_symlink():
-            (directory / source.name).symlink_to(f"..data/{source.name}")
+    for source in volume[kind].get("sources", [{kind: volume[kind]}]):
+        for name, text in read_source(source, objects, secrets).items():
+            (version / name).write_text(text)
+            (version / name).chmod(volume[kind].get("defaultMode", 0o644) | 0o440)
+            if not (directory / name).is_symlink():
+                (directory / name).symlink_to(f"..data/{name}")
     (directory / "..data_tmp").symlink_to(version.name)
     (directory / "..data_tmp").replace(directory / "..data")
 

@@ -29,7 +29,11 @@ spec:
   # No node is ready without its peers, so starting the pods in order would wait forever. Updates still replace one pod
   # at a time.
   podManagementPolicy: Parallel
-  updateStrategy: {type: {{ $pod.updateStrategy }}}
+  updateStrategy:
+    type: {{ $pod.updateStrategy }}
+    {{- if eq $pod.updateStrategy "RollingUpdate" }}
+    rollingUpdate: {partition: 0}
+    {{- end }}
   selector:
     matchLabels: {{- toYaml $selector | nindent 6 }}
   template:

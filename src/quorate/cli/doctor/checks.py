@@ -33,7 +33,7 @@ from quorate.cli.doctor.survey import Survey
 from quorate.common.docs_links import docs_link
 from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
 from quorate.net.wire.admin import Condition, Diagnostics, HealthCheck, NodeStatus, Severity
-from quorate.node.config.shared_settings import is_listed, shared_settings, unknown_settings
+from quorate.node.config.shared_settings import declared_settings, is_listed, shared_settings, unknown_settings
 from quorate.node.host.memory_limit import needed_memory_bytes
 from quorate.node.monitoring.conditions import BACKUP_FAILING, DISK_FULL, DISK_HUNG, DISK_LOW, NOT_MEMBER
 from quorate.node.monitoring.loop_lag import RECENT_WINDOW_S
@@ -260,8 +260,8 @@ def _check_configuration(survey: Survey) -> Iterator[Finding]:
         if unknown := unknown_settings(status.settings):
             message = f"this command does not know {', '.join(unknown)}"
             yield Finding(Result.UNKNOWN, message, "use the command of the nodes' release")
-    for key in next(iter(settings.values()), ()):
-        if difference := _describe_difference({node: values[key] for node, values in settings.items()}):
+    for key in declared_settings():
+        if difference := _describe_difference({node: each[key] for node, each in settings.items() if key in each}):
             result = Result.WARN if is_listed(key, MACHINE_DEPENDENT) else Result.FAIL
             yield Finding(result, f"{key} is {difference}", "use one value, and restart the changed nodes in turn")
     yield from _findings(Result.FAIL, weaker_listener_warnings(survey.view))

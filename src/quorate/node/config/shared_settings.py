@@ -41,6 +41,12 @@ PER_NODE: Final = (
     "protocol",
 )
 """The settings and sections that may differ between nodes."""
+CORE_ONLY: Final = (
+    "backup",
+    "admin.operator_token_file",
+    *(name for name, spec in SERVICES.items() if not spec.is_sharded),
+)
+"""The settings and sections that a data node does not need. Some would give it an operator's rights."""
 
 SET: Final = "set"
 UNSET: Final = "unset"
@@ -57,8 +63,9 @@ def shared_settings(settings: Mapping[str, Any]) -> dict[str, str]:
     The value of a secret or a path is `SET` or `UNSET`. Paths depend on the machine.
     """
     values, result = dict(_flatten(settings)), {}
+    skipped = (*PER_NODE, *CORE_ONLY) if settings.get("role") == "data" else PER_NODE
     for key, (setting, declared) in declared_settings().items():
-        if is_listed(key, PER_NODE):
+        if is_listed(key, skipped):
             continue
         value = values.get(key, None if setting.default is MISSING else setting.default)
         if value is None or setting.metadata.get("is_secret") or Path in (declared, *get_args(declared)):
