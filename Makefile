@@ -55,7 +55,7 @@ help:
 	@echo "make bench        compare with etcd, ZooKeeper, Consul and others, and update the benchmark page; needs make peers"
 	@echo "make docs         build the documentation site into site/; make docs-serve previews it"
 	@echo "make docs-images  regenerate the images in docs/images; needs make peers"
-	@echo "make dist         build an sdist and wheels in dist/, including a compiled wheel for each installed Python"
+	@echo "make dist         build an sdist, a pure wheel, and a compiled wheel for this Python and system, in dist/"
 	@echo "make clean        remove the virtual environment and caches; cluster data is kept"
 
 .PHONY: run
@@ -194,8 +194,14 @@ docs-serve: $(VENV)/.stamp-dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs serve --dev-addr 127.0.0.1:8080
 
 .PHONY: dist
-dist:
-	@scripts/build-dist.sh
+dist: release-tools
+	rm -rf dist
+	$(BIN)/python -m build
+	QUORATE_COMPILE_WHEEL=yes $(BIN)/python -m build --wheel
+
+# The programs that scripts/release/build.sh runs. See docs/internals/releasing.md.
+.PHONY: release-tools
+release-tools: $(VENV)/.stamp-release
 
 .PHONY: clean
 clean:
@@ -209,8 +215,9 @@ REQUIREMENT_compile := .[compile]
 REQUIREMENT_dev := .[dev]
 REQUIREMENT_integration := .[dev,integration]
 REQUIREMENT_bench := .[dev,bench]
+REQUIREMENT_release := .[release]
 
-$(addprefix $(VENV)/.stamp-,run compile dev integration bench): $(VENV)/.stamp-%: pyproject.toml requirements-dev.txt
+$(addprefix $(VENV)/.stamp-,run compile dev integration bench release): $(VENV)/.stamp-%: pyproject.toml requirements-dev.txt
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 		echo "Quorate needs Python 3.11 or newer; '$(PYTHON)' is $$("$(PYTHON)" --version 2>&1 || true)." >&2; \
 		echo "Choose another interpreter:  make $(MAKECMDGOALS) PYTHON=/path/to/python3.11" >&2; \

@@ -235,6 +235,7 @@ nav:
       - internals/bugs.md
       - internals/add-a-service.md
       - internals/dependencies.md
+      - internals/releasing.md
   - 中文:
       - 入门:
           - zh/getting-started/index.md

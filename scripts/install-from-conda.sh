@@ -12,6 +12,7 @@
 #   nomad 1.11               for tests/compat/consul
 #   opentofu 1.11            for tests/compat/consul/test_error_texts.py
 #   seaweedfs 4.18           an S3-compatible server, for tests/e2e/operations/test_scheduled_backups.py
+#   actionlint 1.7           with shellcheck, for tests/project/test_release.py
 #   python                   the newest release, for tests/project/installation/test_newest_python.py
 #
 # `make peers` runs this script. Without micromamba it installs nothing, and the tests use the programs on the PATH or
@@ -45,6 +46,8 @@ install_package prometheus 2.34 prometheus || status=$?
 install_package nomad 1.11 nomad || status=$?
 install_package opentofu 1.11 tofu || status=$?
 install_package seaweedfs 4.18 weed || status=$?
+install_package actionlint 1.7 actionlint || status=$?
+install_package shellcheck 0 shellcheck || status=$?
 # This directory is one level deeper, so that the tests do not prefer its openssl to that of the system.
 directory="$directory/newest"
 install_package python 3 python || status=$?

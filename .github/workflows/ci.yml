@@ -1,14 +1,14 @@
-# Tests every supported Python version and builds the wheels. Each job runs a make target that also works locally.
+# Tests every supported Python version and builds the wheels. Each job runs commands that also work locally.
 name: CI
 
 on:
   push:
     branches: [main]
-    tags: ["v*"]
   pull_request:
   schedule:
     - cron: "17 3 * * 1"
   workflow_dispatch:
+  workflow_call:  # from release.yml
 
 permissions:
   contents: read
@@ -54,6 +54,7 @@ jobs:
 
   wheels:
     name: Wheels for Python ${{ matrix.python }}
+    if: github.ref_type != 'tag'  # A release builds its own.
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     strategy:
@@ -67,8 +68,11 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - name: Build the wheels, and start a node from each
-        run: make dist PYTHONS=python
+      - run: make release-tools PYTHON=python
+      - name: Build a compiled wheel, and start a node from it
+        run: .venv/bin/cibuildwheel --only "cp${VERSION/./}-manylinux_x86_64" --output-dir dist
+        env:
+          VERSION: ${{ matrix.python }}
       - uses: actions/upload-artifact@v6
         with:
           name: dist-${{ matrix.python }}

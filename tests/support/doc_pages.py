@@ -47,7 +47,7 @@ from typing import Any, Final
 import quorate
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
-from tests.support.paths import ROOT
+from tests.support.paths import DOCS, ROOT
 
 DIRECTIVE_OR_BLOCK: Final = re.compile(
     r"^ *<!-- test: (?P<directive>[^\n]*) -->$"
@@ -64,6 +64,8 @@ UNUSED_PYTEST_PLUGINS: Final = ("anyio", "hypothesispytest", "pytest_cov", "sche
 """The plugins in this project's environment that a reader does not need. Importing them takes seconds."""
 NUMBER: Final = re.compile(r"\b[0-9a-f]{8,}\b|\d+(?:[.,]\d+)*")
 BLOCK_DIRECTIVES: Final = ("background", "fails", "numbers vary", "skip")
+WHEEL_PAGES: Final = (ROOT / "README.md", *sorted((DOCS / "getting-started").glob("*.md")))
+"""The pages that tests/project/installation/test_wheel.py runs, with only a wheel installed."""
 NEW_NAMESPACES: Final = ("unshare", "--user", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc")
 """Runs a command with its own loopback interface, and kills all of its descendants when it exits."""
 
@@ -238,8 +240,9 @@ def run_page(page: Page, directory: Path) -> None:
     enable_loopback()
     os.chdir(directory)
     sys.path.insert(0, str(directory))
-    for name in ("deploy", "examples"):
-        (directory / name).symlink_to(ROOT / name)
+    if page.path not in WHEEL_PAGES:  # Their readers may have no clone.
+        for name in ("deploy", "examples"):
+            (directory / name).symlink_to(ROOT / name)
     os.environ.update(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}", PYTHONUNBUFFERED="1")
     os.environ["RETRY_TIMEOUT_S"] = f"{scaled(60):.0f}"
     # On a busy machine, a login can take longer than the default of 2 s.
@@ -252,13 +255,13 @@ def run_page(page: Page, directory: Path) -> None:
     PageRunner(page).run()
 
 
-def run_isolated(path: Path) -> subprocess.CompletedProcess[str]:
-    """Run the page in new namespaces and a temporary directory."""
+def run_isolated(path: Path, python: str | Path = sys.executable) -> subprocess.CompletedProcess[str]:
+    """Run the page in new namespaces and a temporary directory, with the Quorate of the interpreter `python`."""
     with tempfile.TemporaryDirectory(prefix="quorate-page-") as directory:
         # The shell is process 1 of the namespace. It reaps orphaned processes, and Python keeps its normal signals.
         # It also ends and reaps the page's servers. If the kernel did that, their CPU time would not be recorded.
         init = ["sh", "-c", '"$@"; code=$?; [ $$ = 1 ] && kill -KILL -1 2>/dev/null && sleep 0.1; exit $code', "sh"]
-        command = [*NEW_NAMESPACES, *init, sys.executable, "-m", __spec__.name, str(path.absolute()), directory]
+        command = [*NEW_NAMESPACES, *init, python, "-m", __spec__.name, str(path.absolute()), directory]
         return subprocess.run(
             command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=scaled(240)
         )

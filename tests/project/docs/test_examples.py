@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.doc_pages import Page, output_matches, run_isolated
+from tests.support.doc_pages import WHEEL_PAGES, Page, output_matches, run_isolated
 from tests.support.paths import DOCS, ROOT
 from tests.support.programs import require_namespaces, require_program
 
@@ -36,7 +36,7 @@ def page_id(page: Page) -> str:
     [
         pytest.param(page, id=page_id(page), marks=pytest.mark.xdist_group(page_id(page)))  # Any worker may run it.
         for page in PAGES
-        if any(block.is_runnable for block in page.blocks)
+        if page.path not in WHEEL_PAGES and any(block.is_runnable for block in page.blocks)
     ],
 )
 def test_examples_run_as_documented(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:

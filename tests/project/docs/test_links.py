@@ -13,11 +13,11 @@ from click.testing import CliRunner
 
 from quorate.cli.main import main
 from quorate.common.docs_links import docs_link
+from scripts.release.prepare import CITATION
 from tests.support.paths import DOCS, ROOT
 
 PAGE_PATTERNS = ("*.md", "docs/**/*.md", "deploy/*.md", "examples/**/*.md")
 CITING_PATTERNS = ("src/**/*.py", "tests/**/*.py", "bench/**/*.py", "examples/**/*.py", "deploy/**/*")
-CITATION = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
 REPOSITORY_PATH = re.compile(r"(?<![\w/.-])(?:docs|deploy|examples)/\w|\w\.md\b")
 PAGE_READERS = ("lab/reading.py", "cli/lab/docs.py")
 """The modules that open the installed pages, and therefore name their files."""

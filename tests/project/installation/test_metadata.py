@@ -11,7 +11,8 @@ from packaging.utils import canonicalize_name
 
 from tests.support.paths import ROOT
 
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PROJECT = SETTINGS["project"]
 JOBS = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
 INTEL_MAC = {"sys_platform": "darwin", "platform_machine": "x86_64"}
 """The only platform that has its own versions of some dependencies."""
@@ -26,6 +27,11 @@ def test_workflow_covers_every_claimed_python_version(job: str) -> None:
     versions = JOBS[job]["strategy"]["matrix"]["python"]
     assert classifiers("Programming Language :: Python :: 3.") == versions
     assert PROJECT["requires-python"] == f">={versions[0]}"
+
+
+def test_release_compiles_for_every_claimed_python_version() -> None:
+    minors = ",".join(each.removeprefix("3.") for each in classifiers("Programming Language :: Python :: 3."))
+    assert SETTINGS["tool"]["cibuildwheel"]["build"].startswith(f"cp3{{{minors}}}-")
 
 
 def test_workflow_covers_every_claimed_operating_system() -> None:

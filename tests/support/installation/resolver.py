@@ -19,13 +19,18 @@ def _pip_config() -> str:
     return subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
 
 
-def uv_pip(*arguments: str | Path, python: str | Path = sys.executable) -> str:
-    """Run `uv pip` in the repository's root with pip's package index, and return the output."""
-    environment = {**os.environ, **(uv_environment(_pip_config()) or {})}
-    command = [find_uv_bin(), "pip", *arguments, "--no-config", "--python", python]
+def uv(*arguments: str | Path, **variables: str) -> str:
+    """Run uv in the repository's root with pip's package index, and return the output."""
+    environment = {**os.environ, **(uv_environment(_pip_config()) or {}), **variables}
+    command = [find_uv_bin(), "--no-config", *arguments]
     result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     return result.stdout
+
+
+def uv_pip(*arguments: str | Path, python: str | Path = sys.executable) -> str:
+    """Run `uv pip` for an interpreter, and return the output."""
+    return uv("pip", *arguments, "--python", python)
 
 
 def create_venv(directory: Path, base_python: str, *install_arguments: str) -> Path:

@@ -1,0 +1,1 @@
+"""The steps of a release. See docs/internals/releasing.md."""
