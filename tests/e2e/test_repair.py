@@ -125,3 +125,16 @@ def test_operator_imports_edits_and_repairs_a_migration(
     run("object edit Stock 0 --set items=50")
     assert request_json(f"{url}/stock/0") == {"items": 2}
     eventually(lambda: "migration_failed" not in conditions(), "the condition has cleared")
+
+
+def test_migration_that_ends_its_worker_is_reported(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    code = tmp_path / "shop.py"
+    code.write_text(FIRST + "    def add(self) -> None: self.items += 1\n")
+    cluster = make_cluster(1, {"objects": {"code": str(code)}}, services=["objects"]).start()
+    node = cluster.node(0)
+    eventually(lambda: node.get_json("/readyz"), "the node is ready")
+    request_json(f"http://{node.config.listen['objects']}/stock/apples/add", {})
+    node.stop()
+    code.write_text(SECOND.replace('100 // state["items"]', "os._exit(9)"))
+    cluster.start_node(node)
+    eventually(lambda: "cannot migrate stock" in str(node.get_json("/status")), "the condition is reported")

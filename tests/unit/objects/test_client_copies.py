@@ -6,14 +6,17 @@ import pickle
 from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypedDict
 
 import msgspec
 import pydantic
 import pytest
 from pydantic import Field, create_model
 
+from quorate import EventualObject, crdt
+from quorate.client.objects.results import check_complete
 from quorate.common.serialization.type_codecs import SerializationError
+from quorate.objects.model.reflection import object_type_of, result_decoder
 from tests.support.objects.typed_fields import echo, holder
 
 
@@ -90,6 +93,48 @@ def test_copy_that_ignored_a_field_is_refused(container: Any, cls: Any) -> None:
     assert user == send(read(cls, {"name": "ann"}))
     with pytest.raises(ValueError, match="does not declare its field `phone`"):
         send(copy.deepcopy(user))
+
+
+@pytest.mark.parametrize(
+    ("cls", "complete", "extended"),
+    [
+        (make_dataclass("User", [("name", str)], slots=True), {"name": "a"}, {"name": "a", "phone": "1"}),
+        (msgspec.defstruct("User", [("name", str)], tag=1), {"type": 1, "name": "a"}, {"name": "a", "phone": "1"}),
+        (msgspec.defstruct("User", [("name", str)], tag=1, array_like=True), [1, "a"], [1, "a", "1"]),
+    ],
+)
+def test_class_with_slots_is_refused_once_it_has_ignored_a_field(cls: Any, complete: Any, extended: Any) -> None:
+    assert send(read(cls, complete)) == cls("a")
+    user = read(cls, extended)
+    with pytest.raises(ValueError, match="does not declare its"):
+        send(copy.copy(user))
+
+
+def test_record_from_a_crdt_is_refused_once_it_has_ignored_a_field() -> None:
+    register: Any = crdt.Register
+    hints = {"user": register[make_dataclass("User", [("name", str)], frozen=True)]}
+    kind: Any = object_type_of(type("Profile", (EventualObject,), {"__annotations__": hints}))
+    send(kind.from_json("k", b'{"user":{"name":"a"}}').user.value)
+    with pytest.raises(ValueError, match="does not declare its field `phone`"):
+        send(kind.from_json("k", b'{"user":{"name":"a","phone":"1"}}').user.value)
+
+
+def test_typed_dict_returns_the_fields_that_it_does_not_declare() -> None:
+    class User(TypedDict):
+        name: str
+
+    data = msgspec.json.encode(stored := {"name": "ann", "phone": "1"})
+    check_complete(user := result_decoder(User).decode(data), data)
+    assert msgspec.json.decode(echo(User).encode_arguments({"value": user})) == {"value": stored}
+
+
+@pytest.mark.parametrize("hint", [Annotated[str, Field(exclude=True)], UPPER_CASE])
+def test_outbound_request_cannot_reveal_a_field_of_a_pydantic_dataclass(hint: Any) -> None:
+    card: Any = pydantic.dataclasses.dataclass(make_dataclass("Card", [("pin", hint)]))
+    later = holder(int).cls(value=0).later()
+    later.post("https://example.com", create_model("Wallet", card=(card, ...))(card=card("secret")))
+    with pytest.raises(TypeError, match=r"Card\.pin"):
+        later.post("https://example.com", {"cards": [card("secret")]})
 
 
 def test_omitted_field_has_no_default() -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import decimal
+import gc
 import json
 from collections.abc import Iterator
 from contextlib import suppress
@@ -82,6 +83,18 @@ class Depot(quorate.Object):
         return Decimal("Infinity" if mistake == "result" else 0)
 
 
+async def restock(t: quorate.Transaction) -> None:
+    (await t.get(Depot, "restocked")).total += 1
+
+
+GARBAGE: list[Any] = []
+
+
+def collect_garbage() -> None:
+    GARBAGE.clear()
+    gc.collect()
+
+
 @quorate.transaction
 async def ship(t: quorate.Transaction, mistake: str) -> None:
     depot = await t.get(Depot, mistake)
@@ -91,6 +104,9 @@ async def ship(t: quorate.Transaction, mistake: str) -> None:
     steps: dict[str, Any] = {
         "create": lambda: t.create(Receipt, number=1),
         "gather": lambda: asyncio.gather(t.create(Receipt, number=1), return_exceptions=True),
+        "helper": lambda: restock(t),
+        "task": lambda: asyncio.create_task(restock(t)),
+        "collect": collect_garbage,
         "none": lambda: None,
     }
     steps[mistake]()
@@ -104,13 +120,20 @@ def client() -> Iterator[quorate.Objects]:
         yield objects
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.usefixtures("recwarn")
 def test_forgotten_await_commits_nothing(client: quorate.Objects) -> None:
-    for mistake in ("create", "gather"):
+    for mistake in ("create", "gather", "helper", "helper", "task"):
         with pytest.raises(quorate.CallFailed, match="was not awaited"):
             client.run(ship, mistake)
         assert client.get(Depot, mistake).total == 0
     client.run(ship, "none")
+
+
+def test_transaction_is_not_blamed_for_the_garbage_of_others(client: quorate.Objects) -> None:
+    GARBAGE.append([asyncio.sleep(0)])
+    GARBAGE[0].append(GARBAGE[0])
+    with pytest.warns(RuntimeWarning, match="never awaited"):
+        client.run(ship, "collect")
 
 
 @pytest.mark.parametrize("mistake", ["call", "run", "state", "result"])
@@ -172,6 +195,10 @@ def test_migration_keeps_the_class_of_a_copied_record() -> None:
     assert migrate(lambda item: item | {"$class": "Fragile"}) == [Fragile(1), Fragile(2)]
     with pytest.raises(SchemaMismatchError, match="Typo"):
         migrate(lambda item: item | {"$class": "Typo"})
+    with pytest.raises(SchemaMismatchError, match="Fragile may have been rebuilt as Item"):
+        migrate(lambda item: {"weight": item["weight"]})
+    assert migrate(lambda item: {"weight": item["weight"], "$class": "Item"}) == [Item(1), Item(2)]
+    assert migrate(lambda item: Fragile(3) if "$class" in item else {"weight": 4}) == [Fragile(3), Item(4)]
 
 
 def test_migration_of_one_base_cannot_hide_that_of_another() -> None:

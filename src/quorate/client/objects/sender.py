@@ -41,6 +41,7 @@ from quorate.client.shared.config import (
 )
 from quorate.errors import (
     ClientClosed,
+    InvalidCommand,
     OutcomeUnknown,
     QuorateError,
     Unavailable,
@@ -49,8 +50,8 @@ from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
 from quorate.net.http1.client import ClientResponse, was_sent
 from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation, track_service
 from quorate.objects.debugging import DEBUGGER_CLOCK, SERVER_CLOCKS
-from quorate.objects.protocol.causal_token import parse_client_token
-from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, SESSION_TOO_LARGE
+from quorate.objects.protocol.causal_token import has_overflowed, parse_client_token
+from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, id_of_key, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
@@ -359,6 +360,8 @@ class RequestSender:
                 headers["quorate-timeout"] = f"{min(max(node_timeout_s, 0), MAX_TIMEOUT_S):.3f}"
                 exchange = node.client.request(method, path, with_trace_headers(headers), body, None)
                 response = await self._wait(node, exchange, deadline_s, needs_majority, can_repeat=method == "GET")
+                if method == "GET" and self._eventual_level == "session":
+                    _check_fits_session(path, response)
                 self._learn(node, response, session)
             except OSError as error:  # includes TimeoutError
                 rotation.on_error(node, error)
@@ -374,8 +377,6 @@ class RequestSender:
                 outage = error_from_problem(problem)
                 if problem.code == "session_lost" and self._causal_session is session:
                     self._causal_session = CausalSession()
-                if problem.error == SESSION_TOO_LARGE:
-                    session.on_overflow_reported()
                 if problem.code not in ("unavailable", "unknown"):
                     raise outage
                 if problem.code == "unknown" and method != "GET":
@@ -448,6 +449,15 @@ class RequestSender:
 
     def _now_ms(self) -> int:
         return int(self._wall_clock() * 1000)
+
+
+def _check_fits_session(path: str, response: ClientResponse) -> None:
+    """Raise `InvalidCommand` for a read that the session cannot record. Returning its result would end the session."""
+    if response.status == 200 and has_overflowed(response.headers.get("quorate-token", "")):
+        raise InvalidCommand(
+            f"GET {path} covers too many replicas for this client's session: list without a session, in a separate "
+            'client whose eventual_consistency is not "session"'
+        )
 
 
 def _unavailable(outage: QuorateError | None, rotation: NodeRotation[ObjectsNode]) -> Unavailable:

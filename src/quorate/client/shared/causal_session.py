@@ -17,6 +17,7 @@ class CausalSession:
     def __init__(self) -> None:
         self._contexts = SlotContexts()
         self._has_overflowed = False
+        """Never reset, because any task or thread that shares the client may rely on the missing contexts."""
 
     def observe(self, contexts: tuple[SlotContext, ...]) -> None:
         """Merge the contexts of a response."""
@@ -25,10 +26,6 @@ class CausalSession:
             return
         for part in contexts:
             self._contexts.add(part)
-
-    def on_overflow_reported(self) -> None:
-        """Continue with the recorded contexts, now that the caller knows that those of a response are missing."""
-        self._has_overflowed = False
 
     def token(self, slot: int | None) -> ClientToken:
         """Return the token for a request that concerns one slot, or all slots if `slot` is None."""

@@ -7,12 +7,14 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from functools import cache
 from typing import Any, Final
 
+import msgspec
+
 from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, is_record
 from quorate.common.serialization.models import derives_from, is_model
 from quorate.common.serialization.plain_values import CLASS_MEMBER
 
 _LOSS_ATTR: Final = "__quorate_loss__"
-"""On a dataclass or on the mark of a model, describes a loss of data that no assignment repairs."""
+"""Describes a loss of data that no assignment repairs. See `_record_loss` for its place."""
 
 
 class VisibleFields(set[str]):
@@ -74,7 +76,13 @@ def mark_other_release(value: Any, plain: Any) -> None:
                 _compare_fields(item, members)
     else:
         parts = [*UNDECLARED.parts(value)]
-        items = [*plain.values()] if isinstance(plain, dict) else plain[-len(parts) :]  # An array may start with a tag.
+        items = [*plain.values()] if isinstance(plain, dict) else plain
+        if isinstance(value, msgspec.Struct):
+            items = items[value.__struct_config__.tag is not None :]
+            if len(items) > len(parts):
+                _record_loss(value, "this program does not declare its last field")
+        elif cls is dict and isinstance(plain, dict) and value.keys() < plain.keys():
+            value.update(plain | value)  # A `TypedDict` can simply keep the fields that it does not declare.
         for (key, part, _), item in zip(parts, items, strict=False):
             mark_other_release(part, plain.get(key, item) if isinstance(plain, dict) else item)
 
@@ -95,14 +103,26 @@ def _compare_fields(record: Any, members: dict[str, Any]) -> None:
         computed = getattr(getattr(cls, "__pydantic_decorators__", None), "computed_fields", ())
         if len(received) > len(keys) + len(computed):  # An enclosing model may rename the fields.
             unknown = received - {*keys.values(), *computed}
+    else:
+        unknown = received - {*keys.values(), cls.__struct_config__.tag_field}
     if unknown:
         _record_loss(record, f"this program does not declare its field `{min(unknown)}`")
 
 
 def _record_loss(record: Any, loss: str) -> None:
+    """Mark a record, or its whole class if the record has no place for a mark that survives copying."""
     target = mark_of(record) if is_model(type(record)) else record
-    if hasattr(target, "__dict__"):
+    if hasattr(target, "__dict__") and not isinstance(target, msgspec.Struct):
         vars(target).setdefault(_LOSS_ATTR, loss)
+    elif not hasattr(target, _LOSS_ATTR):
+        setattr(type(target), _LOSS_ATTR, loss)
+
+
+def move_marks_to_classes(value: Any) -> None:
+    """Mark the classes of the marked dataclasses in a value, for a caller that does not keep the instances."""
+    for part in walk(value):
+        if loss := getattr(part, "__dict__", {}).pop(_LOSS_ATTR, None):
+            setattr(type(part), _LOSS_ATTR, loss)
 
 
 def check_sendable(value: Any) -> None:
@@ -110,6 +130,11 @@ def check_sendable(value: Any) -> None:
     cls: Any = type(value)
     mark = getattr(value, "__pydantic_fields_set__", value)
     if loss := getattr(mark, _LOSS_ATTR, None):
+        if hasattr(cls, _LOSS_ATTR):
+            raise ValueError(
+                f"a {cls.__name__} was read from the server, and {loss}; this one may be that copy, which would "
+                "overwrite the real value: upgrade this program, or pass only the fields that change"
+            )
         raise _refusal(cls, f"the {cls.__name__} was read from the server, and {loss}")
     if not isinstance(mark, VisibleFields):
         return

@@ -14,6 +14,7 @@ import dataclasses
 import enum
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from functools import cached_property
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -41,7 +42,7 @@ CLASS_MEMBER: Final = "$class"
 
 _SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
 _DICT_CLASSES: Final = (Counter, OrderedDict, defaultdict)
-_DICT_NAMES: Final = frozenset(cls.__name__ for cls in (dict, *_DICT_CLASSES))
+_COLLECTION_NAMES: Final = frozenset(cls.__name__ for cls in (list, tuple, set, frozenset, dict, *_DICT_CLASSES))
 
 _Markers: TypeAlias = tuple[tuple[Any, ...], ...]
 """The markers around a value, outermost first. Each is a name and its arguments, without the value."""
@@ -119,7 +120,11 @@ class PlainState:
         """Maps the ID of an original to the first member of its group that was decoded, and the result."""
         self._converting: dict[int, int] = {}
         """Maps the ID of a value that is being converted to the index of its result in `decoded`."""
-        self._stored_classes: set[str] = set()
+        self._stored_classes: Counter[str] = Counter()
+        """The number of records that were stored with each class name."""
+        self._decoded_classes: Counter[str] = Counter()
+        self._guessed_classes: list[tuple[type, TypeCodec]] = []
+        """The classes that the migration's new containers have become without naming one, each with its codec."""
         self._untrusted_classes: set[str] = set()
         """The values that the application's own dicts have under `CLASS_MEMBER`. A client may have chosen them."""
         self.fields: dict[str, Any] = {}
@@ -167,9 +172,10 @@ class PlainState:
             copy = self._copy(self._containers[next(self._shared)])
             return copy, self._markers_of(copy, None)
         value, markers = self._resolve(args[-1])
-        if marker == "class" and isinstance(value, dict) and args[0] not in _DICT_NAMES:
-            value[OptionalKey(CLASS_MEMBER)] = args[0]
-            self._stored_classes.add(args[0])
+        if marker == "class" and isinstance(value, dict | list) and args[0] not in _COLLECTION_NAMES:
+            self._stored_classes[args[0]] += 1
+            if isinstance(value, dict):
+                value[OptionalKey(CLASS_MEMBER)] = args[0]
         return value, ((marker, *args[:-1]), *markers)
 
     def _fill_container(self, container: Any, plain_keys: Sequence[Plain] | None, items: Sequence[Plain]) -> Any:
@@ -247,12 +253,30 @@ class PlainState:
         self._converting[object_id(value)] = len(decoded)
         result = self._convert(value, markers, codec, decoded)
         self._converting.pop(object_id(value), None)
+        if self._stored_classes:
+            self._decoded_classes[type(result).__qualname__] += 1
+            if type(value) in (dict, list) and not markers and object_id(value) not in self._stored_ids:
+                self._guessed_classes.append((type(result), codec))
         if group is not None:
             # Inside a reference cycle, `_is_encodable` fails because the enclosing objects are not complete yet.
             first, shared = self._restored.setdefault(group, (value, result))
             if shared is not result and first == value and type(shared) is type(result) and shared == result:
                 return shared
         return result
+
+    @cached_property
+    def _stored_ids(self) -> set[int]:
+        return {*map(object_id, self._containers), *self._copy_groups}
+
+    def check_classes_kept(self) -> None:
+        """After decoding, raise `SerializationError` if a missing record may have been rebuilt as another class."""
+        for name in self._stored_classes - self._decoded_classes:
+            for guessed, codec in self._guessed_classes:
+                if find_subclass(codec.classes, name) not in (None, guessed):
+                    raise SerializationError(
+                        f"a stored {name} may have been rebuilt as {guessed.__qualname__}: change the records in "
+                        f"place, give each new dict a `{CLASS_MEMBER}`, or construct the instances"
+                    )
 
     def _named_class(self, record: dict[Any, Any], codec: TypeCodec) -> _Markers:
         """Return the marker for a dict's `CLASS_MEMBER`, unless that is an ordinary key of the application."""

@@ -7,7 +7,7 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
-from functools import lru_cache, partial, wraps
+from functools import lru_cache, wraps
 from types import MappingProxyType, NoneType, UnionType
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Union, get_args, get_origin, overload
 from urllib.parse import quote
@@ -31,8 +31,7 @@ from quorate.objects.model.base import (
 )
 from quorate.objects.model.outbound import Secret, encode_headers, host_of
 from quorate.objects.model.pydantic_json import (
-    encode_finite,
-    encode_result,
+    encode_outbound,
     may_mask_values,
 )
 from quorate.objects.model.reflection import RemoteFunction, object_type_of
@@ -321,7 +320,7 @@ class TaskBuilder:
         host_of(url)  # validates the URL
         return self._schedule(
             url,
-            b"" if body is None else encode_finite(body, partial(encode_result, with_zones=False)),
+            b"" if body is None else encode_outbound(body),
             encode_headers(headers or {}),
         )
 

@@ -58,7 +58,7 @@ from quorate.common.serialization.pydantic_schemas import (
 )
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import ZONED_PATTERN, format_zoned, is_zoned, may_have_zones
-from quorate.objects.model.base import ObjectBase
+from quorate.objects.model.base import ObjectBase, UnsupportedOperation
 
 Mode = Literal["input", "task", "stored", "output", "check"]
 """How JSON is decoded: by one of the `Rules`, or to `check` on the server that a result has the declared type."""
@@ -459,6 +459,23 @@ def encode_finite(value: Any, enc_hook: Callable[[Any], Any] | None, may_have_da
             msgspec.json.decode(encoded, type=msgspec.Raw)  # pydantic can write `Infinity`, which is not JSON
         except ValueError:
             raise TypeError(NOT_FINITE) from None
+    return encoded
+
+
+def encode_outbound(body: Any) -> bytes:
+    """Encode the body of an HTTP request to another system. Raises `TypeError` if it would reveal a hidden field."""
+    encoded = encode_finite(body, partial(encode_result, with_zones=False))
+    values = [body]
+    while values:
+        cls: Any = type(value := values.pop())
+        # msgspec encodes every dataclass itself, even one of pydantic.
+        for name, part, declared in () if is_model(cls) else UNDECLARED.parts(value):
+            if declared.is_excluded or name in copies.serialized_fields(cls):
+                raise UnsupportedOperation(
+                    f"{cls.__name__}.{name}: in the body of a request, `exclude` and serializers take effect only in a "
+                    "pydantic BaseModel"
+                )
+            values.append(part)
     return encoded
 
 

@@ -129,7 +129,9 @@ class StateFormats:
 
     def migrate(self, number: int, load: Callable[[], PlainState], upgrade: Upgrade) -> dict[str, Any]:
         """Return the current fields for a state of an older class version, of which `load` returns a new copy."""
-        return self.reader(number).decode_migrated(upgrade(load()))
+        fields = self.reader(number).decode_migrated(migrated := upgrade(load()))
+        migrated.check_classes_kept()
+        return fields
 
 
 class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -295,7 +295,12 @@ def added_fields(old: Layout, new: Layout) -> Iterator[tuple[str, str, Field]]:
         yield from ((record_name, name, field) for name, field in record.fields.items() if name not in before.fields)
 
 
-def withdrawn_defaults(registered: Sequence[Schema], new: Schema) -> tuple[str, ...]:
+def misleading_changes(registered: Sequence[Schema], new: Schema) -> tuple[str, ...]:
+    """Return the refusals that apply whatever data is stored."""
+    return _withdrawn_defaults(registered, new) + _reassigned_positions(registered, new)
+
+
+def _withdrawn_defaults(registered: Sequence[Schema], new: Schema) -> tuple[str, ...]:
     """Return a refusal for each field that `new` brings back after a rollback, but with another default.
 
     Stored objects would get the withdrawn default. It must stay, because that release has left it out of the objects
@@ -319,6 +324,37 @@ def withdrawn_defaults(registered: Sequence[Schema], new: Schema) -> tuple[str, 
                     "  Give the field another name. If they should get it, deploy that default first, then change it."
                 )
     return tuple(problems)
+
+
+def _reassigned_positions(registered: Sequence[Schema], new: Schema) -> tuple[str, ...]:
+    """Return a refusal for each position in a JSON array to which `new` gives another field.
+
+    A named tuple or an `array_like` Struct travels without names, so no client of another release would notice.
+    """
+    latest = {key: layout for schema in registered for key, layout in _client_layouts(schema)}
+    problems = []
+    for key, layout in _client_layouts(new):
+        old = latest.get(key, layout)
+        for old_name, name in Comparison(old, layout, is_json=True).pairs if old != layout else ():
+            before, after = old.records[old_name], layout.records[name]
+            names = {field.key: field_name for field_name, field in before.fields.items() if before.is_array}
+            if moved := [each for each, field in after.fields.items() if names.get(field.key, each) != each]:
+                problems.append(
+                    f"  {name}.{moved[0]} has taken the position of another field, so clients of {layout.name} would "
+                    "confuse their values.\n"
+                    "  Keep the order, rename the function, or raise the version of the class that stores it."
+                )
+    return tuple(dict.fromkeys(problems))
+
+
+def _client_layouts(schema: Schema) -> Iterator[tuple[tuple[str, object], Layout]]:
+    """Yield the layouts that clients read or write, with keys that identify them across schemas."""
+    for name, state in schema.classes.items():
+        yield (name, state.version), state.layout
+    for part, parameters in schema.functions.items():
+        if not part.startswith(ACTIVITY_SCHEME) and not parameters.name.rpartition(".")[2].startswith("_"):
+            yield (part, "parameters"), parameters
+            yield (part, "result"), schema.results[part]
 
 
 def state_differences(old: StateSchema, new: StateSchema) -> list[Difference]:

@@ -10,6 +10,7 @@ from functools import partial
 from quorate.objects.worker.executor import WorkerEnvironment
 from quorate.objects.worker.outbound import THREAD_STACK_BYTES, send_request
 from quorate.objects.worker.threads import ActivityThreads
+from quorate.objects.worker.unawaited import await_completely
 
 
 def real_environment(on_progress: Callable[[int, int], None] = lambda work_id, call_index: None) -> WorkerEnvironment:
@@ -21,4 +22,5 @@ def real_environment(on_progress: Callable[[int, int], None] = lambda work_id, c
         lambda request: post_threads.call(partial(send_request, request)),
         on_progress,
         threads=ActivityThreads(),
+        await_transaction=await_completely,
     )

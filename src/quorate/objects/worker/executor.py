@@ -143,6 +143,8 @@ class WorkerEnvironment:
     """The functions that a test runs in place of activities."""
     max_cached_bytes: int = MAX_CACHED_BYTES
     """Smaller under a low memory limit, because a `MemoryError` outside of user code ends the worker."""
+    await_transaction: Callable[[Awaitable[Any]], Awaitable[Any]] = lambda function_call: function_call
+    """`unawaited.await_completely`, except in the simulator, whose nodes share the hooks of one process."""
 
 
 class _CachedObject:
@@ -651,7 +653,7 @@ class UserCodeExecutor:
             self._served_formats,
         )
         try:
-            returned = await function.run(transaction, *args, **kwargs)
+            returned = await self._environment.await_transaction(function.run(transaction, *args, **kwargs))
             transaction._check_awaited()
             value = function.encode_result(returned, request.has_callback)
             result = TransactionResult(

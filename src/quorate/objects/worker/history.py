@@ -219,6 +219,7 @@ class _StateHistory(StateFormats):
                 key: item for key, item in skipped.get(record, {}).items() if not has_key(container, key)
             }
         fields = self._reader_with_current_defaults.decode_migrated(migrated)
+        migrated.check_classes_kept()
         for record, container in self._states[number].layout.walk(with_defaults.fields, with_defaults.class_of):
             for key, default in skipped.get(record, {}).items():
                 if _can_add(container, key):

@@ -160,6 +160,7 @@ class ObjectsRouter:
         self.editor: Final = ObjectEditor(self.client, self.lister, self._worker, self.eventual, self.find_catalogue)
         self._unreadable: Final = UnreadableObjects(self.editor, self._worker, self._tasks)
         self._worker.on_unreadable = self._unreadable.add
+        self._worker.on_crashed = self._unreadable.suspect
         config.quota.measure = self._used_bytes
         config.quota.repack = self._repack
         self._register_handlers()

@@ -25,6 +25,8 @@ from quorate.services.membership.sharding import ShardRecovery, replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.eventual.requests import Replicas
 from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOptions, RequestResult
+from quorate.services.objects.routing.listing import ScanFailed
+from quorate.services.objects.routing.messages import ScanKeys
 from tests.support.eventual_cluster import EventualCluster
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
@@ -137,6 +139,10 @@ def test_writes_that_the_survivor_missed_are_lost_and_clients_can_tell() -> None
         assert result.problem is not None and result.problem.code == "session_lost"
         renewed = ObjectReadOptions(ConsistencyLevel.SESSION, token=token.merge(result.token))
         assert read(cluster, cell, renewed).problem is None
+    # A strong count whose first scan preceded the recovery has no session to lose, and is retried.
+    lister, scan = cluster.frontend(survivor).lister, ScanKeys(b"cell", b"celm", 10, STRONG_READ, None)
+    with pytest.raises(ScanFailed, match="recovered during the request"):
+        cluster.run(survivor, lister._scan_after([RequestResult(token=token)], scan, 1e9))
     for shard in range(5):
         assert {r.store.outbound_paused for r in cluster.replicas(shard).values()} == {shard in recovery.shards}
 

@@ -58,8 +58,8 @@ REPLICAS_BY_LEVEL: Final[Mapping[str, Replicas]] = MappingProxyType(
 )
 SESSION_TOO_LARGE_MESSAGE: Final = (
     "not executed: this session covers too many replicas of eventually consistent objects for one token; its earlier "
-    "writes are unaffected; start a new session, keep one token per object, and list without a session, at the "
-    "consistency level `one`, `quorum` or `all`"
+    "writes are unaffected; start a new session (in Python, a new client), keep one token per object, and list "
+    "without a session, at the consistency level `one`, `quorum` or `all`"
 )
 
 

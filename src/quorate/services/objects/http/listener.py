@@ -102,7 +102,7 @@ from quorate.services.objects.http.eventual import EventualHost, EventualRoutes,
 from quorate.services.objects.http.list_query import ListQuery
 from quorate.services.objects.http.tasks import TASKS_PATH, TaskRoutes
 from quorate.services.objects.http.watches import WatchRoutes, is_watch, outage_response
-from quorate.services.objects.routing.listing import KeyLister, ScanFailed, weakest_consistency
+from quorate.services.objects.routing.listing import KeyLister, ScanFailed, later_step_error, weakest_consistency
 from quorate.services.objects.routing.watches import WatchHub
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.tasks.task_manager import TaskAccess, TaskManager
@@ -673,7 +673,7 @@ class HttpListener:
             )
             for state in results:
                 if state.problem is not None and state.problem.code != "not_found":
-                    return _to_response(state, contexts)  # fail instead of returning an incomplete list
+                    return _to_response(later_step_error(state), contexts)  # never return an incomplete list
             # The client's token may be long, so it is merged only once for each batch.
             token = token.merge(reduce(SessionToken.merge, dict.fromkeys([state.token for state in results])))
             states += results

@@ -138,7 +138,10 @@ class KeyLister:
         if not earlier or request.options.level is not ConsistencyLevel.STRONG:
             return await self.scan(request, deadline_s)
         options = replace(request.options, level=ConsistencyLevel.SESSION, token=earlier[-1].token)
-        scanned = await self.scan(replace(request, options=options), deadline_s)
+        try:
+            scanned = await self.scan(replace(request, options=options), deadline_s)
+        except ScanFailed as failure:
+            raise ScanFailed(later_step_error(failure.result)) from None
         return replace(scanned, result=RequestResult(token=scanned.result.token.merge(options.token)))
 
     async def scan(self, request: ScanKeys, deadline_s: float, slots: range = ALL_SLOTS) -> ScannedKeys:
@@ -248,6 +251,16 @@ class KeyLister:
             tuple([(first, stop) for first, stop, _ in ownership.ranges()]),
             RequestResult(token=session_token(store, shard.group), level=info.level, age_ms=age_ms),
         )
+
+
+def later_step_error(result: RequestResult) -> RequestResult:
+    """Return the client's error for a read that used the token of an earlier step of the same listing.
+
+    If that token is lost, the client only has to repeat the request, which checks its own session again.
+    """
+    if result.problem is not None and result.problem.code == "session_lost":
+        return unavailable("a shard was recovered during the request")
+    return result
 
 
 def _check_indexes(store: ObjectsStore, query: Query) -> Problem | None:

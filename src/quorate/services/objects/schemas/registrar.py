@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from quorate.common.backoff import RetryDelays
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import ChangeResponse, RegisteredSchema, SchemaCheck, SchemaStatus
-from quorate.objects.model.schema import Incompatibility, Schema, incompatible_changes, parse_schema, withdrawn_defaults
+from quorate.objects.model.schema import Incompatibility, Schema, incompatible_changes, misleading_changes, parse_schema
 from quorate.objects.protocol.messages import SHOW_ARGUMENTS, Catalogue, TaskSpec
 from quorate.objects.protocol.schema_parts import SchemaPart, called_function
 from quorate.services.common.schema_registry import (
@@ -171,7 +171,7 @@ class SchemaRegistrar:
             return SchemaCheck(True, number)
         # The only member stops its old code before it starts the new one.
         running = registry if len(self._host.members()) > 1 else registry.with_only_members(())
-        problems = _find_obstacles(running, schema, conflicts) + withdrawn_defaults(self._schemas, schema)
+        problems = _find_obstacles(running, schema, conflicts) + misleading_changes(self._schemas, schema)
         if conflicts and not problems:
             problems = _describe_stored(conflicts, await self._scanner.find_stored(_parts_of(conflicts)))
         return SchemaCheck(not problems, number, problems)
@@ -356,11 +356,11 @@ class SchemaRegistrar:
         if self._is_rollback_due(schema):
             return await self._retire(registry, conflicts, run, may_strand=True)
         is_superseded = self._is_superseded(schema)
-        withdrawn = withdrawn_defaults(self._schemas, schema)
-        if (conflicts or withdrawn or is_superseded) and not await self.refresh():
+        misleading = misleading_changes(self._schemas, schema)
+        if (conflicts or misleading or is_superseded) and not await self.refresh():
             return ()
         problems = _find_obstacles(registry.with_only_members(registry.members.keys() - {node}), schema, conflicts)
-        problems += withdrawn
+        problems += misleading
         if not problems and not is_superseded and not (problems := await self._retire(registry, conflicts, run)):
             return ()
         if node in registry.members:

@@ -68,6 +68,8 @@ class WorkerClient:
         """Called when a worker process has loaded the code. It must call `resume` once the code has been checked."""
         self.on_unreadable: Callable[[ObjectName], None] = lambda target: None
         """Called when this node's worker has failed to migrate a stored object."""
+        self.on_crashed: Callable[[ObjectName], None] = lambda target: None
+        """Called when work on a stored object has hung or ended the worker, in a method or in the migration."""
         self._worker: Final = worker
         self.fallback: Fallback | None = None
         self._schemas: SetSchemas | None = None
@@ -221,6 +223,8 @@ class WorkerClient:
             self._cache_entries.pop(target, None)
             self.call(target, row, calls, on_result)
             return
+        if result.problem is not None and result.problem.code in ("too_long", "failed") and row is not None:
+            self.on_crashed(target)
         if result.state is None and row is not None:
             self.record_cached_state(target, row[0], result)
         on_result(result)

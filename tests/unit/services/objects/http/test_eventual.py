@@ -373,13 +373,21 @@ def test_client_keeps_its_session_for_single_objects_after_an_overflow(aged: Sit
             assert await client.call(Cart.view, key) == 1
             with pytest.raises(quorate.InvalidCommand, match="list without a session"):
                 await anext(client.list(Cart))
-        assert len([cart async for cart in client.list(Cart, consistency="one")]) == 3
-        with pytest.raises(quorate.InvalidCommand, match="not executed"):
-            await client.call(Cart.view, "a")
+        with pytest.raises(quorate.InvalidCommand, match="separate client"):
+            await anext(client.list(Cart, consistency="one"))
         assert await client.call(Cart.view, "a") == 2
 
     aged.run(scenario())
     assert aged.cluster.frontend(0).eventual.table.replica_id in aged.requests[-1][1].headers["quorate-token"]
+
+
+def test_every_caller_learns_that_the_session_has_overflowed(aged: Site) -> None:
+    client = quorate.AsyncObjects(aged.urls[0])
+    aged.run(client.page(Cart))
+    for _ in range(2):
+        with pytest.raises(quorate.InvalidCommand, match="a new client"):
+            aged.run(client.get(Cart, "a", consistency="session"))
+    assert aged.run(client.call(Cart.view, "a")) == 1
 
 
 @pytest.mark.parametrize(("status", "body"), [(431, b""), (400, b"<center>Request Header Or Cookie Too Large")])

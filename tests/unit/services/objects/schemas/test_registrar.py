@@ -329,3 +329,16 @@ def test_fence_rejects_commits_and_survives_snapshots_and_slot_moves() -> None:
     for store in (source, loaded, target):
         assert apply(store, commit, Prepare(Attempt(b"a", 0, 9), commit)) == [Aborted(AbortReason.RETIRED_SCHEMA)] * 2
     assert apply(source, SetFence(SchemaFence(6)), commit) == [0, 1]
+
+
+@pytest.mark.parametrize("signature", ["(self) -> list[Size]", "(self, size: Size) -> None"])
+def test_positional_fields_that_clients_use_cannot_be_reordered(signature: str) -> None:
+    def source(*names: str) -> str:
+        size = "import typing\nclass Size(typing.NamedTuple):\n" + "".join(f"    {name}: int = 0\n" for name in names)
+        return f"{size}{FIRST}\n    def measure{signature}: ...\n"
+
+    cluster = Deployment()
+    assert cluster.deploy(source("width", "height"), 0) == [2]
+    assert cluster.deploy(source("height", "width"), 0) == [None]
+    assert "Size.height has taken the position" in str(cluster.status(0).refusal)
+    assert cluster.deploy(source("width", "height", "depth"), 0) != [None]

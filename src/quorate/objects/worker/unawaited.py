@@ -1,0 +1,104 @@
+"""Detects the coroutines and asyncio tasks that a transaction did not await, whose changes its commit would lack.
+
+Python reports a discarded coroutine only with a warning, so this module wraps `warnings.showwarning`. It learns of new
+tasks through the event loop's task factory. Both hooks pass on whatever does not belong to a transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import re
+import warnings
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar
+
+from quorate.objects.model.base import UnsupportedOperation
+from quorate.objects.model.transaction import Transaction
+
+R = TypeVar("R")
+
+_WARNING_PATTERN: Final = "coroutine '(.*)' was never awaited"
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """The asynchronous work of one run of a transaction function."""
+
+    tasks: dict[Any, str]
+    """Its own task, and those that it has started with the names of their coroutines."""
+    discarded: list[str] = field(default_factory=list)
+    is_collecting: bool = False
+    """Whether the garbage collector has interrupted it. The garbage may be that of another transaction."""
+
+
+_ATTEMPT: Final[ContextVar[_Attempt | None]] = ContextVar("quorate_attempt", default=None)
+
+
+async def await_completely(function_call: Awaitable[R]) -> R:
+    """Await a transaction function. Raises `UnsupportedOperation` if it returns without awaiting some of its work."""
+    _install_hooks()
+    own_task = asyncio.current_task()
+    _ATTEMPT.set(attempt := _Attempt({own_task: ""}))
+    try:
+        result = await function_call
+    finally:
+        _ATTEMPT.set(None)
+        del attempt.tasks[own_task]
+    unfinished = [name for task, name in attempt.tasks.items() if not task.done() and not task.cancelling()]
+    for name in attempt.discarded + unfinished:
+        if name != Transaction.get.__qualname__:  # It changes nothing, and `gather` leaves reads behind if one fails.
+            raise UnsupportedOperation(f"{name}() was not awaited, so nothing was committed: add `await`")
+    return result
+
+
+def _install_hooks() -> None:
+    """Install the missing hooks. A test runner restores the settings of `warnings` after each test."""
+    if not isinstance(warnings.showwarning, _WarningHook):
+        warnings.showwarning = _WarningHook(warnings.showwarning)
+        warnings.filterwarnings("always", _WARNING_PATTERN, RuntimeWarning)  # The default is once for each line.
+    if _on_collection not in gc.callbacks:
+        gc.callbacks.append(_on_collection)
+    loop = asyncio.get_running_loop()
+    if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
+        loop.set_task_factory(_TaskFactory(factory))
+
+
+def _on_collection(phase: str, info: object) -> None:
+    if (attempt := _ATTEMPT.get()) is not None:
+        attempt.is_collecting = phase == "start"
+
+
+@dataclass(frozen=True)
+class _WarningHook:
+    """Records the coroutines that the current transaction discards, and shows all other warnings."""
+
+    previous: Callable[..., None]
+
+    def __call__(self, message: Warning | str, *args: Any, **kwargs: Any) -> None:
+        attempt = _ATTEMPT.get()
+        if attempt is not None and not attempt.is_collecting and (match := re.match(_WARNING_PATTERN, str(message))):
+            attempt.discarded.append(match[1])
+        else:
+            self.previous(message, *args, **kwargs)
+
+
+@dataclass(frozen=True)
+class _TaskFactory:
+    """Creates asyncio tasks, and records those that the current transaction starts."""
+
+    previous: Callable[..., Any] | None
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+        if self.previous is None:
+            task = asyncio.Task(coroutine, loop=loop, **options)
+        else:
+            task = self.previous(loop, coroutine, **options)
+        # A node in the same process inherits the context when it serves a read, but uses none of these tasks.
+        if (attempt := _ATTEMPT.get()) is not None and asyncio.current_task(loop) in attempt.tasks:
+            name = getattr(coroutine, "__qualname__", "")
+            if name:  # The event loop closes an abandoned async generator with a task that has no such name.
+                attempt.tasks[task] = name
+        return task
