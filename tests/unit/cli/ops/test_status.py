@@ -554,7 +554,7 @@ def test_lost_node_counts_as_resyncing_only_while_it_runs(is_running: bool) -> N
     def status(node: int, admins: Any) -> dict[str, Any]:
         document = make_node_status(node, admins)
         lost = {"node": 3, "admin": "", "voter": False, "resyncing": True, "connected": is_running}
-        return document | {"members": [*document["members"], document["members"][0] | lost]}
+        return {**document, "members": [*document["members"], document["members"][0] | lost]}
 
     with fake_cluster(status) as admins:
         for command in (["status"], ["member", "list"]):
