@@ -203,7 +203,10 @@ nav:
           - reference/python/crdt.md
           - reference/python/state-machines.md
           - reference/python/testing.md
+          - reference/python/simulation.md
+          - reference/python/zookeeper.md
       - reference/errors.md
+      - reference/stability.md
       - reference/cli.md
       - reference/configuration.md
       - reference/metrics.md

@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 
-from quorate.lab.checking.history import Operation
-from quorate.lab.simulation.user import ClientWorld, OutcomeUnknown, Refused, Simulate, StateMachineClient
+from quorate import OutcomeUnknown, Refused
+from quorate.simulation import ClientWorld, Operation, Simulate, StateMachineClient
 
 
 class Counter:

@@ -20,19 +20,18 @@ import urllib.request
 from contextlib import suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from importlib.resources import files
 from pathlib import Path
 
 from shop import Cart, Stock
 
 import quorate
-from quorate.testing.cluster import Cluster, Partition
+from quorate.testing import Cluster, Partition
 
 HERE = Path(__file__).parent
 ASSETS = {
     "/": ("text/html; charset=utf-8", HERE / "cap.html"),
-    "/base.css": ("text/css", files("quorate.services.web") / "base" / "base.css"),
-    "/base.js": ("text/javascript", files("quorate.services.web") / "base" / "base.js"),
+    "/base.css": ("text/css", HERE / "base.css"),
+    "/base.js": ("text/javascript", HERE / "base.js"),
 }
 JSON = "application/json"
 FORWARDED_HEADERS = ("content-type", "quorate-consistency", "quorate-require-leader", "quorate-timeout")

@@ -30,7 +30,6 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from importlib.resources import files
 from pathlib import Path
 
 from shop import Broke, OutOfStock, Purse, Stock, place_order
@@ -240,7 +239,7 @@ def serve_page(state: DemoState, cluster: Cluster, port: int) -> ThreadingHTTPSe
             if self.path == "/":
                 self._send("text/html; charset=utf-8", (HERE / "page.html").read_bytes())
             elif (asset := self.path.removeprefix("/")) in SHARED_ASSETS:
-                self._send(SHARED_ASSETS[asset], files("quorate.services.web").joinpath("base", asset).read_bytes())
+                self._send(SHARED_ASSETS[asset], Path(__file__).with_name(asset).read_bytes())
             else:
                 payload = {**asdict(state), "groups": [asdict(group) for group in state.groups()]}
                 self._send("application/json", json.dumps(payload).encode())

@@ -11,19 +11,18 @@ import subprocess
 import sys
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from importlib.resources import files
 from pathlib import Path
 
 from orders import Stock
 
 import quorate
-from quorate.testing.cluster import Cluster
+from quorate.testing import Cluster
 
 HERE = Path(__file__).parent
 ASSETS = {
     "/": ("text/html; charset=utf-8", (HERE / "orders.html").read_bytes()),
-    "/base.css": ("text/css", (files("quorate.services.web") / "base" / "base.css").read_bytes()),
-    "/base.js": ("text/javascript", (files("quorate.services.web") / "base" / "base.js").read_bytes()),
+    "/base.css": ("text/css", (HERE / "base.css").read_bytes()),
+    "/base.js": ("text/javascript", (HERE / "base.js").read_bytes()),
 }
 
 

@@ -17,7 +17,7 @@ from typing import BinaryIO
 
 from examples.tcp_lock.client import HeldLock, LockClient, LockLostError
 
-from quorate.net.port_reservation import loopback_ports
+from quorate.testing import loopback_ports
 
 LOCK_NAME = "printer"
 NODES = 3

@@ -275,6 +275,7 @@ class Connection:
 async def run(arguments: argparse.Namespace) -> None:
     members = dict(enumerate(arguments.members.split(",")))
     data_dir = arguments.data or Path("tcp-lock-data", f"node-{arguments.node}")
+    cert, key, ca = arguments.tls or (None, None, None)
     locks = quorate.AsyncReplicated(
         Locks,
         node=arguments.node,
@@ -282,7 +283,9 @@ async def run(arguments: argparse.Namespace) -> None:
         data_dir=data_dir,
         protocol=arguments.protocol,
         name="tcp-lock",
-        tls=arguments.tls,
+        ca=ca,
+        cert=cert,
+        key=key,
     )
     async with locks:
         server = LockServer(locks, round(arguments.lease * 1000))

@@ -1,8 +1,7 @@
 """Griffe extension that prepares Quorate's classes for the Python API reference, which mkdocstrings renders.
 
-Griffe reads the source without running it. This extension adds the information that exists only at run time, and
-removes the members that users should not call. The pages in `docs/reference/python/` choose the documented names with
-lines of the form `::: quorate.Client`.
+Griffe reads the source without running it. This extension adds the information that exists only at run time.
+The pages in `docs/reference/python/` choose the documented names with lines of the form `::: quorate.Client`.
 """
 
 from __future__ import annotations
@@ -30,7 +29,16 @@ from griffe import (
 
 REFERENCE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 API_PACKAGES: Final = (
+    "quorate.celery",
+    "quorate.simulation",
+    "quorate.zookeeper",
     "quorate.client",
+    "quorate.common.duration",
+    "quorate.common.runtime.random_source",
+    "quorate.lab.checking.history",
+    "quorate.lab.checking.linearizability",
+    "quorate.lab.checking.models",
+    "quorate.net.port_reservation",
     "quorate.common.retry_policy",
     "quorate.errors",
     "quorate.objects.model",
@@ -48,33 +56,15 @@ API_PACKAGES: Final = (
 ITERATOR_WRAPPERS: Final = frozenset({"blocking_iterator", "blocking_page_iterator"})
 WRAPPERS: Final = frozenset({"blocking", "passthrough", "wrapping", *ITERATOR_WRAPPERS})
 """The functions of `quorate.client.concurrency.sync_wrapper` that turn an asynchronous method into a blocking one."""
-INTERNAL_MEMBERS: Final = frozenset(
-    {
-        "portal",
-        "survives_fork",
-        "with_settings",
-        "from_key_value",
-        "make_releaser",
-        "lock_key",
-        "lost_error",
-        "enter_block",
-        "collect_writes",
-        "collect_tasks",
-        "has_read",
-        "encode",
-        "decode",
-    }
-)
-"""Members that have no leading underscore only because Quorate's other modules use them."""
 GUARANTEES_LINK: Final = re.compile(r"\s+See\s+`quorate\.client\.recipes\.\w+`\s+for\s+the\s+guarantees\.")
 EXAMPLE: Final = re.compile(r"^Example:\n((?: {4}.*\n?|\n)+)", re.MULTILINE)
 CODE_BLOCK_OR_NAME: Final = re.compile(r"```.*?```|(?<!\[)`(?:quorate\.)?([A-Z]\w+)(\.\w+)?`", re.DOTALL)
 
 
-def documented_paths() -> list[str]:
-    """Return the import path of every name that the reference pages document."""
+def documented_paths() -> dict[str, str]:
+    """Map the import path of every name that the reference pages document to the YAML text of its options."""
     pages = (page.read_text(encoding="utf-8") for page in sorted(REFERENCE.rglob("*.md")))
-    return [path for text in pages for path in re.findall(r"^::: (\S+)$", text, re.MULTILINE)]
+    return dict(entry for text in pages for entry in re.findall(r"^::: (\S+)\n((?: +.*\n)*)", text, re.MULTILINE))
 
 
 class PublicApi(Extension):
@@ -120,9 +110,7 @@ def summary(item: Object) -> str:
 def complete_class(cls: Class, path: str) -> None:
     for owner in (cls, *cls.mro()):
         for name, member in list(owner.members.items()):
-            if name in INTERNAL_MEMBERS:
-                owner.del_member(name)
-            elif isinstance(member, Attribute) and (method := unwrap(member)) is not None:
+            if not name.startswith("_") and isinstance(member, Attribute) and (method := unwrap(member)) is not None:
                 owner.set_member(name, method)
     if cls.docstring is None:
         return
@@ -131,7 +119,7 @@ def complete_class(cls: Class, path: str) -> None:
         cls.docstring.value += "\n\n" + cls.module.docstring.value.partition("\n\n")[2]
     twin = cls.module.members.get(f"Async{cls.name}")
     if twin is not None and f"quorate.{twin.name}" not in documented_paths():
-        cls.docstring.value += "\n\n" + asyncio_note(resolve(twin), path.rpartition(".")[0])
+        cls.docstring.value += "\n\n" + asyncio_note(cls, resolve(twin), path.rpartition(".")[0])
 
 
 def unwrap(attribute: Attribute) -> Function | None:
@@ -168,11 +156,11 @@ def inline_default_constants(function: Function) -> None:
     for parameter in function.parameters:
         if isinstance(default := parameter.default, ExprName) and default.name.isupper():
             constant = resolve(function.modules_collection[default.canonical_path])
-            if isinstance(constant, Attribute) and isinstance(constant.value, str):
+            if isinstance(constant, Attribute):
                 parameter.default = constant.value
 
 
-def asyncio_note(twin: Object, module: str) -> str:
+def asyncio_note(cls: Class, twin: Object, module: str) -> str:
     """Return a collapsed note that describes the asyncio counterpart of a blocking class."""
     assert twin.docstring is not None
     description = GUARANTEES_LINK.sub("", twin.docstring.value).partition("\n\n")[2]
@@ -181,6 +169,9 @@ def asyncio_note(twin: Object, module: str) -> str:
         "It has the methods below. Await those that contact the cluster, and use `async with` and `async for`.",
         EXAMPLE.sub(lambda match: textwrap.dedent(match[1]), description),
     ]
+    for name, member in public_members(twin).items():
+        if name not in cls.all_members:
+            paragraphs.append(f"It also has `{name}`: {summary(member)}")
     return f'??? note "With asyncio: `{twin.name}`"\n\n' + textwrap.indent("\n\n".join(paragraphs), "    ")
 
 

@@ -8,7 +8,8 @@ The main entry points are:
 - `StateMachine`, `Replicated` and `AsyncReplicated`, to embed a replicated state machine in your own program.
 - `Server`, to run a server in tests.
 
-The exceptions are described in `quorate.errors`, and the architecture in `docs/internals/design.md`.
+The other public modules are `crdt`, `testing`, `zookeeper`, `simulation`, `celery` and `pytest_plugin`. All others are
+private: see `docs/reference/stability.md`. The architecture is described in `docs/internals/design.md`.
 """
 
 from __future__ import annotations
@@ -20,13 +21,50 @@ from quorate._version import __version__ as __version__
 
 if TYPE_CHECKING:
     from quorate.client.async_client import AsyncClient
-    from quorate.client.objects.client import AsyncObjects, Objects
+    from quorate.client.cron import AsyncCron, Cron
+    from quorate.client.kv.lease import AsyncLease, Lease, LeaseLike
+    from quorate.client.kv.transaction import AsyncKVTransaction, KVTransaction, LockLike
+    from quorate.client.kv.watch import AsyncWatch, Watch
+    from quorate.client.objects.client import (
+        AsyncKeyedRequest,
+        AsyncObjects,
+        Consistency,
+        KeyedRequest,
+        Objects,
+        ObjectsOptions,
+    )
+    from quorate.client.objects.node_pool import EventualConsistency
+    from quorate.client.objects.queries import Page
+    from quorate.client.objects.watch import AsyncObjectWatch, ObjectWatch
+    from quorate.client.recipes.barrier import AsyncBarrier, Barrier
+    from quorate.client.recipes.config import AsyncConfig, Config, ConfigSettings
+    from quorate.client.recipes.counter import AsyncCounter, Counter
+    from quorate.client.recipes.discovery import AsyncRegistration, AsyncService, Instance, Registration, Service
+    from quorate.client.recipes.double_barrier import AsyncDoubleBarrier, DoubleBarrier
+    from quorate.client.recipes.election import AsyncElection, Election, Leader
     from quorate.client.recipes.job import AsyncJob, Job
     from quorate.client.recipes.lock import AsyncLock, Lock
-    from quorate.client.recipes.queue import PartiallyEnqueued, QueueEmpty
-    from quorate.client.shared.values import Change, Entry
+    from quorate.client.recipes.queue import (
+        AsyncQueue,
+        DeadLetter,
+        DedupId,
+        JobRequest,
+        PartiallyEnqueued,
+        Queue,
+        QueueCounts,
+        QueueEmpty,
+    )
+    from quorate.client.recipes.rate_limiter import AsyncLimiter, Limiter, RateLimitResult
+    from quorate.client.recipes.rwlock import AsyncReadWriteLock, AsyncRWLockHandle, ReadWriteLock, RWLockHandle
+    from quorate.client.recipes.semaphore import AsyncPermit, AsyncSemaphore, Permit, Semaphore
+    from quorate.client.recipes.wait_queue import Contender
+    from quorate.client.shared.config import ClientOptions
+    from quorate.client.shared.values import Change, Entry, Key, Value
     from quorate.client.sync_client import Client
+    from quorate.common.duration import Duration
     from quorate.common.retry_policy import Backoff
+    from quorate.common.runtime.random_source import RandomSource
+    from quorate.consensus.api.replica import Leadership, Role
     from quorate.errors import (
         CallFailed,
         CannotStart,
@@ -51,108 +89,185 @@ if TYPE_CHECKING:
         Unavailable,
         VersionMismatch,
     )
-    from quorate.objects.model.activity import activity, current_activity
+    from quorate.objects.model.activity import ActivityInfo, activity, current_activity
     from quorate.objects.model.base import now
-    from quorate.objects.model.eventual_object import EventualObject
+    from quorate.objects.model.deferred_calls import TaskBuilder, TaskHandle
+    from quorate.objects.model.eventual_object import EventualObject, meta
     from quorate.objects.model.json_values.encoder import JsonValue
-    from quorate.objects.model.object import Object, meta
+    from quorate.objects.model.object import Object
     from quorate.objects.model.outbound import Secret
     from quorate.objects.model.transaction import Transaction, transaction
-    from quorate.objects.protocol.task_info import TaskFailure, TaskInfo
+    from quorate.objects.protocol.task_info import TaskFailure, TaskInfo, TaskState
     from quorate.statemachine.base import StateMachine, command
     from quorate.statemachine.embedded import embedded_cluster
-    from quorate.statemachine.replicated import AsyncReplicated
+    from quorate.statemachine.replicated import AsyncReplicated, ReaderConsistency, StateMachineReader
     from quorate.statemachine.sync_replicated import Replicated
     from quorate.testing.server import Server
 
-_MODULE_BY_NAME = MappingProxyType(
+_NAMES_BY_MODULE = MappingProxyType(
     {
-        **dict.fromkeys(
-            (
-                "CallFailed",
-                "CannotStart",
-                "ClientClosed",
-                "CommandError",
-                "Compacted",
-                "Conflict",
-                "InvalidCommand",
-                "InvalidState",
-                "LeadershipLost",
-                "LockLost",
-                "NodeStopped",
-                "NotAcquired",
-                "OutcomeUnknown",
-                "ObjectError",
-                "ObjectExists",
-                "ObjectNotFound",
-                "QuorateError",
-                "Refused",
-                "StateMachineFailed",
-                "SessionLost",
-                "VersionMismatch",
-                "Unavailable",
-            ),
-            "quorate.errors",
+        "quorate.client.async_client": ("AsyncClient",),
+        "quorate.client.cron": ("AsyncCron", "Cron"),
+        "quorate.client.kv.lease": ("AsyncLease", "Lease", "LeaseLike"),
+        "quorate.client.kv.transaction": ("AsyncKVTransaction", "KVTransaction", "LockLike"),
+        "quorate.client.kv.watch": ("AsyncWatch", "Watch"),
+        "quorate.client.objects.client": (
+            "AsyncKeyedRequest",
+            "AsyncObjects",
+            "Consistency",
+            "KeyedRequest",
+            "Objects",
+            "ObjectsOptions",
         ),
-        "AsyncClient": "quorate.client.async_client",
-        "AsyncJob": "quorate.client.recipes.job",
-        "AsyncLock": "quorate.client.recipes.lock",
-        "AsyncObjects": "quorate.client.objects.client",
-        "Replicated": "quorate.statemachine.sync_replicated",
-        "Backoff": "quorate.common.retry_policy",
-        "Change": "quorate.client.shared.values",
-        "Client": "quorate.client.sync_client",
-        "Entry": "quorate.client.shared.values",
-        "EventualObject": "quorate.objects.model.eventual_object",
-        "Job": "quorate.client.recipes.job",
-        "Lock": "quorate.client.recipes.lock",
-        "JsonValue": "quorate.objects.model.json_values.encoder",
-        "Object": "quorate.objects.model.object",
-        "Objects": "quorate.client.objects.client",
-        "PartiallyEnqueued": "quorate.client.recipes.queue",
-        "QueueEmpty": "quorate.client.recipes.queue",
-        "AsyncReplicated": "quorate.statemachine.replicated",
-        "Secret": "quorate.objects.model.outbound",
-        "Server": "quorate.testing.server",
-        "StateMachine": "quorate.statemachine.base",
-        "TaskFailure": "quorate.objects.protocol.task_info",
-        "TaskInfo": "quorate.objects.protocol.task_info",
-        "Transaction": "quorate.objects.model.transaction",
-        "activity": "quorate.objects.model.activity",
-        "command": "quorate.statemachine.base",
-        "current_activity": "quorate.objects.model.activity",
-        "embedded_cluster": "quorate.statemachine.embedded",
-        "meta": "quorate.objects.model.object",
-        "now": "quorate.objects.model.base",
-        "transaction": "quorate.objects.model.transaction",
+        "quorate.client.objects.node_pool": ("EventualConsistency",),
+        "quorate.client.objects.queries": ("Page",),
+        "quorate.client.objects.watch": ("AsyncObjectWatch", "ObjectWatch"),
+        "quorate.client.recipes.barrier": ("AsyncBarrier", "Barrier"),
+        "quorate.client.recipes.config": ("AsyncConfig", "Config", "ConfigSettings"),
+        "quorate.client.recipes.counter": ("AsyncCounter", "Counter"),
+        "quorate.client.recipes.discovery": (
+            "AsyncRegistration",
+            "AsyncService",
+            "Instance",
+            "Registration",
+            "Service",
+        ),
+        "quorate.client.recipes.double_barrier": ("AsyncDoubleBarrier", "DoubleBarrier"),
+        "quorate.client.recipes.election": ("AsyncElection", "Election", "Leader"),
+        "quorate.client.recipes.job": ("AsyncJob", "Job"),
+        "quorate.client.recipes.lock": ("AsyncLock", "Lock"),
+        "quorate.client.recipes.queue": (
+            "AsyncQueue",
+            "DeadLetter",
+            "DedupId",
+            "JobRequest",
+            "PartiallyEnqueued",
+            "Queue",
+            "QueueCounts",
+            "QueueEmpty",
+        ),
+        "quorate.client.recipes.rate_limiter": ("AsyncLimiter", "Limiter", "RateLimitResult"),
+        "quorate.client.recipes.rwlock": ("AsyncRWLockHandle", "AsyncReadWriteLock", "RWLockHandle", "ReadWriteLock"),
+        "quorate.client.recipes.semaphore": ("AsyncPermit", "AsyncSemaphore", "Permit", "Semaphore"),
+        "quorate.client.recipes.wait_queue": ("Contender",),
+        "quorate.client.shared.config": ("ClientOptions",),
+        "quorate.client.shared.values": ("Change", "Entry", "Key", "Value"),
+        "quorate.client.sync_client": ("Client",),
+        "quorate.common.duration": ("Duration",),
+        "quorate.common.retry_policy": ("Backoff",),
+        "quorate.common.runtime.random_source": ("RandomSource",),
+        "quorate.consensus.api.replica": ("Leadership", "Role"),
+        "quorate.errors": (
+            "CallFailed",
+            "CannotStart",
+            "ClientClosed",
+            "CommandError",
+            "Compacted",
+            "Conflict",
+            "InvalidCommand",
+            "InvalidState",
+            "LeadershipLost",
+            "LockLost",
+            "NodeStopped",
+            "NotAcquired",
+            "ObjectError",
+            "ObjectExists",
+            "ObjectNotFound",
+            "OutcomeUnknown",
+            "QuorateError",
+            "Refused",
+            "SessionLost",
+            "StateMachineFailed",
+            "Unavailable",
+            "VersionMismatch",
+        ),
+        "quorate.objects.model.activity": ("ActivityInfo", "activity", "current_activity"),
+        "quorate.objects.model.base": ("now",),
+        "quorate.objects.model.deferred_calls": ("TaskBuilder", "TaskHandle"),
+        "quorate.objects.model.eventual_object": ("EventualObject", "meta"),
+        "quorate.objects.model.json_values.encoder": ("JsonValue",),
+        "quorate.objects.model.object": ("Object",),
+        "quorate.objects.model.outbound": ("Secret",),
+        "quorate.objects.model.transaction": ("Transaction", "transaction"),
+        "quorate.objects.protocol.task_info": ("TaskFailure", "TaskInfo", "TaskState"),
+        "quorate.statemachine.base": ("StateMachine", "command"),
+        "quorate.statemachine.embedded": ("embedded_cluster",),
+        "quorate.statemachine.replicated": ("AsyncReplicated", "ReaderConsistency", "StateMachineReader"),
+        "quorate.statemachine.sync_replicated": ("Replicated",),
+        "quorate.testing.server": ("Server",),
     }
 )
-"""Maps each public name to its module. Names are imported lazily, because importing any submodule runs this file."""
-
+"""The public names that each module defines. They are imported lazily, because every submodule imports this file."""
+_MODULE_BY_NAME = MappingProxyType({name: module for module, names in _NAMES_BY_MODULE.items() for name in names})
 
 __all__ = [
+    "ActivityInfo",
+    "AsyncBarrier",
     "AsyncClient",
+    "AsyncConfig",
+    "AsyncCounter",
+    "AsyncCron",
+    "AsyncDoubleBarrier",
+    "AsyncElection",
     "AsyncJob",
+    "AsyncKVTransaction",
+    "AsyncKeyedRequest",
+    "AsyncLease",
+    "AsyncLimiter",
     "AsyncLock",
+    "AsyncObjectWatch",
     "AsyncObjects",
+    "AsyncPermit",
+    "AsyncQueue",
+    "AsyncRWLockHandle",
+    "AsyncReadWriteLock",
+    "AsyncRegistration",
     "AsyncReplicated",
+    "AsyncSemaphore",
+    "AsyncService",
+    "AsyncWatch",
     "Backoff",
+    "Barrier",
     "CallFailed",
     "CannotStart",
     "Change",
     "Client",
     "ClientClosed",
+    "ClientOptions",
     "CommandError",
     "Compacted",
+    "Config",
+    "ConfigSettings",
     "Conflict",
+    "Consistency",
+    "Contender",
+    "Counter",
+    "Cron",
+    "DeadLetter",
+    "DedupId",
+    "DoubleBarrier",
+    "Duration",
+    "Election",
     "Entry",
+    "EventualConsistency",
     "EventualObject",
+    "Instance",
     "InvalidCommand",
     "InvalidState",
     "Job",
+    "JobRequest",
     "JsonValue",
+    "KVTransaction",
+    "Key",
+    "KeyedRequest",
+    "Leader",
+    "Leadership",
     "LeadershipLost",
+    "Lease",
+    "LeaseLike",
+    "Limiter",
     "Lock",
+    "LockLike",
     "LockLost",
     "NodeStopped",
     "NotAcquired",
@@ -160,23 +275,44 @@ __all__ = [
     "ObjectError",
     "ObjectExists",
     "ObjectNotFound",
+    "ObjectWatch",
     "Objects",
+    "ObjectsOptions",
     "OutcomeUnknown",
+    "Page",
     "PartiallyEnqueued",
+    "Permit",
+    "Queue",
+    "QueueCounts",
     "QueueEmpty",
     "QuorateError",
+    "RWLockHandle",
+    "RandomSource",
+    "RateLimitResult",
+    "ReadWriteLock",
+    "ReaderConsistency",
     "Refused",
+    "Registration",
     "Replicated",
+    "Role",
     "Secret",
+    "Semaphore",
     "Server",
+    "Service",
     "SessionLost",
     "StateMachine",
     "StateMachineFailed",
+    "StateMachineReader",
+    "TaskBuilder",
     "TaskFailure",
+    "TaskHandle",
     "TaskInfo",
+    "TaskState",
     "Transaction",
     "Unavailable",
+    "Value",
     "VersionMismatch",
+    "Watch",
     "activity",
     "command",
     "current_activity",

@@ -29,6 +29,8 @@ from quorate.client.sync_client import Client
 from quorate.common.duration import to_seconds
 from quorate.errors import LockLost, NotAcquired, QuorateError
 
+__all__ = ["Scheduler"]
+
 logger = logging.getLogger(__name__)
 
 DEFAULT_LEASE_S: Final = 10
@@ -163,7 +165,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
             # Celery would retry for minutes, while a standby may be able to reach the broker.
             producer.connection.ensure_connection(max_retries=0)
             if not self._election.held:
-                raise self._election.lost_error()
+                raise self._election._lost_error()
             logger.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
             try:
                 self.apply_async(message, producer=producer, advance=False)

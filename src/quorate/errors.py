@@ -108,7 +108,7 @@ class Compacted(QuorateError):
 
     def __init__(self, message: str, revision: int = 0) -> None:
         super().__init__(message)
-        self.revision = revision
+        self.revision: int = revision
 
 
 class CommandError(QuorateError):
@@ -138,6 +138,9 @@ class NodeStopped(QuorateError):
     """The command was not submitted because the node has not started, has stopped or has failed.
 
     If the node failed, `__cause__` holds the reason.
+
+    This is deliberately not a `Refused`. A stopped node fails every call at once, so a loop that retries after
+    `Refused` would never end, and would hide the failure. Start the node again, or exit.
     """
 
 
@@ -193,6 +196,9 @@ class SessionLost(QuorateError):
     The only replica of an eventually consistent write was wiped, the cluster was restored from a backup, or a shard was
     recovered. The request was not executed. The client has started a new session, so later requests succeed without
     those writes.
+
+    This is deliberately not a `Refused`. A retry would succeed, so a handler that retries after `Refused` would discard
+    the only report of the loss. Check or repeat the earlier writes first.
     """
 
 

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from quorate.testing.cluster import Cluster
     from quorate.testing.server import Server
 
+__all__ = ["quorate_cluster", "quorate_objects", "quorate_server", "simulate"]
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("quorate", "simulation (quorate)")
@@ -62,9 +64,8 @@ def simulate(request: pytest.FixtureRequest) -> Simulate:
 
     # pytest captures `sys.stdout`, so check the encoding of the real terminal.
     encoding = getattr(sys.__stdout__, "encoding", None) or ""
-    return Simulate(
-        fail, replay_command, _seeds_from_options(config), ascii_only=encoding.lower().replace("-", "") != "utf8"
-    )
+    ascii_only = encoding.lower().replace("-", "") != "utf8"
+    return Simulate(fail, replay_command, _seeds_from_options(config), ascii_only)
 
 
 @pytest.fixture

@@ -433,8 +433,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     crdt_entries.Sibling(path=("s1",), value=2),
     crdt_entries.Tally(path=("s1",), added=2, subtracted=3, reset_added=4, reset_subtracted=5),
     crdt_replica.State(
-        entries={("s1", 2): crdt_entries.Element(path=("s3",), value=4)},
-        context=crdt_context.CausalContext(bounds={"s5": (6, 7)}),
+        _entries={("s1", 2): crdt_entries.Element(path=("s3",), value=4)},
+        _context=crdt_context.CausalContext(bounds={"s5": (6, 7)}),
     ),
     objects_eventual.Changes(entries={("s1", 2): crdt_entries.Element(path=("s3",), value=4)}, removed=[("s5", 6)]),
     _SLOTS,

@@ -183,9 +183,9 @@ class AsyncCron(AsyncBaseLock):
             if self._claim is claim:
                 await self._release_claim()
         if not is_recorded:
-            raise self.lost_error()
+            raise self._lost_error()
 
-    async def end_block(self, *, failed: bool) -> None:
+    async def _end_block(self, *, failed: bool) -> None:
         """Complete the run at the end of a `with` block, or leave it for another attempt if the block `failed`."""
         if self._claim is not None:
             await (self._release_claim() if failed else self.release())

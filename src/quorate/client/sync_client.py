@@ -80,7 +80,7 @@ class Client(SyncWrapper[AsyncClient]):
         super().__init__(*self._recreate())
 
     def _recreate(self) -> tuple[AsyncClient, Portal]:
-        client, portal = AsyncClient.with_settings(self._settings), Portal()
+        client, portal = AsyncClient._with_settings(self._settings), Portal()
         # Release the locks at exit even if the program never closes the client.
         close_automatically(self, partial(portal.close, client.close))
         return client, portal
@@ -97,7 +97,7 @@ class Client(SyncWrapper[AsyncClient]):
         Later calls, from any thread, raise `ClientClosed`. A write that another thread has in flight may raise
         `OutcomeUnknown` instead. Closing a closed client does nothing.
         """
-        portal = self.portal
+        portal = self._current_portal
         portal.close(self._wrapped.close)
 
     get = blocking(AsyncClient.get)

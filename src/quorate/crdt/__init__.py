@@ -9,12 +9,14 @@ Read `context` and `entries` first, which define the one representation and the 
 Lamport, vector and hybrid logical clocks.
 """
 
+from quorate.crdt.clocks import CausalOrder, VectorClock
 from quorate.crdt.datatypes import CRDT, Counter, CounterOverflowError, Map, MultiValue, Register, Set
 from quorate.crdt.replica import Replica, State
 from quorate.crdt.values import TypeMismatchError
 
 __all__ = [
     "CRDT",
+    "CausalOrder",
     "Counter",
     "CounterOverflowError",
     "Map",
@@ -24,4 +26,5 @@ __all__ = [
     "Set",
     "State",
     "TypeMismatchError",
+    "VectorClock",
 ]

@@ -26,17 +26,19 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     false if it holds no changes.
     """
 
-    entries: Entries = {}
-    context: CausalContext = EMPTY_CONTEXT
+    _entries: Entries = {}
+    _context: CausalContext = EMPTY_CONTEXT
 
     def merge(self, other: State) -> State:
         """Return the state that has the changes of both, for example to send several deltas as one."""
-        return State(join(self.entries, self.context, other.entries, other.context), self.context.union(other.context))
+        return State(
+            join(self._entries, self._context, other._entries, other._context), self._context.union(other._context)
+        )
 
     def to_bytes(self) -> bytes:
         """Encode the state as MessagePack. Equal states produce equal bytes."""
-        context = CausalContext(dict(sorted(self.context.bounds.items())))
-        return msgspec.msgpack.encode(State(dict(sorted(self.entries.items())), context))
+        context = CausalContext(dict(sorted(self._context.bounds.items())))
+        return msgspec.msgpack.encode(State(dict(sorted(self._entries.items())), context))
 
     @classmethod
     def from_bytes(cls, data: bytes) -> State:
@@ -46,18 +48,18 @@ class State(msgspec.Struct, frozen=True, array_like=True):
             ValueError: The data is not a valid state.
         """
         state = msgspec.msgpack.decode(data, type=State)
-        for replica, bounds in state.context.bounds.items():
+        for replica, bounds in state._context.bounds.items():
             if not bounds or len(bounds) % 2 or bounds[0] < 0 or [*bounds] != sorted({*bounds}):
                 raise ValueError(f"the causal context of replica {replica!r} is not a list of intervals: {bounds}")
-        for dot, entry in state.entries.items():
-            if dot not in state.context:
+        for dot, entry in state._entries.items():
+            if dot not in state._context:
                 raise ValueError(f"the entry {dot} is not in the causal context")
             if entry.path[:1] != _ROOT or not all(isinstance(key, _KEY_TYPES) for key in entry.path):
                 raise ValueError(f"the entry {dot} has the invalid path {entry.path}")
         return state
 
     def __bool__(self) -> bool:
-        return bool(self.context.bounds)
+        return bool(self._context.bounds)
 
 
 class Replica(Generic[C]):
@@ -130,11 +132,11 @@ class Replica(Generic[C]):
         """Apply a delta or a full state. This takes time in proportion to the sizes of both states."""
         store = self._store
         merged = self.state().merge(state)
-        store.replace(merged.entries)
-        store.last_number = merged.context.highest_of(store.replica)
-        self._context = merged.context
-        self._delta_dots.intersection_update(merged.entries)
-        for entry in state.entries.values():
+        store.replace(merged._entries)
+        store.last_number = merged._context.highest_of(store.replica)
+        self._context = merged._context
+        self._delta_dots.intersection_update(merged._entries)
+        for entry in state._entries.values():
             if isinstance(entry, Assignment):
                 store.clock.observe(entry.timestamp)
 

@@ -7,19 +7,19 @@ the same process.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from datetime import timedelta
 from pathlib import Path
 from types import MappingProxyType, TracebackType
 from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, Self, TypeAlias, TypeVar
 
 import msgspec
 
-from quorate.common.duration import Duration, to_milliseconds, to_seconds
+from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.security.ip_addresses import is_loopback
 from quorate.consensus.api.replica import Leadership, Role
@@ -74,7 +74,8 @@ _STARTUP_ERRORS: Final = (*CORRUPTION_ERRORS, IdentityMismatchError, UnknownForm
 _NO_LEADER: Final = Leadership(Role.FOLLOWER, None, 0)
 
 
-Consistency: TypeAlias = Literal["strong", "session", "eventual"]
+ReaderConsistency: TypeAlias = Literal["strong", "session", "eventual"]
+"""The consistency level of a `StateMachineReader`."""
 
 
 class StateMachineReader(Generic[M]):
@@ -93,7 +94,7 @@ class StateMachineReader(Generic[M]):
     def __init__(
         self,
         read: Callable[[ReadOptions], Awaitable[tuple[M, ReadInfo]]],
-        consistency: Consistency,
+        consistency: ReaderConsistency,
         max_age: float | None,
         token: int,
     ) -> None:
@@ -101,7 +102,7 @@ class StateMachineReader(Generic[M]):
         self._read: Final = read
         self._level: Final = ConsistencyLevel(consistency) if max_age is None else ConsistencyLevel.BOUNDED
         self._max_age_ms: Final = int((max_age or 0.0) * 1000)
-        self.token = token
+        self.token: int = token
         """The session token. Pass it to a reader on another node to see at least the state that this reader has
         seen.
         """
@@ -148,11 +149,13 @@ class AsyncReplicated(Generic[M]):
         name: The name of the cluster. The default is the name of the class.
         join: Whether this node is being added to a running cluster.
         admin: The "host:port" address at which `quorate status` and `quorate member` reach this node.
-        tls: The paths of this node's certificate, its key and the CA certificate, as created by `quorate certs`. This
-            is required unless the node's address is a loopback address or `insecure` is set.
+        ca: The path of the CA certificate, as created by `quorate certs`. Pass `ca`, `cert` and `key` together. They
+            are required unless the node's address is a loopback address or `insecure` is set.
+        cert: The path of this node's certificate.
+        key: The path of this node's private key.
         secret_file: The path of a file with a secret that all nodes share. Peers that do not know it are rejected.
         insecure: Allow plaintext connections between machines.
-        election_timeout_ms: Milliseconds without contact with the leader before an election can start. At least 50.
+        election_timeout: Seconds without contact with the leader before an election can start. At least 0.05.
         max_command_bytes: The maximum size of an encoded command, in bytes.
         snapshot_threshold_bytes: The growth of the log, in bytes, that triggers a snapshot. At least 256 KiB.
 
@@ -181,19 +184,23 @@ class AsyncReplicated(Generic[M]):
         name: str = "",
         join: bool = False,
         admin: str | None = None,
-        tls: tuple[str | os.PathLike[str], str | os.PathLike[str], str | os.PathLike[str]] | None = None,
+        ca: str | os.PathLike[str] | None = None,
+        cert: str | os.PathLike[str] | None = None,
+        key: str | os.PathLike[str] | None = None,
         secret_file: str | os.PathLike[str] | None = None,
         insecure: bool = False,
-        election_timeout_ms: int | timedelta = 300,
+        election_timeout: Duration = 0.3,
         max_command_bytes: int = 1 << 20,
         snapshot_threshold_bytes: int = 64 << 20,
     ) -> None:
-        election_timeout_ms = to_milliseconds(election_timeout_ms)
         self._definition = MachineDefinition(factory)
         if protocol not in PROTOCOLS:
             raise CannotStart(f"unknown protocol {protocol!r}: use one of {', '.join(PROTOCOLS)}")
+        election_timeout_s = to_seconds(election_timeout)
+        if not 0.05 <= election_timeout_s < math.inf:
+            raise CannotStart(f"election_timeout = {election_timeout_s}: must be at least 0.05 seconds, and finite")
+        election_timeout_ms = round(election_timeout_s * 1000)
         for setting, value, minimum in (
-            ("election_timeout_ms", election_timeout_ms, 50),
             ("max_command_bytes", max_command_bytes, 1),
             ("snapshot_threshold_bytes", snapshot_threshold_bytes, 1 << 18),
         ):
@@ -203,13 +210,17 @@ class AsyncReplicated(Generic[M]):
         if re.fullmatch(r"[A-Za-z0-9._-]{1,64}", name) is None:
             raise CannotStart(f"name {name!r}: must be 1 to 64 letters, digits, '.', '_' or '-'")
         addresses = _parse_members(node, members)
+        tls = None
+        if ca is not None and cert is not None and key is not None:
+            tls = TlsConfig(Path(cert).absolute(), Path(key).absolute(), ca=Path(ca).absolute())
+        elif (ca, cert, key) != (None, None, None):
+            raise CannotStart("TLS needs all of ca, cert and key")
         if tls is None and not insecure and not is_loopback(addresses[node].host):
             raise CannotStart(
                 f"members[{node}] = {members[node]!r}: other machines can connect to this address, and traffic would "
-                "be plaintext. Pass tls=(cert, key, ca) with files from `quorate certs`, or insecure=True if you "
+                "be plaintext. Pass ca, cert and key with files from `quorate certs`, or insecure=True if you "
                 "trust every machine that can connect"
             )
-        cert, key, ca = (Path(path).absolute() for path in tls) if tls is not None else (None, None, None)
         self._max_command_bytes = max_command_bytes
         self._config = NodeConfig(
             name,
@@ -223,11 +234,11 @@ class AsyncReplicated(Generic[M]):
             LimitsConfig(leader_wait_timeout_ms=int(LEADER_WAIT_TIMEOUT_S * 1000)),
             StorageConfig(min(MAX_SEGMENT_BYTES, snapshot_threshold_bytes // 4), snapshot_threshold_bytes),
             services=(),
-            tls=TlsConfig(cert, key, ca=ca) if cert is not None and key is not None else None,
+            tls=tls,
             secret_file=Path(secret_file).absolute() if secret_file is not None else None,
             insecure=LISTENERS if insecure else (),
         )
-        self.leadership = _NO_LEADER
+        self.leadership: Leadership = _NO_LEADER
         """This node's view of the leadership: its role, the leader, the term (or ballot or epoch), and readiness."""
         self._leadership_changed = _AsyncNotifier()
         self._state_changed = _AsyncNotifier()
@@ -427,7 +438,7 @@ class AsyncReplicated(Generic[M]):
         return run_query(machine, function, *args, **kwargs)  # type: ignore[no-any-return]
 
     def reader(
-        self, consistency: Consistency = "strong", *, max_age: Duration | None = None, token: int = 0
+        self, consistency: ReaderConsistency = "strong", *, max_age: Duration | None = None, token: int = 0
     ) -> StateMachineReader[M]:
         """Return a reader whose queries can trade freshness for speed. Most weaker reads need no network round trip.
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
@@ -23,11 +24,8 @@ P = ParamSpec("P")
 class Replicated(Generic[M]):
     """One node of a cluster that replicates a user-defined `StateMachine`, with a blocking API.
 
-    Any thread may call `submit` and `query`. The state machine's methods run in the node's own thread.
-
-    Args:
-        factory: Creates an instance of the state machine. This is usually the class itself.
-        **settings: The keyword arguments of `AsyncReplicated`. `node`, `members` and `data_dir` are required.
+    Any thread may call `submit` and `query`. The state machine's methods run in the node's own thread. The arguments
+    are those of `AsyncReplicated`.
 
     Raises:
         TypeError: The class cannot be replicated.
@@ -43,8 +41,44 @@ class Replicated(Generic[M]):
         ```
     """
 
-    def __init__(self, factory: Callable[[], M], **settings: Any) -> None:
-        self._node = AsyncReplicated(factory, **settings)
+    def __init__(
+        self,
+        factory: Callable[[], M],
+        *,
+        node: int,
+        members: Mapping[int, str],
+        data_dir: str | os.PathLike[str],
+        protocol: str = "raft",
+        name: str = "",
+        join: bool = False,
+        admin: str | None = None,
+        ca: str | os.PathLike[str] | None = None,
+        cert: str | os.PathLike[str] | None = None,
+        key: str | os.PathLike[str] | None = None,
+        secret_file: str | os.PathLike[str] | None = None,
+        insecure: bool = False,
+        election_timeout: Duration = 0.3,
+        max_command_bytes: int = 1 << 20,
+        snapshot_threshold_bytes: int = 64 << 20,
+    ) -> None:
+        self._node = AsyncReplicated(
+            factory,
+            node=node,
+            members=members,
+            data_dir=data_dir,
+            protocol=protocol,
+            name=name,
+            join=join,
+            admin=admin,
+            ca=ca,
+            cert=cert,
+            key=key,
+            secret_file=secret_file,
+            insecure=insecure,
+            election_timeout=election_timeout,
+            max_command_bytes=max_command_bytes,
+            snapshot_threshold_bytes=snapshot_threshold_bytes,
+        )
         self._thread: LoopThread | None = None
         """This is `None` while the node does not accept calls."""
         self._thread_lock = threading.Lock()

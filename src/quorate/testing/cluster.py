@@ -292,7 +292,7 @@ class Partition:
     """
 
     def __init__(self, node: int, heal: Callable[[], None]) -> None:
-        self.node = node
+        self.node: int = node
         """The number of the isolated node."""
         self._heal = heal
 

@@ -7,10 +7,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 from unittest import TestCase, TestResult, mock
 
+from quorate.testing.cluster import Cluster
 from quorate.testing.environment import client_environment, invalid_address
 
 if TYPE_CHECKING:
-    from quorate.testing.cluster import Cluster
     from quorate.testing.server import Server
 
 
@@ -69,8 +69,6 @@ class ClusterTestCase(_IsolatedTestCase):
     @cached_property
     def cluster(self) -> Cluster:
         """This test's cluster. After the first access, `quorate.Client()` connects to it by default."""
-        from quorate.testing.cluster import Cluster
-
         cluster = self.enterContext(Cluster())
         self._redirect_clients(cluster.address, cluster.consul[0])
         return cluster

@@ -36,9 +36,9 @@ from quorate.net.wire.zookeeper.protocol import (
     PathAndMode,
     PathAndWatch,
     SetData,
-    Stat,
     WatcherEvent,
     read_acl,
+    read_stat,
 )
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.config import ZooKeeperConfig
@@ -266,7 +266,7 @@ class Normalizer:
         self.sessions = sessions
 
     def stat(self, reader: JuteReader) -> tuple[object, ...]:
-        stat = Stat.decode(reader)
+        stat = read_stat(reader)
         zxids = [zxid - self.base_zxid for zxid in (stat.czxid, stat.mzxid, stat.pzxid)]
         owner = stat.ephemeral_owner
         client = f"client {self.sessions.index(owner)}" if owner in self.sessions else owner

@@ -27,10 +27,10 @@ from quorate.net.wire.zookeeper.protocol import (
     PathAndWatch,
     SetACL,
     SetData,
-    Stat,
     pack_multi,
     read_acl,
     read_multi_results,
+    read_stat,
 )
 from tests.support.zookeeper.frontend_cluster import ClusterThread
 from tests.support.zookeeper.raw_client import RawClient, data_of
@@ -126,7 +126,7 @@ async def test_container_and_ttl_child_are_created_atomically(ann: RawClient, _:
 async def test_ttl_node_is_not_ephemeral_and_can_have_children(ann: RawClient, _: RawClient) -> None:
     """ZOOKEEPER-2901 confused TTLs with session ids, and ZOOKEEPER-3425 reports that TTL nodes can have children."""
     assert await write(ann, CreateTTL(b"/ttl", b"", 2**40 - 1)) == ErrorCode.OK
-    stat = Stat.decode(JuteReader((await ann.call(1, Op.EXISTS, PathAndWatch(b"/ttl", False).encode()))[1]))
+    stat = read_stat(JuteReader((await ann.call(1, Op.EXISTS, PathAndWatch(b"/ttl", False).encode()))[1]))
     assert stat.ephemeral_owner == 0
     assert await write(ann, Create(b"/ttl/child", b"", flags=1)) == ErrorCode.OK
     assert await write(ann, CreateTTL(b"/ttl/child/ttl", b"", 1)) == ErrorCode.NO_CHILDREN_FOR_EPHEMERALS

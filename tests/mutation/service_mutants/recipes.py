@@ -50,7 +50,7 @@ MUTANTS: Final = (
     _recipe(
         "block_continues_after_lock_loss",
         "Losing a lock cancels its block: the block keeps running",
-        Change(_LOCK_BASE, "        self.interrupt_block()\n", ""),
+        Change(_LOCK_BASE, "        self._interrupt_block()\n", ""),
         check="lock lost",
     ),
     _recipe(

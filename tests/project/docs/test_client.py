@@ -20,7 +20,7 @@ GUIDES = DOCS / "guides"
 
 def test_every_client_method_is_documented() -> None:
     text = "".join(path.read_text(encoding="utf-8") for path in GUIDES.glob("*.md"))
-    methods = [name for name in vars(quorate.Client) if not name.startswith("_") and name not in ("portal", "close")]
+    methods = [name for name in vars(quorate.Client) if not name.startswith("_") and name != "close"]
     assert len(methods) > 10
     assert [name for name in methods if f"client.{name}(" not in text] == []
 

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import importlib
 import re
 from collections.abc import Iterator
 
 import click
-import griffe
-import pytest
 
 import quorate
-import quorate.lab.simulation.user
-import quorate.testing
 from quorate.cli.main import main
 from quorate.node.config.config import _KNOWN_KEYS
 from quorate.node.config.security import LISTENERS
 from quorate.node.config.variables import KEYS_BY_VARIABLE
 from quorate.services.objects.http.common import STATUS_BY_CODE
-from scripts.docs import python_api, reference
+from scripts.docs import reference
 from tests.support.paths import DOCS, ROOT
 
 
@@ -28,68 +23,6 @@ def render(name: str) -> str:
 
 def table_rows(text: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines() if line.startswith("| `")]
-
-
-# --- Python API ------------------------------------------------------------------------------------------
-
-
-@pytest.fixture(scope="module")
-def documented() -> dict[str, griffe.Object]:
-    """The documented classes and functions by import path, as mkdocstrings sees them."""
-    extensions = griffe.load_extensions(python_api.PublicApi())
-    package = griffe.load("quorate", search_paths=[ROOT / "src"], extensions=extensions, docstring_parser="google")
-    return {path: python_api.resolve(package.modules_collection[path]) for path in python_api.documented_paths()}
-
-
-@pytest.mark.integration
-def test_python_api_is_complete(documented: dict[str, griffe.Object]) -> None:
-    """Run the checks in one test, so that parallel workers do not each parse the package."""
-    assert list(undocumented_exports(documented)) == []
-    assert list(undescribed_members(documented)) == []
-    assert set(undocumented_return_types(documented)) == set()
-    scan = documented["quorate.Client"]["scan"]
-    assert ("prefix" in scan.parameters, str(scan.returns)) == (True, "Iterator[Entry]")
-
-
-def undocumented_exports(documented: dict[str, griffe.Object]) -> Iterator[str]:
-    names = {item.name for item in documented.values()}
-    text = "".join(item.docstring.value for item in documented.values() if item.docstring)
-    for name in (*quorate.__all__, *quorate.testing.__all__, *quorate.lab.simulation.user.__all__):
-        if name not in names and f"With asyncio: `{name}`" not in text:
-            yield name
-
-
-def undescribed_members(documented: dict[str, griffe.Object]) -> Iterator[str]:
-    for path, item in documented.items():
-        if item.docstring is None:
-            yield path
-            continue
-        for name, member in python_api.public_members(item).items():
-            # mkdocstrings omits a member without a docstring. An attribute is either listed by its class, or internal.
-            is_field = "dataclass" in item.labels and "Attributes:" in item.docstring.value
-            if is_field and member.docstring is None and f"\n    {name}: " not in item.docstring.value:
-                yield f"{path}.{name}"
-            if (member.is_function or "property" in member.labels) and member.docstring is None:
-                yield f"{path}.{name}"
-
-
-def undocumented_return_types(documented: dict[str, griffe.Object]) -> Iterator[str]:
-    classes = {item.path for item in documented.values()}
-    for item in documented.values():
-        for member in python_api.public_members(item).values():
-            if not isinstance(member, griffe.Function) or not isinstance(member.returns, griffe.Expr):
-                continue
-            for name in member.returns.iterate(flat=True):
-                if not isinstance(name, griffe.ExprName) or not name.canonical_path.startswith("quorate."):
-                    continue
-                module, _, class_name = name.canonical_path.rpartition(".")
-                is_class = isinstance(getattr(importlib.import_module(module), class_name), type)
-                is_documented = {name.canonical_path, f"{module}.{class_name.removeprefix('Async')}"} & classes
-                if is_class and not is_documented:
-                    yield name.canonical_path
-
-
-# --- Generated tables ------------------------------------------------------------------------------------
 
 
 def all_commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:

@@ -13,7 +13,7 @@ from examples.tcp_lock.client import LockClient
 from examples.tcp_lock.locks import AlreadyRequestedError, Locks, NoSessionError, NotRequestedError
 
 import quorate
-from quorate.lab.simulation.user import ClientWorld, CommandClient, Simulate
+from quorate.simulation import ClientWorld, CommandClient, Simulate
 
 HOUR_MS = 3_600_000
 

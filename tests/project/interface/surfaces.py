@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from tests.project.interface import operations
+from tests.project.interface import operations, python_names
 
 SURFACES: Final[Mapping[str, Callable[[], Iterable[str]]]] = {
+    "python": python_names.describe,
     "commands": operations.commands,
     "exit_codes": operations.exit_codes,
     "settings": operations.settings,

@@ -9,6 +9,7 @@ import pytest
 from tests.project.interface.surfaces import SURFACES, describe, golden_path
 
 
+@pytest.mark.xdist_group("interface")
 @pytest.mark.parametrize("surface", SURFACES)
 def test_stable_interface_is_unchanged(surface: str) -> None:
     path = golden_path(surface)

@@ -14,7 +14,7 @@ pytest_plugins = ["pytester"]
 
 EXAMPLE_TESTS = """
 import asyncio
-from quorate.lab.simulation.user import StateMachineClient
+from quorate.simulation import StateMachineClient
 
 class Counter:
     def __init__(self):
@@ -73,7 +73,7 @@ def test_command_line_options_select_seeds(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
         def test_seeds(simulate):
-            print("0S", *(simulate.seeds or ["its", "own"]))
+            print("0S", *(simulate._seeds or ["its", "own"]))
         """
     )
     for arguments, seeds in (((), "its own"), (("--simulate-seed", "9"), "9"), (("--simulate-seeds", "3"), "0 1 2")):

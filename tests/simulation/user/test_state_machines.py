@@ -12,7 +12,7 @@ from examples.simulate_counter import Counter, check_exactly_once, increment, re
 
 from quorate.lab.checking.history import Operation
 from quorate.lab.checking.models import IMPOSSIBLE, Action, Model, State
-from quorate.lab.simulation.user import ClientWorld, Simulate, StateMachineClient
+from quorate.simulation import ClientWorld, Simulate, StateMachineClient
 from tests.support.simulation import user_code
 from tests.support.simulation.user_code import Failed
 
@@ -306,7 +306,7 @@ def test_invalid_options_are_rejected(options: dict[str, object], expected_error
 
 def test_empty_command_line_seeds_are_rejected() -> None:
     with pytest.raises(ValueError, match=r"no seeds to run \(none given on the command line\)"):
-        replace(user_code.simulate(), seeds=())(increment, state_machine=Counter)
+        replace(user_code.simulate(), _seeds=())(increment, state_machine=Counter)
 
 
 @pytest.mark.integration

@@ -100,7 +100,7 @@ def check_fork(client: quorate.Client) -> None:
     async def start_ticking() -> asyncio.Task[None]:
         return asyncio.create_task(tick())
 
-    client.portal.run(start_ticking())
+    client._current_portal.run(start_ticking())
     child = os.fork()
     if child == 0:
         try:

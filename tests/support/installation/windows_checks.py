@@ -25,6 +25,7 @@ import pytest
 from click.testing import CliRunner
 
 import quorate
+from quorate import crdt, simulation, testing, zookeeper
 from quorate.cli.main import COMMANDS, WINDOWS_COMMANDS, main
 from quorate.lab.demos.api import DEMO_NAMES
 from quorate.lab.simulation.user.runner import Simulate
@@ -72,7 +73,8 @@ def fetch(url: str, body: object = None, method: str = "GET") -> bytes:
 
 
 def test_every_public_name_can_be_imported() -> None:
-    assert all(getattr(quorate, name) for name in quorate.__all__)
+    for module in quorate, crdt, simulation, testing, zookeeper:
+        assert all(getattr(module, name) for name in module.__all__)
 
 
 def test_every_command_shows_its_help() -> None:

@@ -11,9 +11,10 @@ from typing import Any, NoReturn
 
 from examples.simulate_counter import Counter
 
+from quorate import OutcomeUnknown, Refused
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import NodeExists, ZooKeeperError
-from quorate.lab.simulation.user import ClientWorld, OutcomeUnknown, Refused, Simulate, StateMachineClient
+from quorate.simulation import ClientWorld, Simulate, StateMachineClient
 
 
 class Failed(Exception):

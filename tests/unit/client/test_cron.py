@@ -51,7 +51,7 @@ def test_failed_or_lost_run_is_repeated_until_no_attempt_is_left(address: str) -
         assert_no_run(schedule)
         clock.now_s += DAY_S
         with pytest.raises(quorate.LockLost), schedule as run:
-            operator.delete(run.lock_key())
+            operator.delete(run._lock_key())
         assert_no_run(schedule)
         clock.now_s += 1
         with pytest.raises(KeyError), schedule as run:

@@ -539,7 +539,7 @@ def test_idle_zookeeper_client_does_not_take_a_silent_node_for_healthy() -> None
 
     async def scenario() -> None:
         async with ZooKeeperClient([*world.addresses, "10.9.9.9:1"], InOrder(0)) as client:
-            client.failover.report_failure(client.failover.nodes[0], "no response")
+            client._failover.report_failure(client._failover.nodes[0], "no response")
             await asyncio.sleep(0.1)
             await asyncio.wait_for(client.get("/"), 0.1)
 
@@ -630,7 +630,7 @@ def test_zookeeper_session_leaves_a_full_server_without_losing_a_read(monkeypatc
             world.fill(3, monkeypatch)
             for _ in range(4):
                 await write_in_vain()
-            assert client.connections == 3
+            assert client._connections == 3
             await client.delete("/a")
 
     world.run(scenario())

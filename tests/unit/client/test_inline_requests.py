@@ -138,7 +138,7 @@ def test_call_needs_no_other_thread(client: quorate.Objects, monkeypatch: pytest
     async def inside_another_loop() -> None:
         say(client)
 
-    monkeypatch.setattr(client.portal, "run", None)
+    monkeypatch.setattr(client._current_portal, "run", None)
     say(client, "long" * 5000)
     client.get(Echo, "key")
     asyncio.run(inside_another_loop())
@@ -187,7 +187,7 @@ def test_session_covers_the_responses_of_both_threads(client: quorate.Objects, n
         say(client, text)
         node.token = 1
         client.get(Echo, "key", consistency="session")
-        client.portal.run(client._wrapped.get(Echo, "key", consistency="session"))
+        client._current_portal.run(client._wrapped.get(Echo, "key", consistency="session"))
         assert [request["quorate-token"] for request in node.requests[-2:]] == [str(token)] * 2
 
 
@@ -216,15 +216,15 @@ def test_late_callbacks_start_no_task_in_a_closed_client(client: quorate.Objects
         sender._nodes.check(node)
         assert asyncio.all_tasks() == tasks
 
-    client.portal.run(close())
+    client._current_portal.run(close())
 
 
 def test_gevent_may_be_imported_later(client: quorate.Objects, monkeypatch: pytest.MonkeyPatch) -> None:
     """Libraries import it in order to find out whether the program uses it."""
     monkeypatch.setitem(sys.modules, "gevent.monkey", ModuleType("gevent.monkey"))
-    client.portal.run(client._wrapped._nodes.failover.nodes[0].client.close())
+    client._current_portal.run(client._wrapped._nodes.failover.nodes[0].client.close())
     say(client, "opens a connection")
-    monkeypatch.setattr(client.portal, "run", None)
+    monkeypatch.setattr(client._current_portal, "run", None)
     say(client, "inline")
 
 
@@ -262,7 +262,7 @@ def test_exception_at_any_step_does_not_mix_up_responses(client: quorate.Objects
         if not is_interrupted(partial(say, client, "interrupted"), step):
             break
         say(client, str(step))
-        assert not client.portal._inline_calls
+        assert not client._current_portal._inline_calls
     assert step > 50
 
 
@@ -277,7 +277,7 @@ def test_certificate_is_verified(node: FakeNode, tmp_path: Path) -> None:
     with quorate.Objects(node.url, ca=create_authority(tmp_path / "other") / "ca.pem") as client:
         connecting = client._wrapped._nodes.failover.nodes[0].client.acquire()
         with pytest.raises(ConnectionRefusedError):
-            client.portal.run(connecting)
+            client._current_portal.run(connecting)
 
 
 @pytest.mark.integration

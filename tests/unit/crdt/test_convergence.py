@@ -170,4 +170,4 @@ def test_deltas_in_any_order_equal_the_merged_full_states(data_type: Any, seed: 
     for replica in (from_deltas, repaired, run.replicas[0]):
         assert replica.state() == expected
         assert replica.data == from_states.data
-    assert all(len(bounds) == 2 for bounds in expected.context.bounds.values()), "the context has gaps"
+    assert all(len(bounds) == 2 for bounds in expected._context.bounds.values()), "the context has gaps"

@@ -138,7 +138,7 @@ def test_values_survive_an_untyped_round_trip(hint: Any, value: Any) -> None:
     source, target = (Replica(crdt.Map[Color, crdt.Set[hint]], name) for name in "ab")
     source.data[Color.RED].add(value)
     state = source.state()
-    encoded = encode_entries(state.entries)
+    encoded = encode_entries(state._entries)
     assert encode_entries(decode_entries(encoded)) == encoded
     assert len({*decode_entries(encoded).values()}) == 1  # the entries are hashable
     target.merge(State.from_bytes(state.to_bytes()))

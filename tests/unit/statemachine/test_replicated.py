@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import itertools
 import logging
 import signal
@@ -12,6 +13,7 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, cast
 
@@ -67,7 +69,7 @@ def test_any_node_accepts_commands_and_queries(protocol: str) -> None:
     async def scenario() -> None:
         # A busy machine may pause this process for a second. The long timeout avoids an election, which would leave
         # outcomes unknown.
-        async with quorate.embedded_cluster(Stock, protocol=protocol, election_timeout_ms=2_000) as cluster:
+        async with quorate.embedded_cluster(Stock, protocol=protocol, election_timeout=2) as cluster:
             assert {node.status()["protocol"] for node in cluster} == {protocol}
             for number, node in enumerate(cluster, 1):
                 assert await node.submit(Stock.add, "apples") == number
@@ -361,7 +363,7 @@ def test_requests_without_a_quorum_fail_instead_of_hanging(monkeypatch: pytest.M
 @pytest.mark.integration
 def test_pending_requests_fail_when_the_node_is_stopped() -> None:
     async def scenario() -> None:
-        async with quorate.embedded_cluster(Stock, election_timeout_ms=2_000) as cluster:
+        async with quorate.embedded_cluster(Stock, election_timeout=2) as cluster:
             leader = await wait_for_leader(cluster)
             await leader.submit(Stock.add, "apples")
             await asyncio.gather(*(node.stop() for node in cluster if node is not leader))
@@ -486,8 +488,8 @@ def test_tls_and_shared_secret_work_and_are_validated(tmp_path: Path, peers: Pee
 
     def make_node(node: int, **changes: Any) -> quorate.AsyncReplicated[Stock]:
         certificate = authority.issue("node", str(node), ["127.0.0.1"], 1)
-        tls = (certificate, certificate.with_suffix(".key"), tmp_path / "ca.pem")
-        options: dict[str, Any] = {"tls": tls, "secret_file": tmp_path / "secret", **changes}
+        tls = {"ca": tmp_path / "ca.pem", "cert": certificate, "key": certificate.with_suffix(".key")}
+        options: dict[str, Any] = {**tls, "secret_file": tmp_path / "secret", **changes}
         return quorate.AsyncReplicated(Stock, node=node, members=members, data_dir=tmp_path / f"{node}", **options)
 
     async def scenario() -> None:
@@ -495,7 +497,7 @@ def test_tls_and_shared_secret_work_and_are_validated(tmp_path: Path, peers: Pee
             await zero.wait_ready()
             assert await zero.submit(Stock.add, "apples", 3) == 3
         with pytest.raises(quorate.CannotStart, match=r"node-1\.pem is issued to quorate://Stock/node/1"):
-            await make_node(0, tls=(tmp_path / "node-1.pem", tmp_path / "node-1.key", tmp_path / "ca.pem")).start()
+            await make_node(0, cert=tmp_path / "node-1.pem", key=tmp_path / "node-1.key").start()
         (tmp_path / "secret").write_text("short")
         with pytest.raises(quorate.CannotStart, match="has 5 characters, but needs at least 32"):
             await make_node(0).start()
@@ -504,6 +506,10 @@ def test_tls_and_shared_secret_work_and_are_validated(tmp_path: Path, peers: Pee
             await make_node(0).start()
 
     run(scenario())
+
+
+def test_blocking_node_takes_the_same_arguments() -> None:
+    assert inspect.signature(quorate.Replicated) == inspect.signature(quorate.AsyncReplicated)
 
 
 def test_startup_errors_state_their_reason(tmp_path: Path, peers: Peers) -> None:
@@ -515,9 +521,13 @@ def test_startup_errors_state_their_reason(tmp_path: Path, peers: Peers) -> None
         ({"members": {0: "0.0.0.0:7000"}}, "cannot connect to a wildcard address"),
         ({"members": {0: "a:1", 1: "a:1"}}, "two of the members have the same address"),
         ({"admin": "here"}, 'admin = "here": must be "host:port"'),
-        ({"election_timeout_ms": 1}, "election_timeout_ms = 1: must be at least 50"),
+        ({"election_timeout": 0.01}, "election_timeout = 0.01: must be at least 0.05 seconds"),
+        ({"election_timeout": timedelta(milliseconds=10)}, "election_timeout = 0.01: "),
+        ({"election_timeout": float("nan")}, "election_timeout = nan: "),
+        ({"ca": "ca.pem"}, "TLS needs all of ca, cert and key"),
+        ({"cert": "node.pem", "key": "node.key", "insecure": True}, "TLS needs all of ca, cert and key"),
         ({"name": "two words"}, "name 'two words': must be 1 to 64 letters"),
-        ({"members": {0: "10.0.0.1:7000"}}, r"other machines can connect.* Pass tls=\(cert, key, ca\)"),
+        ({"members": {0: "10.0.0.1:7000"}}, r"other machines can connect.* Pass ca, cert and key"),
     ):
         with pytest.raises(quorate.CannotStart, match=message):
             quorate.AsyncReplicated(Stock, **{**valid_options, **overrides})

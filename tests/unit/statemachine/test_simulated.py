@@ -10,7 +10,7 @@ import pytest
 
 import quorate
 from quorate.lab.checking.history import Operation
-from quorate.lab.simulation.user import ClientWorld, CommandClient, Simulate
+from quorate.simulation import ClientWorld, CommandClient, Simulate
 from tests.support.sample_state_machine import SoldOut, Stock
 from tests.support.simulation.user_code import Failed
 from tests.support.simulation.user_code import simulate as simulate_to_fail

@@ -28,9 +28,9 @@ class Guard(Protocol):
     """A thread-safe view of a held resource, such as a lock, whose loss fails client calls in its `with` block."""
 
     @property
-    def is_lost(self) -> bool: ...
+    def _is_lost(self) -> bool: ...
 
-    def lost_error(self) -> LockLost: ...
+    def _lost_error(self) -> LockLost: ...
 
 
 class _BlockingCall(Generic[R]):
@@ -101,7 +101,7 @@ class _PortalThreadState:
         """Return the error of the first lost guard, or `None` if none is lost or a cleanup is running."""
         if self.is_cleaning_up:
             return None
-        return next((guard.lost_error() for guard in self.guards if guard.is_lost), None)
+        return next((guard._lost_error() for guard in self.guards if guard._is_lost), None)
 
 
 class _PortalThreadLocal:

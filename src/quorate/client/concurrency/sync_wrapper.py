@@ -30,7 +30,7 @@ P = ParamSpec("P")
 class SyncWrapper(Generic[A_co]):
     """Base class of the blocking API: wraps an asynchronous object and runs its methods through a `Portal`."""
 
-    survives_fork: ClassVar[bool] = True
+    _survives_fork: ClassVar[bool] = True
     """Whether a forked child process gets a fresh copy. False for stateful objects, such as leases and watches."""
 
     def __init__(self, wrapped: A_co, portal: Portal) -> None:
@@ -40,12 +40,12 @@ class SyncWrapper(Generic[A_co]):
         """Recreates the object and its portal after a fork. It also keeps the client from being garbage collected."""
 
     @property
-    def portal(self) -> Portal:
+    def _current_portal(self) -> Portal:
         """The portal for the current process.
 
-        Read it before `_wrapped`: in a forked child it recreates both, unless `survives_fork` is false.
+        Read it before `_wrapped`: in a forked child it recreates both, unless `_survives_fork` is false.
         """
-        if not self._portal.is_current_process and self.survives_fork:
+        if not self._portal.is_current_process and self._survives_fork:
             # If two threads race here, `setdefault` gives both of them the same pair.
             wrapped, portal = vars(self).setdefault(f"_in_process_{os.getpid()}", self._recreate())
             self._wrapped, self._portal = wrapped, portal
@@ -68,7 +68,7 @@ def blocking(
 
     @functools.wraps(method)
     def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        portal = self.portal
+        portal = self._current_portal
         run = portal.run_inline if inline else portal.run
         return run(method(self._wrapped, *args, **kwargs), is_write=is_write)
 
@@ -83,7 +83,7 @@ def blocking_page_iterator(
     @functools.wraps(method)
     def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
         def items() -> Generator[R]:
-            portal = self.portal
+            portal = self._current_portal
             pages = method(self._wrapped, *args, **kwargs)
             while (page := portal.run(_next_or_none(pages))) is not None:
                 yield from page
@@ -100,7 +100,7 @@ def blocking_iterator(
 
     @functools.wraps(method)
     def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
-        portal = self.portal
+        portal = self._current_portal
         items = method(self._wrapped, *args, **kwargs)
         while (item := portal.run(_next_or_none(items))) is not None:
             yield item
@@ -120,7 +120,7 @@ def wrapping(
     @functools.wraps(method)
     def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> F:
         def factory() -> tuple[R, Portal]:
-            portal = self.portal
+            portal = self._current_portal
             return method(self._wrapped, *args, **kwargs), portal
 
         result = wrapper_type(*factory())

@@ -61,7 +61,7 @@ class AsyncKVClient:
         self._context = ClientContext(make_settings(address, options))
 
     @classmethod
-    def with_settings(cls, settings: ClientSettings) -> Self:
+    def _with_settings(cls, settings: ClientSettings) -> Self:
         """Create a client from settings that are already resolved."""
         client = cls.__new__(cls)
         client._context = ClientContext(settings)
@@ -106,7 +106,7 @@ class AsyncKVClient:
             Unavailable: The cluster did not respond within the timeout.
         """
         response = await self._read(RangeRequest(key=encode_key(key), revision=revision))
-        return Entry.from_key_value(response.kvs[0]) if response.kvs else None
+        return Entry._from_key_value(response.kvs[0]) if response.kvs else None
 
     async def _read(self, request: RangeRequest) -> RangeResponse:
         try:
@@ -313,7 +313,7 @@ class AsyncKVClient:
                 key=start, range_end=end, limit=SCAN_PAGE_SIZE, revision=revision, keys_only=keys_only
             )
             response = await self._read(request)
-            yield [Entry.from_key_value(item) for item in response.kvs]
+            yield [Entry._from_key_value(item) for item in response.kvs]
             if not response.more:
                 return
             revision = revision or response.header.revision

@@ -17,7 +17,9 @@ class LeaseLike(Protocol):
     """Any object with a lease ID, such as a `Lease` or an `AsyncLease`."""
 
     @property
-    def id(self) -> int: ...
+    def id(self) -> int:
+        """The ID of the lease."""
+        ...
 
 
 class AsyncLease:
@@ -54,7 +56,7 @@ class AsyncLease:
         if self._session is not None:
             await self._session.close()
 
-    def make_releaser(self) -> Release:
+    def _make_releaser(self) -> Release:
         """Return a function that closes the current lease, unless that has ended meanwhile."""
         session = self._session
         return lambda: session is not None and session.is_live and self._context.tasks.spawn(session.close())
@@ -111,7 +113,7 @@ class Lease(SyncWrapper[AsyncLease]):
         ```
     """
 
-    survives_fork = False
+    _survives_fork = False
 
     open = blocking(AsyncLease.open)
     close = blocking(AsyncLease.close)
@@ -135,8 +137,8 @@ class Lease(SyncWrapper[AsyncLease]):
         return self._portal.is_current_process and self._wrapped.alive
 
     def __enter__(self) -> Self:
-        AcquisitionHandoff(self.portal, current_statement(self)).run(
-            self._wrapped.open, lambda _: self._wrapped.make_releaser()
+        AcquisitionHandoff(self._current_portal, current_statement(self)).run(
+            self._wrapped.open, lambda _: self._wrapped._make_releaser()
         )
         return self
 

@@ -16,9 +16,9 @@ from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, PutReque
 class LockLike(Protocol):
     """A lock, permit or leadership that a transaction can require to be held at commit."""
 
-    def lock_key(self) -> bytes: ...
+    def _lock_key(self) -> bytes: ...
 
-    def lost_error(self) -> LockLost: ...
+    def _lost_error(self) -> LockLost: ...
 
 
 class AsyncKVTransaction:
@@ -44,7 +44,7 @@ class AsyncKVTransaction:
         """Each key with a revision that it must have at commit; 0 if it must be missing.  A key can appear twice."""
         self._writes: dict[bytes, RequestOp] = {}
         self._required_locks: dict[bytes, LockLike] = {}
-        self.revision = 0
+        self.revision: int = 0
         """The revision of the commit, or 0 before the transaction has committed."""
 
     async def get(self, key: Key) -> Entry | None:
@@ -64,7 +64,7 @@ class AsyncKVTransaction:
         encoded_key = encode_key(key)
         if encoded_key not in self._read_set:
             result = await self._context.etcd.read(self._context.etcd.range, RangeRequest(key=encoded_key))
-            self._expect(encoded_key, Entry.from_key_value(result.kvs[0]) if result.kvs else None)
+            self._expect(encoded_key, Entry._from_key_value(result.kvs[0]) if result.kvs else None)
         return self._read_set[encoded_key]
 
     def _expect(self, key: bytes, entry: Entry | None) -> None:
@@ -87,7 +87,7 @@ class AsyncKVTransaction:
         if isinstance(what, Entry):
             self._expect(encode_key(what.key), what)
         else:
-            self._required_locks[what.lock_key()] = what
+            self._required_locks[what._lock_key()] = what
 
     def require_missing(self, key: Key) -> None:
         """Require that a key does not exist when the transaction commits.
@@ -153,7 +153,7 @@ class AsyncKVTransaction:
         if not result.succeeded:
             for lock, response in zip(self._required_locks.values(), result.responses, strict=True):
                 if not response.response_range.count:
-                    raise lock.lost_error()
+                    raise lock._lost_error()
             keys = ", ".join(repr(decode_key(key)) for key in self._read_set)
             raise Conflict(f"nothing was changed: {keys} changed during the transaction")
         self.revision = result.header.revision
@@ -175,7 +175,7 @@ class KVTransaction(SyncWrapper[AsyncKVTransaction]):
         ```
     """
 
-    survives_fork = False
+    _survives_fork = False
 
     get = blocking(AsyncKVTransaction.get)
     require = passthrough(AsyncKVTransaction.require)

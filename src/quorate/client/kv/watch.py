@@ -85,7 +85,7 @@ class AsyncWatch:
         while not self._events:
             await self._receive()
         event = self._events.popleft()
-        entry = None if event.type == Event.DELETE else Entry.from_key_value(event.kv)
+        entry = None if event.type == Event.DELETE else Entry._from_key_value(event.kv)
         return Change(decode_key(event.kv.key), entry, event.kv.mod_revision)
 
     async def _receive(self) -> None:
@@ -97,7 +97,7 @@ class AsyncWatch:
             raise Refused(f"the server ended the watch: {response.cancel_reason}")
         self._events += response.events
 
-    async def next_or_none(self) -> Change | None:
+    async def _next_or_none(self) -> Change | None:
         """Return the next change, or `None` if the watch is closed."""
         return await anext(self, None)
 
@@ -116,11 +116,11 @@ class Watch(SyncWrapper[AsyncWatch]):
         ```
     """
 
-    survives_fork = False
+    _survives_fork = False
 
     close = blocking(AsyncWatch.close)
     _open = blocking(AsyncWatch.open)
-    _next = blocking(AsyncWatch.next_or_none)
+    _next = blocking(AsyncWatch._next_or_none)
 
     def __enter__(self) -> Self:
         self._open()

@@ -80,6 +80,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 Consistency = Literal["strong", "session", "eventual", "one", "quorum", "all"]
+"""The consistency level of a read. `one`, `quorum` and `all` are for an `EventualObject`."""
 
 ADDRESS_ENV_VAR: Final = "QUORATE_OBJECTS_URL"
 PAGE_SIZE: Final = 100
@@ -821,7 +822,7 @@ class Objects(SyncWrapper[AsyncObjects]):
 
     def close(self) -> None:
         """Close all connections. Later calls, from any thread, raise `ClientClosed`. Closing again does nothing."""
-        self.portal.close(self._wrapped.close)
+        self._current_portal.close(self._wrapped.close)
 
     @overload
     def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
@@ -854,7 +855,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
             VersionMismatch: The call was executed, but its result does not match the declared return type.
         """
-        return self.portal.run_inline(self._wrapped.call(method, key, *args, **kwargs), is_write=True)
+        return self._current_portal.run_inline(self._wrapped.call(method, key, *args, **kwargs), is_write=True)
 
     def call_with(
         self,
@@ -883,7 +884,9 @@ class Objects(SyncWrapper[AsyncObjects]):
             OutcomeUnknown: The call may have been executed, and calling again could apply it twice.
             QuorateError: The other errors are those of `call`.
         """
-        return self.portal.run(self._wrapped.call_with(consistency, method, key, *args, **kwargs), is_write=True)
+        return self._current_portal.run(
+            self._wrapped.call_with(consistency, method, key, *args, **kwargs), is_write=True
+        )
 
     @overload
     def run(
@@ -915,7 +918,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
             VersionMismatch: The transaction was committed, but its result does not match the declared return type.
         """
-        return self.portal.run_inline(self._wrapped.run(function, *args, **kwargs), is_write=True)
+        return self._current_portal.run_inline(self._wrapped.run(function, *args, **kwargs), is_write=True)
 
     def with_options(self, *, idempotency_key: str, retry_failed: bool = False) -> KeyedRequest:
         """Return an object whose `call`, `run` and `delete` send a request with the caller's own idempotency key.
@@ -974,7 +977,7 @@ class KeyedRequest:
 
     def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a method of an object, like `Objects.call`."""
-        return self._client.portal.run_inline(
+        return self._client._current_portal.run_inline(
             self._client._wrapped._call(method, key, args, kwargs, self._own_key), is_write=True
         )
 
@@ -982,7 +985,7 @@ class KeyedRequest:
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Run a transaction, like `Objects.run`."""
-        return self._client.portal.run_inline(
+        return self._client._current_portal.run_inline(
             self._client._wrapped._run(function, args, kwargs, self._own_key), is_write=True
         )
 

@@ -30,6 +30,7 @@ from quorate.net.http1.failover import HttpNode, NodeRotation
 from quorate.objects.debugging import DEBUGGER_CLOCK
 
 EventualConsistency = Literal["one", "session", "quorum", "all"]
+"""The consistency level of a request to an `EventualObject`."""
 HttpClientFactory = Callable[[str, int, ssl.SSLContext | None], HttpClient]
 
 LOG: Final = logging.getLogger("quorate.client.objects")

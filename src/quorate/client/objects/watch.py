@@ -191,14 +191,14 @@ class ObjectWatch(SyncWrapper[AsyncObjectWatch[T]]):
     The watch ends with `close`, at the end of a `with` block, or when nothing refers to it, as after `break`.
     """
 
-    survives_fork = False
+    _survives_fork = False
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> T:
         try:
-            return self.portal.run(self._wrapped.__anext__())
+            return self._current_portal.run(self._wrapped.__anext__())
         except StopAsyncIteration:
             raise StopIteration from None
 

@@ -43,8 +43,9 @@ from quorate.net.wire.etcd.etcd_pb2 import KeyValue, PutRequest, RequestOp
 
 LOG: Final = logging.getLogger("quorate.client.config")
 RETRY_DELAY_S: Final = 0.5
-Settings: TypeAlias = Mapping[str, Any]
-OnChange = TypeVar("OnChange", bound=Callable[[Settings], object])
+ConfigSettings: TypeAlias = Mapping[str, Any]
+"""The settings of a live configuration, by name."""
+OnChange = TypeVar("OnChange", bound=Callable[[ConfigSettings], object])
 
 
 class _ConfigWatcher:
@@ -53,7 +54,7 @@ class _ConfigWatcher:
     def __init__(self, context: ClientContext, prefix: bytes) -> None:
         self._context = context
         self._prefix = prefix
-        self.settings: Settings = {}
+        self.settings: ConfigSettings = {}
         self._revisions: Mapping[str, int] = {}
         """The revision of each setting's last change."""
         self.error: QuorateError | None = None
@@ -92,7 +93,7 @@ class _ConfigWatcher:
         self.is_loaded = True
         self.error = None
         for subscriber in [*self.subscribers.values()]:
-            subscriber.apply_update(settings)
+            subscriber._apply_update(settings)
         self._notify()
 
     def _notify(self) -> None:
@@ -117,7 +118,7 @@ class _SettingsMapping(Mapping[str, Any]):
 
     @property
     @abstractmethod
-    def current(self) -> Settings: ...
+    def current(self) -> ConfigSettings: ...
 
     def __getitem__(self, name: str) -> Any:
         return self.current[name]
@@ -144,7 +145,11 @@ class AsyncConfig(_SettingsMapping):
     """
 
     def __init__(
-        self, context: ClientContext, name: str, default: Settings | None, validate: Callable[[Settings], object]
+        self,
+        context: ClientContext,
+        name: str,
+        default: ConfigSettings | None,
+        validate: Callable[[ConfigSettings], object],
     ) -> None:
         self._context = context
         self._name = name
@@ -152,9 +157,9 @@ class AsyncConfig(_SettingsMapping):
         self._default = MappingProxyType({**(default or {})})
         self._has_default = default is not None
         self._validate = validate
-        self._settings: Settings | None = None
+        self._settings: ConfigSettings | None = None
         self._watcher: _ConfigWatcher | None = None
-        self._callbacks: list[Callable[[Settings], object]] = []
+        self._callbacks: list[Callable[[ConfigSettings], object]] = []
 
     def __await__(self) -> Generator[Any, None, Self]:
         yield from self.open().__await__()
@@ -180,9 +185,9 @@ class AsyncConfig(_SettingsMapping):
             LOG.warning("config %r: the cluster is unavailable, so the default applies until it responds", self._name)
         if self._settings is None:
             self._settings = self._default
-            self.apply_update(watcher.settings)
+            self._apply_update(watcher.settings)
 
-    def apply_update(self, settings: Settings) -> None:
+    def _apply_update(self, settings: ConfigSettings) -> None:
         """Merge the cluster's settings over the default.
 
         If the result is new and valid, adopt it and run the callbacks.
@@ -203,7 +208,7 @@ class AsyncConfig(_SettingsMapping):
     # --- reading -----------------------------------------------------------------------------
 
     @property
-    def is_open(self) -> bool:
+    def _is_open(self) -> bool:
         """Whether `open` has completed, so that the settings can be read."""
         return self._settings is not None
 
@@ -213,7 +218,7 @@ class AsyncConfig(_SettingsMapping):
         return self._watcher is not None and self._watcher.is_loaded
 
     @property
-    def current(self) -> Settings:
+    def current(self) -> ConfigSettings:
         """A consistent snapshot of all settings, which later changes do not affect.
 
         Raises:
@@ -256,7 +261,7 @@ class AsyncConfig(_SettingsMapping):
         """
         await self.update({name: value})
 
-    async def update(self, changes: Settings = MappingProxyType({}), /, **more: Any) -> None:
+    async def update(self, changes: ConfigSettings = MappingProxyType({}), /, **more: Any) -> None:
         """Change several settings atomically, and leave the others as they are.
 
         The new settings are first passed to `validate`, whose exception propagates. After the write, the call waits up
@@ -305,14 +310,14 @@ class Config(SyncWrapper[AsyncConfig], _SettingsMapping):
     """
 
     @property
-    def current(self) -> Settings:
+    def current(self) -> ConfigSettings:
         """A consistent snapshot of all settings, which later changes do not affect.
 
         Raises:
             Unavailable: The cluster did not respond on first use, and there is no default.
         """
-        portal = self.portal
-        if not self._wrapped.is_open:
+        portal = self._current_portal
+        if not self._wrapped._is_open:
             portal.run(self._wrapped.open())
         return self._wrapped.current
 

@@ -78,7 +78,7 @@ class AsyncRegistration:
         self._claim: Claim | None = None
         self._maintenance_task: asyncio.Task[None] | None = None
         self._write_lock = asyncio.Lock()
-        self.id = f"{context.random.randrange(0, 1 << 64):016x}"
+        self.id: str = f"{context.random.randrange(0, 1 << 64):016x}"
         """The ID of this instance, as it appears in `Instance.id`."""
         self._key = self._prefix + self.id.encode()
 
@@ -132,7 +132,7 @@ class AsyncRegistration:
         self._maintenance_task = None
         await asyncio.wait([self._claim.session.spawn(self._claim.withdraw())], timeout=RELEASE_TIMEOUT_S)
 
-    def make_releaser(self) -> Release:
+    def _make_releaser(self) -> Release:
         """Return a function that closes the current registration, unless that was closed meanwhile."""
         task = self._maintenance_task
         return lambda: self._maintenance_task is task and self._context.tasks.spawn(self.close())
@@ -192,7 +192,7 @@ class Registration(SyncWrapper[AsyncRegistration]):
         ```
     """
 
-    survives_fork = False
+    _survives_fork = False
 
     open = blocking(AsyncRegistration.open)
     update = blocking(AsyncRegistration.update, is_write=True)
@@ -204,8 +204,8 @@ class Registration(SyncWrapper[AsyncRegistration]):
         return self._wrapped.id
 
     def __enter__(self) -> Self:
-        AcquisitionHandoff(self.portal, current_statement(self)).run(
-            self._wrapped.open, lambda _: self._wrapped.make_releaser()
+        AcquisitionHandoff(self._current_portal, current_statement(self)).run(
+            self._wrapped.open, lambda _: self._wrapped._make_releaser()
         )
         return self
 
@@ -234,7 +234,7 @@ class AsyncService:
         self._prefix = recipe_prefix("services", name)
         self._callbacks: list[Callable[[list[Instance]], object]] = []
         self._watch_task: asyncio.Task[None] | None = None
-        self.cached_instances: list[Instance] | None = None
+        self._cached_instances: list[Instance] | None = None
         """The instances while the view is open, otherwise `None`. A change replaces the list instead of modifying
         it.
         """
@@ -247,20 +247,20 @@ class AsyncService:
         """
         if self._watch_task is None:
             changes = self.changes()
-            self.cached_instances = await anext(changes)
+            self._cached_instances = await anext(changes)
             self._watch_task = self._context.tasks.spawn(self._follow(changes))
 
     async def _follow(self, changes: AsyncGenerator[list[Instance], None]) -> None:
         async with aclosing(changes):
-            async for self.cached_instances in changes:
+            async for self._cached_instances in changes:
                 for callback in self._callbacks:
-                    asyncio.get_running_loop().call_soon(callback, self.cached_instances)
+                    asyncio.get_running_loop().call_soon(callback, self._cached_instances)
 
     async def close(self) -> None:
         """Stop following changes and discard the cache. Closing a closed view does nothing."""
         if self._watch_task is not None:
             self._watch_task.cancel()
-            self._watch_task = self.cached_instances = None
+            self._watch_task = self._cached_instances = None
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -286,8 +286,8 @@ class AsyncService:
         Raises:
             Unavailable: The view is not open, and the cluster did not respond within the timeout.
         """
-        if self.cached_instances is not None:
-            return [*self.cached_instances]
+        if self._cached_instances is not None:
+            return [*self._cached_instances]
         response = await self._context.etcd.read(
             self._context.etcd.range, RangeRequest(key=self._prefix, range_end=prefix_range_end(self._prefix))
         )
@@ -303,7 +303,7 @@ class AsyncService:
             NotAcquired: The service still had no instance after the timeout.
             Unavailable: The cluster did not respond.
         """
-        instances = self.cached_instances
+        instances = self._cached_instances
         if not instances:
             try:
                 keys = await wait_for_prefix(
@@ -373,7 +373,7 @@ class Service(SyncWrapper[AsyncService]):
         Raises:
             Unavailable: The view is not open, and the cluster did not respond within the timeout.
         """
-        cached = self._wrapped.cached_instances if self._portal.is_current_process else None
+        cached = self._wrapped._cached_instances if self._portal.is_current_process else None
         return self._fetch_instances() if cached is None else [*cached]
 
     def __enter__(self) -> Self:

@@ -155,6 +155,7 @@ class AsyncDoubleBarrier(AsyncBaseLock):
         return [item for item in claims if item.key in members], [item for item in claims if item.key not in members]
 
     enter = AsyncBaseLock.acquire
+    """Wait until enough participants have arrived to start a round. This is the same as `acquire`."""
 
     async def leave(self, timeout: Duration | None = None) -> None:
         """Leave the round, and wait until the other participants have left it too.
@@ -173,9 +174,9 @@ class AsyncDoubleBarrier(AsyncBaseLock):
         await self.release()
         await self._wait_for_others(participant, self._timeout_s if timeout is None else timeout)
 
-    async def end_block(self, *, failed: bool) -> None:
+    async def _end_block(self, *, failed: bool) -> None:
         participant = self._claim
-        await super().end_block(failed=failed)
+        await super()._end_block(failed=failed)
         if participant is not None and not failed:
             await self._wait_for_others(participant, self._timeout_s)
 

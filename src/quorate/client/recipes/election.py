@@ -41,7 +41,7 @@ class Leader:
     """The value that the leader campaigned with, such as its address. Defaults to its client's name."""
 
     @classmethod
-    def from_key_value(cls, claim: KeyValue) -> Leader:
+    def _from_key_value(cls, claim: KeyValue) -> Leader:
         """Create a `Leader` from the winning claim's key."""
         return cls(claim.create_revision, decode_key(claim.value))
 
@@ -60,7 +60,7 @@ class AsyncElection(AsyncBaseLock):
         ```
     """
 
-    lost_error_type = LeadershipLost
+    _lost_error_type = LeadershipLost
 
     def __init__(self, context: ClientContext, name: str, value: Value, ttl: float, timeout: float | None) -> None:
         claim_value = b"" if value is None else encode_value(value)
@@ -77,7 +77,7 @@ class AsyncElection(AsyncBaseLock):
         response = await self._context.etcd.read(
             self._context.etcd.range, range_oldest_first(self._prefix, 1, with_values=True)
         )
-        return Leader.from_key_value(response.kvs[0]) if response.kvs else None
+        return Leader._from_key_value(response.kvs[0]) if response.kvs else None
 
     async def observe(self) -> AsyncGenerator[Leader, None]:
         """Iterate over the leaders without campaigning.
@@ -92,7 +92,7 @@ class AsyncElection(AsyncBaseLock):
         previous: Leader | None = None
         async for candidates in watch_prefix(self._context.etcd, self._prefix):
             if candidates:
-                leader = Leader.from_key_value(min(candidates.values(), key=lambda claim: claim.create_revision))
+                leader = Leader._from_key_value(min(candidates.values(), key=lambda claim: claim.create_revision))
                 if leader != previous:
                     previous = leader
                     yield leader

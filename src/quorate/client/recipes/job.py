@@ -175,8 +175,8 @@ class AsyncJob:
         self._is_finished = False
         self._is_committed = False
         self._unsubscribe: Callable[[], object] = lambda: None
-        self._cancel_scope = CancelScope(self.lost_error)
-        self.interrupt_block: Callable[[], None] = self._cancel_scope.interrupt
+        self._cancel_scope = CancelScope(self._lost_error)
+        self._interrupt_block: Callable[[], None] = self._cancel_scope.interrupt
         """Aborts the running `with` block when the job is lost."""
         self._is_deleted = False
         self._stop_watching = session.on_deleted(item.key, item.mod_revision, self._on_deleted, WATCH_DELAY_S)
@@ -216,15 +216,15 @@ class AsyncJob:
         return not self._is_finished and not self._is_deleted and self._session.is_live
 
     @property
-    def is_lost(self) -> bool:
+    def _is_lost(self) -> bool:
         """Whether this client lost the job before finishing it."""
         return not self._is_finished and not self.held
 
     def _on_deleted(self) -> None:
         self._is_deleted = True
-        self.interrupt_block()
+        self._interrupt_block()
 
-    def lost_error(self) -> LockLost:
+    def _lost_error(self) -> LockLost:
         """Return the exception that reports the loss of this job."""
         return LockLost(f"job {self.id} of queue {self._policy.name!r} was lost: another client may process it now")
 
@@ -256,7 +256,7 @@ class AsyncJob:
 
     async def _finish(self, operation: RequestOp) -> None:
         if not self.held:
-            raise self.lost_error()
+            raise self._lost_error()
         self._is_finished = True
         self._stop_watching()
 
@@ -278,29 +278,29 @@ class AsyncJob:
         task = self._session.spawn(commit_with_retries())
         await asyncio.wait([task])
         if not self._is_committed:
-            raise self.lost_error() from (None if task.cancelled() else task.exception())
+            raise self._lost_error() from (None if task.cancelled() else task.exception())
 
-    def make_releaser(self, error: BaseException | None = None) -> Release:
+    def _make_releaser(self, error: BaseException | None = None) -> Release:
         """Return a function that requeues the job if it is still held.
 
         With an `error`, the attempt counts as failed.
         """
 
         async def give_back() -> None:
-            await (self.requeue() if error is None else self.end_block(error))
+            await (self.requeue() if error is None else self._end_block(error))
 
         return lambda: self.held and self._session.spawn(give_back())
 
     async def __aenter__(self) -> Self:
-        self.begin_block()
+        self._begin_block()
         self._cancel_scope.__enter__()
         return self
 
-    def begin_block(self) -> None:
+    def _begin_block(self) -> None:
         """Prepare to interrupt the `with` block if the session ends. Raises `LockLost` if the job is no longer held."""
         if not self.held:
-            raise self.lost_error()
-        self._unsubscribe = self._session.on_end(self.interrupt_block)
+            raise self._lost_error()
+        self._unsubscribe = self._session.on_end(self._interrupt_block)
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -308,9 +308,9 @@ class AsyncJob:
         try:
             self._cancel_scope.__exit__(exc_type, error, traceback)
         finally:
-            await self.end_block(error)
+            await self._end_block(error)
 
-    async def end_block(self, error: BaseException | None) -> None:
+    async def _end_block(self, error: BaseException | None) -> None:
         """Complete, fail or requeue the job at the end of a `with` block, depending on the block's exception.
 
         Raises:
@@ -391,7 +391,7 @@ class Job(SyncWrapper[AsyncJob]):
 
     def __enter__(self) -> Self:
         portal, job = self._portal, self._wrapped
-        give_back = job.make_releaser(InterruptedError("the `with` block was interrupted while it began or ended"))
+        give_back = job._make_releaser(InterruptedError("the `with` block was interrupted while it began or ended"))
 
         def release() -> None:
             portal.remove_guard(job)
@@ -400,8 +400,8 @@ class Job(SyncWrapper[AsyncJob]):
         try:
             if (statement := current_statement(self)) is not None:
                 AcquisitionHandoff(portal, statement).supervise(release)
-            job.interrupt_block = portal.add_guard(job)
-            job.begin_block()
+            job._interrupt_block = portal.add_guard(job)
+            job._begin_block()
         except BaseException:
             portal.remove_guard(job)
             portal.call_soon(give_back)
@@ -414,7 +414,7 @@ class Job(SyncWrapper[AsyncJob]):
     ) -> None:
         self._portal.remove_guard(self._wrapped)
         try:
-            self._portal.run_cleanup(self._wrapped.end_block(error))
+            self._portal.run_cleanup(self._wrapped._end_block(error))
         except ClientClosed:  # the job returns to the queue when the session ends
             if error is None:
                 raise

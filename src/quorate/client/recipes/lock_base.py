@@ -56,7 +56,7 @@ class AsyncBaseLock:
     If the lock is lost inside an `async with` block, the block's task is cancelled and the block raises `LockLost`.
     """
 
-    lost_error_type: ClassVar[type[LockLost]] = LockLost
+    _lost_error_type: ClassVar[type[LockLost]] = LockLost
 
     def __init__(
         self,
@@ -92,11 +92,11 @@ class AsyncBaseLock:
         self._claim: Claim | None = None
         self._subscriptions: list[Callable[[], object]] = []
         """Functions that cancel the notifications about the loss of the claim."""
-        self._cancel_scope = CancelScope(self.lost_error)
-        self.interrupt_block: Callable[[], None] = self._cancel_scope.interrupt
+        self._cancel_scope = CancelScope(self._lost_error)
+        self._interrupt_block: Callable[[], None] = self._cancel_scope.interrupt
         """Aborts the running `with` block when the lock is lost. It is called before the `on_lost` callbacks."""
 
-    def new_handle(self) -> Self:
+    def _new_handle(self) -> Self:
         """Return an unacquired object for the same lock, which shares the `on_lost` callbacks of this one."""
         handle = copy(self)
         handle._init_acquisition()
@@ -108,7 +108,7 @@ class AsyncBaseLock:
         Raises:
             TypeError: `function` is a generator, or is not asynchronous.
         """
-        return decorate_async(function, self.new_handle)
+        return decorate_async(function, self._new_handle)
 
     # --- state, readable from any thread -----------------------------------------------------------------
 
@@ -125,7 +125,7 @@ class AsyncBaseLock:
         return 0.0 if claim is None or claim.is_lost else claim.session.remaining_s
 
     @property
-    def is_lost(self) -> bool:
+    def _is_lost(self) -> bool:
         """Whether the lock was acquired and then lost without being released."""
         claim = self._claim
         return claim is not None and not claim.is_live
@@ -141,7 +141,7 @@ class AsyncBaseLock:
             raise RuntimeError(f"{self._description} is not acquired")
         return self._claim.token
 
-    def lock_key(self) -> bytes:
+    def _lock_key(self) -> bytes:
         """Return the key that exists in the cluster while the lock is held.
 
         Raises:
@@ -264,7 +264,7 @@ class AsyncBaseLock:
         if self._claim is None:
             raise RuntimeError(f"{self._description} is not acquired")
         if not await self._release_claim():
-            raise self.lost_error()
+            raise self._lost_error()
 
     async def _release_claim(self) -> bool:
         """Release the claim, and return whether it was held until now."""
@@ -282,7 +282,7 @@ class AsyncBaseLock:
         self._local_lock.release()
         return claim.session.spawn(claim.withdraw())
 
-    def make_releaser(self, before: Callable[[], object] = lambda: None) -> Release:
+    def _make_releaser(self, before: Callable[[], object] = lambda: None) -> Release:
         """Return a function that calls `before` and releases the current claim, unless that was released meanwhile."""
         claim = self._claim
 
@@ -295,16 +295,16 @@ class AsyncBaseLock:
 
     # --- loss ------------------------------------------------------------------------------------------
 
-    def lost_error(self) -> LockLost:
+    def _lost_error(self) -> LockLost:
         """Return the exception that reports the loss of this lock."""
-        return self.lost_error_type(f"{self._description} was lost: another client may hold it now")
+        return self._lost_error_type(f"{self._description} was lost: another client may hold it now")
 
     def _on_claim_lost(self, claim: Claim) -> None:
         if claim.is_lost:
             return  # a revoked lease both ends the session and deletes the key
         claim.is_lost = True
         self._context.observer.record_loss()
-        self.interrupt_block()
+        self._interrupt_block()
         for callback in self._callbacks:
             asyncio.get_running_loop().call_soon(callback)
 
@@ -319,16 +319,16 @@ class AsyncBaseLock:
         try:
             self._cancel_scope.__exit__(exc_type, error, traceback)
         finally:
-            await self.end_block(failed=exc_type is not None)
+            await self._end_block(failed=exc_type is not None)
 
-    async def end_block(self, *, failed: bool) -> None:
+    async def _end_block(self, *, failed: bool) -> None:
         """Release the lock at the end of a `with` block, unless the block has already released it.
 
         Raises:
             LockLost: The lock was lost. This is not raised if the block `failed`, so that its own exception propagates.
         """
         if self._claim is not None and not await self._release_claim() and not failed:
-            raise self.lost_error()
+            raise self._lost_error()
 
     # --- other clients ---------------------------------------------------------------------------------
 
@@ -429,8 +429,8 @@ class BaseLock(SyncWrapper[H]):
         """
         return self._wrapped.token
 
-    lock_key = passthrough(AsyncBaseLock.lock_key)
-    lost_error = passthrough(AsyncBaseLock.lost_error)
+    _lock_key = passthrough(AsyncBaseLock._lock_key)
+    _lost_error = passthrough(AsyncBaseLock._lost_error)
 
     def on_lost(self, callback: Callable[[], object]) -> None:
         """Register a callback that runs whenever the lock is lost.
@@ -457,8 +457,8 @@ class BaseLock(SyncWrapper[H]):
             Unavailable: The cluster did not respond. This is raised at most 2 seconds after the timeout.
             TypeError: `timeout` is a bool. Unlike `threading.Lock.acquire`, this method has no `blocking` parameter.
         """
-        portal, lock = self.portal, self._wrapped
-        return AcquisitionHandoff(portal).run(partial(lock.acquire, timeout), lambda _: lock.make_releaser())
+        portal, lock = self._current_portal, self._wrapped
+        return AcquisitionHandoff(portal).run(partial(lock.acquire, timeout), lambda _: lock._make_releaser())
 
     def release(self) -> None:
         """Release the lock, so that the next waiter can acquire it.
@@ -470,7 +470,7 @@ class BaseLock(SyncWrapper[H]):
             LockLost: The lock had already been lost.
             RuntimeError: The lock is not acquired.
         """
-        portal, release = self.portal, self._wrapped.make_releaser()
+        portal, release = self._current_portal, self._wrapped._make_releaser()
         try:
             portal.run_cleanup(self._wrapped.release())
         except BaseException:
@@ -486,23 +486,23 @@ class BaseLock(SyncWrapper[H]):
         return decorate_blocking(function, self._new_handle)
 
     def _new_handle(self) -> Self:
-        portal = self.portal
-        handle = type(self)(self._wrapped.new_handle(), portal)
+        portal = self._current_portal
+        handle = type(self)(self._wrapped._new_handle(), portal)
         handle._factory = self._factory
         return handle
 
     def __enter__(self) -> Self:
-        return self.enter_block(current_statement(self))
+        return self._enter_block(current_statement(self))
 
-    def enter_block(self, statement: WithStatement | None) -> Self:
+    def _enter_block(self, statement: WithStatement | None) -> Self:
         """Acquire the lock for a `with` statement. It is released when that ends, even if `__exit__` is interrupted."""
-        portal, lock = self.portal, self._wrapped
+        portal, lock = self._current_portal, self._wrapped
 
         def add_guard(_: int) -> None:
-            lock.interrupt_block = portal.add_guard(lock)
+            lock._interrupt_block = portal.add_guard(lock)
 
         AcquisitionHandoff(portal, statement).run(
-            lock.acquire, lambda _: lock.make_releaser(partial(portal.remove_guard, lock)), add_guard
+            lock.acquire, lambda _: lock._make_releaser(partial(portal.remove_guard, lock)), add_guard
         )
         return self
 
@@ -510,11 +510,11 @@ class BaseLock(SyncWrapper[H]):
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        portal = self.portal
-        release = self._wrapped.make_releaser(partial(portal.remove_guard, self._wrapped))
+        portal = self._current_portal
+        release = self._wrapped._make_releaser(partial(portal.remove_guard, self._wrapped))
         try:
             portal.remove_guard(self._wrapped)
-            portal.run_cleanup(self._wrapped.end_block(failed=exc_type is not None))
+            portal.run_cleanup(self._wrapped._end_block(failed=exc_type is not None))
         except ClientClosed:  # closing the client has released the lock
             if exc_type is None:
                 raise

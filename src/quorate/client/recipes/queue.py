@@ -77,6 +77,7 @@ ENCODE_BATCH_SIZE: Final = 100
 """`put_many` lets other tasks, such as lease renewals, run after it has encoded this many jobs."""
 
 DedupId: TypeAlias = str | int | UUID
+"""Identifies a job, so that a queue does not add it twice."""
 
 
 class QueueEmpty(Refused, TimeoutError, Empty):
@@ -93,7 +94,7 @@ class PartiallyEnqueued(OutcomeUnknown):
 
     def __init__(self, message: str, ids: Iterable[str] = ()) -> None:
         super().__init__(message)
-        self.ids = [*ids]
+        self.ids: list[str] = [*ids]
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +105,6 @@ class DeadLetter:
         id: The ID that `put` returned.
         value: The job's payload.
         attempts: The number of attempts that were made.
-        item: The stored key, which `retry` and `discard` use to detect concurrent changes.
     """
 
     id: str
@@ -112,7 +112,8 @@ class DeadLetter:
     attempts: int
     error: str
     """The error of the last attempt."""
-    item: KeyValue = field(repr=False)
+    _item: KeyValue = field(repr=False)
+    """The stored key, which `retry` and `discard` use to detect concurrent changes."""
 
 
 class QueueCounts(NamedTuple):
@@ -272,7 +273,7 @@ class AsyncQueue:
         """
         return JobRequest(self, timeout)
 
-    async def next_job(self, timeout: Duration | None = None) -> AsyncJob:
+    async def _next_job(self, timeout: Duration | None = None) -> AsyncJob:
         """Take the next job. This is the same as `await get(timeout)`, but is a coroutine function."""
         timeout = to_seconds(timeout)
         operation = f"take a job from queue {self._name!r}"
@@ -305,7 +306,7 @@ class AsyncQueue:
             finally:
                 # Release in the background. Otherwise the caller could be cancelled here, after taking a job but before
                 # receiving it.
-                self._context.tasks.spawn(self._waiter_lock.end_block(failed=True))
+                self._context.tasks.spawn(self._waiter_lock._end_block(failed=True))
 
     def __aiter__(self) -> Self:
         return self
@@ -314,7 +315,7 @@ class AsyncQueue:
         """Wait for the next job, even through outages. Raises `Refused` if the error is not transient."""
         while True:
             try:
-                return await self.next_job()
+                return await self._next_job()
             except EtcdClientError as error:
                 if not error.is_transient:
                     raise
@@ -364,7 +365,7 @@ class AsyncQueue:
             Refused: The queue was not changed for another reason.
             OutcomeUnknown: No response arrived in time, so the job may have been requeued.
         """
-        job = letter.item
+        job = letter._item
         await self._update_dead_letter(
             letter, move_job_op(job, self._policy.waiting_key(job_id_of(job)), JobRecord(letter.value))
         )
@@ -380,10 +381,10 @@ class AsyncQueue:
             Refused: The queue was not changed for another reason.
             OutcomeUnknown: No response arrived in time, so the job may have been deleted.
         """
-        await self._update_dead_letter(letter, delete_job_op(letter.item))
+        await self._update_dead_letter(letter, delete_job_op(letter._item))
 
     async def _update_dead_letter(self, letter: DeadLetter, operation: RequestOp) -> None:
-        commit = await self._context.commit([operation], [compare_unchanged(letter.item)])
+        commit = await self._context.commit([operation], [compare_unchanged(letter._item)])
         if not commit.succeeded:
             raise Conflict(f"job {letter.id} is no longer a dead letter of queue {self._name!r}")
 
@@ -411,7 +412,7 @@ class JobRequest:
         self._job: AsyncJob | None = None
 
     def __await__(self) -> Generator[Any, None, AsyncJob]:
-        return self._queue.next_job(self._timeout).__await__()
+        return self._queue._next_job(self._timeout).__await__()
 
     async def __aenter__(self) -> AsyncJob:
         self._job = await self
@@ -487,7 +488,7 @@ class Queue(SyncWrapper[AsyncQueue]):
             QueueEmpty: The cluster confirmed that no job was waiting after the timeout.
             Unavailable: The cluster did not respond. This is raised at most 2 seconds after the timeout.
         """
-        return self._take(partial(AsyncQueue.next_job, timeout=timeout))
+        return self._take(partial(AsyncQueue._next_job, timeout=timeout))
 
     def __iter__(self) -> Self:
         return self
@@ -497,8 +498,8 @@ class Queue(SyncWrapper[AsyncQueue]):
         return self._take(AsyncQueue.__anext__)
 
     def _take(self, take: Callable[[AsyncQueue], Coroutine[Any, Any, AsyncJob]]) -> Job:
-        portal, jobs = self.portal, list[Job]()
+        portal, jobs = self._current_portal, list[Job]()
         AcquisitionHandoff(portal).run(
-            partial(take, self._wrapped), AsyncJob.make_releaser, lambda taken: jobs.append(Job(taken, portal, self))
+            partial(take, self._wrapped), AsyncJob._make_releaser, lambda taken: jobs.append(Job(taken, portal, self))
         )
         return jobs[0]

@@ -168,7 +168,7 @@ class Semaphore(SyncWrapper[AsyncSemaphore]):
 
     def __enter__(self) -> Permit:
         statement = current_statement(self)
-        permit = self.permit().enter_block(statement)
+        permit = self.permit()._enter_block(statement)
         if statement is None:
             return self._permit_stacks.push(threading.get_ident(), permit)
         self._permits_by_statement[statement] = permit

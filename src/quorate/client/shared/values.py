@@ -10,8 +10,9 @@ from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 
 T = TypeVar("T")
 Key: TypeAlias = str | bytes
+"""A key or a prefix of keys. Text is encoded as UTF-8."""
 Value: TypeAlias = Any
-"""Bytes are stored unchanged, text as UTF-8, and anything else as JSON. See `to_json_value` for the extra types."""
+"""Bytes are stored unchanged, text as UTF-8, and anything else as JSON."""
 
 
 def encode_key(key: Key) -> bytes:
@@ -127,7 +128,7 @@ class Entry:
     """The ID of the lease that the key is attached to, or 0 if there is none."""
 
     @classmethod
-    def from_key_value(cls, item: KeyValue) -> Entry:
+    def _from_key_value(cls, item: KeyValue) -> Entry:
         """Create an entry from etcd's `KeyValue` message."""
         return cls(decode_key(item.key), item.value, item.mod_revision, item.create_revision, item.version, item.lease)
 

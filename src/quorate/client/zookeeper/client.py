@@ -64,6 +64,7 @@ from quorate.net.wire.zookeeper.protocol import (
     pack_multi,
     read_acl,
     read_multi_results,
+    read_stat,
 )
 
 LOG: Final = logging.getLogger("quorate.client.zookeeper")
@@ -91,7 +92,7 @@ class ZooKeeperTransaction:
     """
 
     def __init__(self) -> None:
-        self.items: list[MultiItem] = []
+        self._items: list[MultiItem] = []
 
     def create(
         self,
@@ -103,22 +104,22 @@ class ZooKeeperTransaction:
         acl: Sequence[AclEntry] = OPEN_ACL_UNSAFE,
     ) -> ZooKeeperTransaction:
         """Add an operation that creates a znode."""
-        self.items.append(Create(path.encode(), data, tuple(acl), _create_flags(ephemeral, sequential)))
+        self._items.append(Create(path.encode(), data, tuple(acl), _create_flags(ephemeral, sequential)))
         return self
 
     def delete(self, path: str, version: int = -1) -> ZooKeeperTransaction:
         """Add an operation that deletes a znode."""
-        self.items.append(Delete(path.encode(), version))
+        self._items.append(Delete(path.encode(), version))
         return self
 
     def set(self, path: str, data: bytes, version: int = -1) -> ZooKeeperTransaction:
         """Add an operation that replaces a znode's data."""
-        self.items.append(SetData(path.encode(), data, version))
+        self._items.append(SetData(path.encode(), data, version))
         return self
 
     def check(self, path: str, version: int) -> ZooKeeperTransaction:
         """Add a check that a znode has the given version."""
-        self.items.append(Check(path.encode(), version))
+        self._items.append(Check(path.encode(), version))
         return self
 
 
@@ -156,18 +157,23 @@ class ZooKeeperClient:
         if not hosts:
             raise ValueError("hosts: expected at least one host:port")
         servers = [Server(host, tls, self._needs_probes) for host in hosts]
-        self.failover: Failover[Server] = Failover(servers, random, LOG)
+        self._failover: Failover[Server] = Failover(servers, random, LOG)
         """Chooses the server, and describes the servers that were tried."""
         self._random = random
         self._tls = tls
         self._credentials = [] if credentials is None else [credentials]
         self._requested_timeout_ms = to_milliseconds(timeout_ms)
         self.timeout_ms = self._requested_timeout_ms
+        """The session timeout that the server has granted, or the requested one before the first connection."""
         self.session_id = 0
+        """The ID of the session, or 0 before the first connection."""
         self.password = bytes(16)
+        """The secret with which the client resumes its session."""
         self.last_zxid = 0
+        """The highest zxid that this client has seen."""
         self.state = SessionState.CONNECTING
-        self.confirmed_at_s: float | None = None
+        """The state of the session."""
+        self._confirmed_at_s: float | None = None
         """Loop time at which the last acknowledged ping or handshake was sent. The session lasts one timeout from
         then. Other replies prove nothing, because a follower sends them before it reports the activity to the leader.
         """
@@ -177,20 +183,19 @@ class ZooKeeperClient:
         """Set this to let later connections use a server without a quorum, which serves only possibly stale reads."""
         self.is_read_only = False
         """Whether the most recent connection is to such a server."""
-        self.connections = 0
+        self._connections = 0
         """The number of connections that this session has had."""
-        self.messages_received = 0
+        self._messages_received = 0
         """The number of replies and events received on all connections. Inside a watch callback, it is the sequence
         number of that callback's event.
         """
         self.reply_zxid = 0
-        self.reply_sequence = 0
-        """The zxid and the `messages_received` count of the reply, or error reply, that the running task received last.
-        Read both before the next `await`.
-        """
-        self.unmatched_events = 0
+        """The zxid of the reply that the running task received last. Read it before the next `await`."""
+        self._reply_sequence = 0
+        """The `_messages_received` count of the same reply."""
+        self._unmatched_events = 0
         """The number of events that matched no registered watch."""
-        self.broken_connections = 0
+        self._broken_connections = 0
         """The number of connections that were aborted because the server violated the protocol."""
         self._watches = WatchRegistry()
         self._unsent: deque[PendingRequest] = deque()
@@ -334,7 +339,7 @@ class ZooKeeperClient:
         """Create a znode like `create`, and return both its path and its stat."""
         record = Create(path.encode(), data, tuple(acl), _create_flags(ephemeral, sequential)).encode()
         reader = JuteReader(await self._call(Op.CREATE2, record, f"create2 {path}"))
-        return reader.string("path").decode(), Stat.decode(reader)
+        return reader.string("path").decode(), read_stat(reader)
 
     async def create_container(
         self, path: str, data: bytes = b"", *, acl: Sequence[AclEntry] = OPEN_ACL_UNSAFE
@@ -348,7 +353,7 @@ class ZooKeeperClient:
         record = Create(path.encode(), data, tuple(acl), _CONTAINER).encode()
         reader = JuteReader(await self._call(Op.CREATE_CONTAINER, record, f"create_container {path}"))
         reader.string("path")
-        return Stat.decode(reader)
+        return read_stat(reader)
 
     async def delete(self, path: str, version: int = -1) -> None:
         """Delete a znode.
@@ -368,7 +373,7 @@ class ZooKeeperClient:
             BadVersion: Its version is not `version`.
         """
         body = await self._call(Op.SET_DATA, SetData(path.encode(), data, version).encode(), f"set {path}")
-        return Stat.decode(JuteReader(body))
+        return read_stat(JuteReader(body))
 
     async def set_if_zxid(self, path: str, data: bytes, mzxid: int) -> Stat:
         """Replace a znode's data if it was last modified at `mzxid`, and return its new stat.
@@ -378,7 +383,7 @@ class ZooKeeperClient:
             Unimplemented: The server is Apache ZooKeeper, which lacks this operation.
         """
         record = SetDataIfZxid(path.encode(), data, mzxid).encode()
-        return Stat.decode(JuteReader(await self._call(Op.SET_DATA_IF_ZXID, record, f"set {path}")))
+        return read_stat(JuteReader(await self._call(Op.SET_DATA_IF_ZXID, record, f"set {path}")))
 
     async def exists(self, path: str, watch: Watcher | None = None) -> Stat | None:
         """Return a znode's stat, or `None` if it does not exist.
@@ -389,7 +394,7 @@ class ZooKeeperClient:
             body = await self._read(Op.EXISTS, path, watch)
         except NoNode:
             return None
-        return Stat.decode(JuteReader(body))
+        return read_stat(JuteReader(body))
 
     async def get(self, path: str, watch: Watcher | None = None) -> tuple[bytes, Stat]:
         """Return a znode's data and stat. Null data is returned as empty bytes.
@@ -398,7 +403,7 @@ class ZooKeeperClient:
             NoNode: The znode does not exist.
         """
         reader = JuteReader(await self._read(Op.GET_DATA, path, watch))
-        return reader.buffer("data") or b"", Stat.decode(reader)
+        return reader.buffer("data") or b"", read_stat(reader)
 
     async def get_children(self, path: str, watch: Watcher | None = None) -> list[str]:
         """Return the names of a znode's children, in no particular order.
@@ -413,7 +418,7 @@ class ZooKeeperClient:
         """Return the names of a znode's children like `get_children`, together with the znode's stat."""
         reader = JuteReader(await self._read(Op.GET_CHILDREN2, path, watch))
         names = [name.decode() for name in reader.strings("children")]
-        return names, Stat.decode(reader)
+        return names, read_stat(reader)
 
     async def sync(self, path: str = "/") -> None:
         """Wait until the server has caught up, so that later reads see every write committed before this call."""
@@ -425,7 +430,7 @@ class ZooKeeperClient:
         Raises:
             MultiFailed: An operation failed, so none was applied.
         """
-        body = await self._call(Op.MULTI, pack_multi(tuple(transaction.items)), "multi")
+        body = await self._call(Op.MULTI, pack_multi(tuple(transaction._items)), "multi")
         results = read_multi_results(JuteReader(body))
         if any(result.error for result in results):
             raise MultiFailed(results)
@@ -438,7 +443,7 @@ class ZooKeeperClient:
             NoNode: The znode does not exist.
         """
         reader = JuteReader(await self._call(Op.GET_ACL, pack_buffer(path.encode()), f"get_acl {path}"))
-        return read_acl(reader), Stat.decode(reader)
+        return read_acl(reader), read_stat(reader)
 
     async def set_acl(self, path: str, acl: Sequence[AclEntry], version: int = -1) -> Stat:
         """Replace a znode's ACL and return its new stat.
@@ -449,7 +454,7 @@ class ZooKeeperClient:
             InvalidACL: The ACL is invalid.
         """
         record = SetACL(path.encode(), tuple(acl), version).encode()
-        return Stat.decode(JuteReader(await self._call(Op.SET_ACL, record, f"set_acl {path}")))
+        return read_stat(JuteReader(await self._call(Op.SET_ACL, record, f"set_acl {path}")))
 
     async def add_watch(self, path: str, watch: Watcher, *, recursive: bool = False) -> None:
         """Call `watch` for every change of a znode until the session ends, except for changes while disconnected.
@@ -477,14 +482,14 @@ class ZooKeeperClient:
         """Send a request and return the body of its reply. `on_done(code)` runs before any later event is delivered."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[tuple[int, int, int, bytes]] = loop.create_future()
-        server, started_s = self.failover.current, loop.time()
+        server, started_s = self._failover.current, loop.time()
 
         def on_reply(code: int, zxid: int, body: bytes) -> None:
-            self.messages_received += 1
+            self._messages_received += 1
             if on_done is not None:
                 on_done(code)
             if not future.done():
-                future.set_result((code, zxid, self.messages_received, body))
+                future.set_result((code, zxid, self._messages_received, body))
 
         def on_loss(error: Exception) -> None:
             if not future.done():
@@ -493,10 +498,10 @@ class ZooKeeperClient:
         self._send(PendingRequest(op, record, on_reply, on_loss))
         try:
             # The caller resumes without another task running first, so concurrent calls cannot overwrite these fields.
-            code, self.reply_zxid, self.reply_sequence, body = await future
+            code, self.reply_zxid, self._reply_sequence, body = await future
         except asyncio.CancelledError:
             if server is not None:
-                self.failover.report_unserved(server, started_s)
+                self._failover.report_unserved(server, started_s)
             raise
         if server is not None:
             server.on_served()
@@ -524,13 +529,13 @@ class ZooKeeperClient:
 
     async def _run(self) -> None:
         """Connect and reconnect until the session ends."""
-        self.failover.set_nodes(_shuffled(self.failover.nodes, self._random))
+        self._failover.set_nodes(_shuffled(self._failover.nodes, self._random))
         loop = asyncio.get_running_loop()
         backoff = RetryDelays(0.02, 0.2, self._random)
         disconnected_at_s = loop.time()
         while self._is_connecting():
             await self._may_connect.wait()
-            server = await self.failover.choose()
+            server = await self._failover.choose()
             if server is None or not self._may_connect.is_set():
                 continue
             connection = await self._connect(server, self._connect_timeout_s(loop.time() - disconnected_at_s))
@@ -547,7 +552,7 @@ class ZooKeeperClient:
         if server.connection is None and (server.attempts or server.health is Health.FAILED):
             return True
         is_idle = server.connection is not None and server.connection.is_idle and self._watches.is_empty
-        return not is_idle and len(self.failover.nodes) > 1
+        return not is_idle and len(self._failover.nodes) > 1
 
     def _is_connecting(self) -> bool:
         # With an inline comparison, mypy would assume that the state cannot change across an `await`.
@@ -565,8 +570,8 @@ class ZooKeeperClient:
         As in ZooKeeper's own client, it is short enough to try every host before the session expires. After that it
         grows, because a cluster that needs longer to commit a session would otherwise be unreachable forever.
         """
-        backoff_s = min(disconnected_s / len(self.failover.nodes), MAX_CONNECT_BACKOFF_S)
-        return max(self.timeout_ms / 1000 / len(self.failover.nodes), backoff_s, MIN_CONNECT_TIMEOUT_S)
+        backoff_s = min(disconnected_s / len(self._failover.nodes), MAX_CONNECT_BACKOFF_S)
+        return max(self.timeout_ms / 1000 / len(self._failover.nodes), backoff_s, MIN_CONNECT_TIMEOUT_S)
 
     async def _connect(self, server: Server, timeout_s: float) -> ZooKeeperConnection | None:
         """Connect and complete the handshake, or return `None` on failure. An expired session terminates the client."""
@@ -579,7 +584,7 @@ class ZooKeeperClient:
         )
         started_s = loop.time()
         try:
-            with self.failover.attempt(server, can_repeat=True, needs_leader=not self.accepts_read_only):
+            with self._failover.attempt(server, can_repeat=True, needs_leader=not self.accepts_read_only):
                 async with asyncio.timeout(timeout_s):
                     dial = partial(loop.create_connection, lambda: connection)
                     await connect_by_name(dial, server.address, self._tls)
@@ -587,7 +592,7 @@ class ZooKeeperClient:
         except (OSError, UnicodeError, ConnectionLoss) as error:  # a host name such as "a..b" raises UnicodeError
             connection.abort("the session handshake did not complete")
             if server.health is Health.HEALTHY or self.accepts_read_only:
-                self.failover.report_failure(server, str(error) or "no response to the handshake")
+                self._failover.report_failure(server, str(error) or "no response to the handshake")
             return None
         except asyncio.CancelledError:
             connection.abort("the client was closed")
@@ -609,7 +614,7 @@ class ZooKeeperClient:
         if connection.lost.done():
             return
         self._connection = server.connection = connection
-        self.connections += 1
+        self._connections += 1
         # Identities belong to the connection, not the session. They come first, because restoring a watch can trigger
         # an event, which needs the read permission.
         for credentials in self._credentials:
@@ -622,12 +627,14 @@ class ZooKeeperClient:
             connection.send(self._unsent.popleft(), self._next_xid())
         while not connection.lost.done():
             try:
-                with self.failover.attempt(server, can_repeat=True, needs_leader=not self.is_read_only, is_stream=True):
+                with self._failover.attempt(
+                    server, can_repeat=True, needs_leader=not self.is_read_only, is_stream=True
+                ):
                     await self._ping_until_lost(connection)
             except AbandonedError as error:
                 await self._leave(connection, f"{server.name}: {error}")
         if self._is_connecting():
-            self.failover.report_failure(server, connection.lost.result())
+            self._failover.report_failure(server, connection.lost.result())
 
     async def _leave(self, connection: ZooKeeperConnection, reason: str) -> None:
         """Queue new requests for the next server, and abort the connection once its writes have had their time."""
@@ -645,8 +652,8 @@ class ZooKeeperClient:
 
     async def _leave_full_server(self) -> None:
         """Move the session to a server that may have space. Resending the refused write would reorder requests."""
-        server, connection = self.failover.current, self._connection
-        if server is None or connection is None or not await self.failover.leave_full_node(server):
+        server, connection = self._failover.current, self._connection
+        if server is None or connection is None or not await self._failover.leave_full_node(server):
             return
         if connection is self._connection and self.state is SessionState.CONNECTED:
             self._set_state(SessionState.CONNECTING)
@@ -670,7 +677,7 @@ class ZooKeeperClient:
         """Keep the connection alive until it is lost.
 
         Send a ping every third of the session timeout, even between requests, because only pings advance
-        `confirmed_at_s`. Abort after two thirds without any data from the server.
+        `_confirmed_at_s`. Abort after two thirds without any data from the server.
         """
         loop = asyncio.get_running_loop()
         ping_interval_s = self.timeout_ms / 3000
@@ -692,10 +699,10 @@ class ZooKeeperClient:
 
         This runs before in-flight requests fail, so retries wait for a new connection.
         """
-        self.broken_connections += connection.is_broken
+        self._broken_connections += connection.is_broken
         if connection is self._connection:
             self._connection = None
-            for server in self.failover.nodes:
+            for server in self._failover.nodes:
                 server.connection = None
             if self.state is SessionState.CONNECTED:
                 self._set_state(SessionState.CONNECTING)
@@ -704,14 +711,14 @@ class ZooKeeperClient:
         self.last_zxid = max(self.last_zxid, zxid)
 
     def _on_session_confirmed(self, sent_at_s: float) -> None:
-        self.confirmed_at_s = sent_at_s
+        self._confirmed_at_s = sent_at_s
 
     def _on_event(self, event: WatcherEvent) -> None:
-        self.messages_received += 1
+        self._messages_received += 1
         path = event.path.decode()
         watchers = self._watches.pop_triggered(event.event_type, path)
         if not watchers:
-            self.unmatched_events += 1
+            self._unmatched_events += 1
         for watcher in watchers:
             self._call_watcher(watcher, WatchEvent(event.event_type, path))
 
@@ -735,7 +742,7 @@ class ZooKeeperClient:
         if self.state in (SessionState.EXPIRED, SessionState.CLOSED):
             return
         self._set_state(state)
-        self.failover.close()
+        self._failover.close()
         while self._unsent:
             self._unsent.popleft().on_loss(error)
         for watcher, path in self._watches.drain():

@@ -43,107 +43,107 @@ class ServerError(ZooKeeperError):
 class _FixedCodeError(ZooKeeperError):
     """Base class of the exceptions that correspond to exactly one ZooKeeper error code."""
 
-    error_code: ClassVar[ErrorCode]
+    _error_code: ClassVar[ErrorCode]
 
     def __init__(self, operation: str) -> None:
         super().__init__(operation)
-        self.code = self.error_code
+        self.code = self._error_code
 
 
 class ConnectionLoss(_FixedCodeError):
     """The connection was lost before the reply arrived, so a write may or may not have been applied."""
 
-    error_code = ErrorCode.CONNECTION_LOSS
+    _error_code = ErrorCode.CONNECTION_LOSS
 
 
 class SessionExpired(_FixedCodeError):
     """The session has expired, and its ephemeral znodes have been deleted."""
 
-    error_code = ErrorCode.SESSION_EXPIRED
+    _error_code = ErrorCode.SESSION_EXPIRED
 
 
 class SessionMoved(_FixedCodeError):
     """The session has moved to another connection."""
 
-    error_code = ErrorCode.SESSION_MOVED
+    _error_code = ErrorCode.SESSION_MOVED
 
 
 class NoNode(_FixedCodeError):
     """The znode does not exist, or the parent of a new znode does not exist."""
 
-    error_code = ErrorCode.NO_NODE
+    _error_code = ErrorCode.NO_NODE
 
 
 class NodeExists(_FixedCodeError):
     """The znode already exists."""
 
-    error_code = ErrorCode.NODE_EXISTS
+    _error_code = ErrorCode.NODE_EXISTS
 
 
 class BadVersion(_FixedCodeError):
     """The znode's version does not match the expected version."""
 
-    error_code = ErrorCode.BAD_VERSION
+    _error_code = ErrorCode.BAD_VERSION
 
 
 class NotEmpty(_FixedCodeError):
     """The znode cannot be deleted because it has children."""
 
-    error_code = ErrorCode.NOT_EMPTY
+    _error_code = ErrorCode.NOT_EMPTY
 
 
 class NoChildrenForEphemerals(_FixedCodeError):
     """A child cannot be created under an ephemeral znode."""
 
-    error_code = ErrorCode.NO_CHILDREN_FOR_EPHEMERALS
+    _error_code = ErrorCode.NO_CHILDREN_FOR_EPHEMERALS
 
 
 class BadArguments(_FixedCodeError):
     """The request has an invalid argument, such as a malformed path."""
 
-    error_code = ErrorCode.BAD_ARGUMENTS
+    _error_code = ErrorCode.BAD_ARGUMENTS
 
 
 class InvalidACL(_FixedCodeError):
     """The request contains an invalid access control list."""
 
-    error_code = ErrorCode.INVALID_ACL
+    _error_code = ErrorCode.INVALID_ACL
 
 
 class AuthFailed(_FixedCodeError):
     """Authentication failed."""
 
-    error_code = ErrorCode.AUTH_FAILED
+    _error_code = ErrorCode.AUTH_FAILED
 
 
 class NoAuth(_FixedCodeError):
     """The znode's ACL does not permit the operation."""
 
-    error_code = ErrorCode.NO_AUTH
+    _error_code = ErrorCode.NO_AUTH
 
 
 class AuthRequired(_FixedCodeError):
     """The server serves only authenticated clients, and has closed the session."""
 
-    error_code = ErrorCode.SESSION_CLOSED_REQUIRE_SASL_AUTH
+    _error_code = ErrorCode.SESSION_CLOSED_REQUIRE_SASL_AUTH
 
 
 class NoWatcher(_FixedCodeError):
     """The watch to be removed does not exist."""
 
-    error_code = ErrorCode.NO_WATCHER
+    _error_code = ErrorCode.NO_WATCHER
 
 
 class Unimplemented(_FixedCodeError):
     """The server does not support the operation."""
 
-    error_code = ErrorCode.UNIMPLEMENTED
+    _error_code = ErrorCode.UNIMPLEMENTED
 
 
 class Throttled(_FixedCodeError):
     """The cluster is overloaded and did not execute the request, so it can be retried."""
 
-    error_code = ErrorCode.OPERATION_TIMEOUT
+    _error_code = ErrorCode.OPERATION_TIMEOUT
 
 
 class MultiFailed(ZooKeeperError):
@@ -163,7 +163,7 @@ class MultiFailed(ZooKeeperError):
         self.results = tuple(results)
 
 
-_BY_CODE: Final = MappingProxyType({int(error.error_code): error for error in _FixedCodeError.__subclasses__()})
+_BY_CODE: Final = MappingProxyType({int(error._error_code): error for error in _FixedCodeError.__subclasses__()})
 
 
 def error_for(code: int, operation: str) -> ZooKeeperError:

@@ -154,7 +154,7 @@ class ZooKeeperKVClient:
             async with asyncio.timeout(TIMEOUT_S):
                 yield
         except TimeoutError:
-            raise Unavailable(f"not served within {TIMEOUT_S:g} s; {self._client.failover.describe()}") from None
+            raise Unavailable(f"not served within {TIMEOUT_S:g} s; {self._client._failover.describe()}") from None
 
     async def _connect(self) -> None:
         async with self._deadline():
@@ -168,7 +168,7 @@ class ZooKeeperKVClient:
                 await self._connect()
                 yield
         except OutcomeUnknown as error:
-            raise OutcomeUnknown(f"{error}; {self._client.failover.describe()}") from error.__cause__
+            raise OutcomeUnknown(f"{error}; {self._client._failover.describe()}") from error.__cause__
 
     async def _repeat(self, read: Callable[[str], Awaitable[R]], path: str) -> R:
         """Return `read(path)`, which is repeated after a lost connection."""

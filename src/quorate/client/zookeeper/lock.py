@@ -82,7 +82,7 @@ class AsyncZnodeLock:
         """Seconds for which the session stays valid even if no server responds again, or 0 if the lock is not held."""
         if not self.token or self._is_lost or self._client.state in (SessionState.EXPIRED, SessionState.CLOSED):
             return 0.0
-        expires_at_s = (self._client.confirmed_at_s or 0.0) + self._client.timeout_ms / 1000 * (1 - CLOCK_MARGIN)
+        expires_at_s = (self._client._confirmed_at_s or 0.0) + self._client.timeout_ms / 1000 * (1 - CLOCK_MARGIN)
         return max(expires_at_s - asyncio.get_running_loop().time(), 0.0)
 
     def on_lost(self, callback: Callable[[], object]) -> None:
@@ -96,7 +96,7 @@ class AsyncZnodeLock:
             NotAcquired: Another client still held the lock after the timeout.
             Unavailable: The cluster did not respond.
         """
-        deadline = wait_deadline(self._timeout_s, f"acquire the lock {self._path}", self._client.failover)
+        deadline = wait_deadline(self._timeout_s, f"acquire the lock {self._path}", self._client._failover)
         try:
             with translate_errors(self._path):
                 async with deadline as deadline_s:

@@ -15,7 +15,10 @@ from quorate.net.wire.zookeeper.protocol import EventType, Op, SetWatches
 class WatchEvent(msgspec.Struct, frozen=True):
     """The event type and znode path that the ZooKeeper client passes to a watch callback.
 
-    `event_type` is an `EventType`, or `SESSION_ENDED` if the watch will never fire.
+    Attributes:
+        SESSION_ENDED: The event type that says that the watch will never fire.
+        event_type: An `EventType`, or `SESSION_ENDED`.
+        path: The path of the znode.
     """
 
     SESSION_ENDED: ClassVar[int] = int(EventType.NONE)
@@ -25,6 +28,7 @@ class WatchEvent(msgspec.Struct, frozen=True):
 
 
 Watcher: TypeAlias = Callable[[WatchEvent], None]
+"""A watch callback, which runs on the event loop."""
 
 _DATA: Final = 0
 _EXIST: Final = 1

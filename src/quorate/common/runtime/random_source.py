@@ -8,4 +8,6 @@ from typing import Protocol
 class RandomSource(Protocol):
     """The subset of `random.Random` that replicas, services and clients use."""
 
-    def randrange(self, start: int, stop: int) -> int: ...
+    def randrange(self, start: int, stop: int) -> int:
+        """Return a random integer that is at least `start` and less than `stop`."""
+        ...

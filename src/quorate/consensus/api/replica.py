@@ -303,9 +303,13 @@ class Leadership(msgspec.Struct, frozen=True):
     """
 
     role: Role
-    leader: NodeId | None
+    """This node's role."""
+    leader: int | None
+    """The ID of the leader, or `None` if this node knows none."""
     term: int
+    """The Raft term, Paxos ballot or ZAB epoch."""
     ready: bool = False
+    """Whether this node is the leader and can serve requests."""
 
 
 class Effects(msgspec.Struct):

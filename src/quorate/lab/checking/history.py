@@ -15,6 +15,7 @@ from typing import TypeAlias
 import msgspec
 
 JsonValue: TypeAlias = "bool | int | float | str | Sequence[JsonValue] | Mapping[str, JsonValue] | None"
+"""The argument or result of an operation: any value that JSON can represent."""
 
 EVENT_TYPES = ("invoke", "ok", "fail", "info")
 MAX_NESTING_DEPTH = 100
@@ -60,9 +61,11 @@ class Operation:
     key: str | None
     """The object that is operated on. Each key is checked independently."""
     argument: JsonValue
+    """The operation's input."""
     result: JsonValue
     """The returned value. It is meaningless if `returned_at` is `None`."""
     invoked_at: int | float
+    """The time at which the operation started."""
     returned_at: int | float | None
     """`None` if the outcome is unknown. The operation may then take effect at any time after its invocation, or
     never.

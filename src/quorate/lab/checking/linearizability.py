@@ -48,6 +48,7 @@ class CheckResult:
     """The verdict of a linearizability check, with a counterexample if the history is invalid."""
 
     verdict: Verdict
+    """Whether the history is linearizable."""
     operations: int
     """Number of operations in the history."""
     keys: int
@@ -76,7 +77,7 @@ def check(
 
     Args:
         operations: The history.
-        model: The sequential specification, such as `models.KV`.
+        model: The sequential specification, such as `MODELS["kv"]`.
         max_steps: Limits the work, and so the memory (at most about 100 bytes per step). The steps are divided among
             the keys. A given history takes the same number of steps on every machine.
         progress: Called periodically with the number of operations on finished keys and the number of steps taken.
@@ -90,7 +91,7 @@ def check(
     Example:
         ```python
         with open("history.jsonl", "rb") as file:
-            result = check(read_json_lines(file), KV)
+            result = check(read_json_lines(file), MODELS["kv"])
         assert result.verdict is Verdict.VALID
         ```
     """

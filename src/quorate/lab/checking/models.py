@@ -35,6 +35,7 @@ class _ImpossibleState:
 
 
 IMPOSSIBLE = _ImpossibleState()
+"""The result of `Action.apply` for a state in which the action cannot be applied."""
 NO_VALUE = IMPOSSIBLE
 """Indicates that an action produces or observes no value. `None` cannot be used, because an absent key reads as
 null.
@@ -45,14 +46,15 @@ null.
 class Action:
     """An operation as a state transition function, with hints that let the linearizability search prune."""
 
-    apply: Callable[[State], State]
+    apply: Callable[[Hashable], Hashable]
+    """Returns the next state, or `IMPOSSIBLE` if the operation cannot have its result in the given state."""
     identity: Hashable
     """Actions with equal identities compute the same function and are interchangeable."""
-    produces: State = NO_VALUE
+    produces: Hashable = NO_VALUE
     """The value that this action makes visible to other operations."""
-    observes: State = NO_VALUE
+    observes: Hashable = NO_VALUE
     """The value that must be present for this action to apply."""
-    compares: State = NO_VALUE
+    compares: Hashable = NO_VALUE
     """The value that this action compares the state with, whether or not they match."""
     mutates: bool = True
     """False if the action never changes the state, as with a read."""
@@ -77,14 +79,17 @@ class Model:
     """
 
     name: str
-    initial: State
+    """Identifies the model in messages."""
+    initial: Hashable
+    """The state of a key before its first operation."""
     actions: Mapping[str, Callable[[Operation], Action]]
     """Maps each operation name to a function that builds its action, or raises `HistoryError` for a malformed argument
     or result.
     """
-    describe_state: Callable[[State], str]
+    describe_state: Callable[[Hashable], str]
     """Describes a state for a report."""
     needs_key: bool = False
+    """Whether an operation without a key is malformed."""
     fifo: bool = False
     """Whether values are observed in the order in which they were produced, each at most once."""
 

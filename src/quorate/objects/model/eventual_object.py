@@ -16,8 +16,8 @@ from quorate.common.serialization.constraints import pydantic_constraints
 from quorate.common.serialization.copies import move_marks_to_classes
 from quorate.crdt.datatypes import Declaration, is_same_view, local_store
 from quorate.crdt.entry_store import EntryStore
-from quorate.objects.model.base import CALLER, NO_DEFAULT, ObjectBase, UnsupportedOperation
-from quorate.objects.model.object import prepare_subclass, take_local_key
+from quorate.objects.model.base import CALLER, NO_DEFAULT, ObjectBase, UnsupportedOperation, public_base
+from quorate.objects.model.object import Object, prepare_subclass, take_local_key
 from quorate.objects.model.read_only import check_writable, is_read_only, make_read_only
 from quorate.objects.model.reflection import ObjectType, class_attribute, object_type_of
 
@@ -201,3 +201,28 @@ def _local_copy(cls: type[EventualObject], key: str, fields: dict[str, Any], rea
     """Return the unreplicated instance that `copy` and `pickle` produce."""
     instance = cast(EventualType, object_type_of(cls)).fill(object.__new__(cls), key, fields)
     return make_read_only(instance) if read_only else instance
+
+
+# It is defined here because its signature needs both base classes.
+def meta(instance: Object | EventualObject) -> Object:
+    """Return a view of an object's built-in `key`, `revision`, `caller` and `later`.
+
+    Use it if the class has a field or a method with one of these names. It works in methods, in transactions and on the
+    copies that a client receives.
+
+    Raises:
+        TypeError: The argument is not an `Object` or an `EventualObject`.
+
+    Example:
+        ```python
+        class Drawing(quorate.Object):
+            revision: str = "A"
+
+            def etag(self) -> int:
+                return quorate.meta(self).revision
+        ```
+    """
+    if not isinstance(instance, ObjectBase):
+        raise TypeError(f"meta() takes an instance of a quorate.Object, not a {type(instance).__name__}")
+    bases = type(instance).__mro__
+    return cast(Object, super(cast(Any, bases[bases.index(public_base(type(instance))) - 1]), instance))

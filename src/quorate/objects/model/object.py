@@ -215,30 +215,6 @@ class Object(KeyedBase):
         return f"{type(self).__name__}({self._quorate_key!r}{fields})"
 
 
-def meta(instance: ObjectBase) -> Object:
-    """Return a view of an object's built-in `key`, `revision`, `caller` and `later`.
-
-    Use it if the class has a field or a method with one of these names. It works in methods, in transactions and on the
-    copies that a client receives.
-
-    Raises:
-        TypeError: The argument is not an `Object` or an `EventualObject`.
-
-    Example:
-        ```python
-        class Drawing(quorate.Object):
-            revision: str = "A"
-
-            def etag(self) -> int:
-                return quorate.meta(self).revision
-        ```
-    """
-    if not isinstance(instance, ObjectBase):
-        raise TypeError(f"meta() takes an instance of a quorate.Object, not a {type(instance).__name__}")
-    bases = type(instance).__mro__
-    return cast(Object, super(cast(Any, bases[bases.index(public_base(type(instance))) - 1]), instance))
-
-
 def take_local_key(cls: type[ObjectBase], fields: dict[str, Any]) -> str:
     """Return a constructor's argument `key`, and remove it from `fields` unless it is also the name of a field."""
     if "key" not in object_type_of(cls).hints:

@@ -100,7 +100,7 @@ class Transaction:
     ) -> None:
         self._pending_revision = pending_revision
         self._formats = formats
-        self.newer_schema: NewerSchema | None = None  # checked by the worker, because user code can catch it
+        self._newer_schema: NewerSchema | None = None  # checked by the worker, because user code can catch it
         self._unreadable: ObjectName | None = None
         self._read = read
         self._new_key = new_key
@@ -144,7 +144,7 @@ class Transaction:
             try:
                 tracked.default_state = tracked.encode(tracked.instance)
             except NewerSchema as error:
-                self.newer_schema = error
+                self._newer_schema = error
                 raise
         return cast("O", tracked.instance)
 
@@ -288,7 +288,7 @@ class Transaction:
             try:
                 tracked = _TrackedObject(object_type, self._formats(object_type), name, state, self._pending_revision)
             except NewerSchema as error:
-                self.newer_schema = error
+                self._newer_schema = error
                 raise
             except Exception:
                 self._unreadable = name
@@ -296,7 +296,7 @@ class Transaction:
             self._tracked.setdefault(name, tracked)
         return self._tracked[name]
 
-    def collect_writes(self) -> tuple[ObjectWrite, ...]:
+    def _collect_writes(self) -> tuple[ObjectWrite, ...]:
         """Return a write for each object that was changed, created or deleted. The worker calls this, not user code.
 
         Raises:
@@ -313,11 +313,11 @@ class Transaction:
                 writes.append(ObjectWrite(tracked.name, data, tracked.was_deleted))
         return tuple(writes)
 
-    def has_read(self, name: ObjectName) -> bool:
+    def _has_read(self, name: ObjectName) -> bool:
         """Return whether the transaction has accessed the object. The worker calls this, not user code."""
         return name in self._tracked
 
-    def collect_tasks(self) -> list[PendingTask]:
+    def _collect_tasks(self) -> list[PendingTask]:
         """Return the tasks that the transaction and its objects scheduled. The worker calls this, not user code."""
         tasks = self._pending_tasks + [task for tracked in self._tracked.values() for task in tracked.take_tasks()]
         return sorted(tasks, key=lambda task: task.number) if tasks else tasks

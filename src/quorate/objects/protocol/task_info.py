@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 TaskState: TypeAlias = Literal["pending", "failed"]
+"""Whether a task is still to be completed, or has failed permanently."""
 
 TASK_NOT_FOUND: Final = "TaskNotFound"
 """The `Problem.name` for an id that names no pending task and no dead letter."""

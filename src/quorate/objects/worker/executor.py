@@ -660,8 +660,8 @@ class UserCodeExecutor:
                 request.work_id,
                 value,
                 None,
-                transaction.collect_writes(),
-                self._finish_tasks(transaction.collect_tasks()),
+                transaction._collect_writes(),
+                self._finish_tasks(transaction._collect_tasks()),
             )
         except GeneratorExit:
             raise  # the coroutine is being garbage collected, so there is no event loop to respond on
@@ -671,17 +671,17 @@ class UserCodeExecutor:
                 and self._running.get(request.work_id) is not asyncio.current_task()
             ):
                 raise  # the node cancelled this work
-            if not pending_revision.was_read and transaction.newer_schema is None:
+            if not pending_revision.was_read and transaction._newer_schema is None:
                 self._report_error(error, request.transaction)
             result = TransactionResult(request.work_id, problem=problem_from_exception(error, request.transaction))
-        if (newer_schema := transaction.newer_schema) is not None:
+        if (newer_schema := transaction._newer_schema) is not None:
             # The object that it could not decode counts as read, so this result names no unused prefetches.
             problem = problem_from_exception(newer_schema, request.transaction)
             respond(TransactionResult(request.work_id, problem=problem))
             return
         if pending_revision.was_read:
             result = TransactionResult(request.work_id, needs_revision=True)
-        unused = tuple([state.target for state in request.prefetched if not transaction.has_read(state.target)])
+        unused = tuple([state.target for state in request.prefetched if not transaction._has_read(state.target)])
         if transaction._unreadable is not None:  # That object counts as read, because a repair changes the result.
             result, unused = msgspec.structs.replace(result, unreadable=transaction._unreadable), ()
         respond(msgspec.structs.replace(result, unused_prefetches=unused) if unused else result)

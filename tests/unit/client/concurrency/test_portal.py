@@ -21,13 +21,13 @@ class RacingGuard:
         self.notify_lost: Callable[[], None] = lambda: None
 
     @property
-    def is_lost(self) -> bool:
+    def _is_lost(self) -> bool:
         if not self.pending_results:
             return True
         self.notify_lost()
         return self.pending_results.pop()
 
-    def lost_error(self) -> LockLost:
+    def _lost_error(self) -> LockLost:
         return LockLost("lost")
 
 

@@ -80,7 +80,7 @@ def test_a_loss_is_noticed_after_compaction(address: str, removed: str) -> None:
                 await client.get("let the watches resume")
             assert lock.held and lease.alive
             if removed == "key":
-                await operator.delete(lock.lock_key())
+                await operator.delete(lock._lock_key())
             else:
                 await revoke_session(address, lease.id)
             await lost.wait()
@@ -96,7 +96,7 @@ def test_a_deletion_at_the_compacted_revision_is_noticed(address: str) -> None:
             await lock.acquire()
             client._context.etcd.suspend()
             async with operator.transaction() as deletion:
-                deletion.delete(lock.lock_key())
+                deletion.delete(lock._lock_key())
             await compact(address, CompactionRequest(revision=deletion.revision, physical=True))
             client._context.etcd.resume()
             await lost.wait()

@@ -271,7 +271,7 @@ async def cancel_get_at_every_step(address: str) -> None:
         await jobs.put("wanted")
         iterations = 0
         while True:
-            get_task = asyncio.ensure_future(jobs.next_job())
+            get_task = asyncio.ensure_future(jobs._next_job())
             for _ in range(iterations):
                 await asyncio.sleep(0)
             iterations += 1
@@ -297,7 +297,7 @@ async def take_large_jobs(address: str) -> None:
             await jobs.put("x" * 300_000)
         await asyncio.gather(*(jobs.put("x" * 250_000, delay=delay) for delay in (0, 1) for _ in range(6)))
         now_s += 1
-        for job in await asyncio.gather(*(jobs.next_job(timeout=TIMEOUT_S) for _ in range(12))):
+        for job in await asyncio.gather(*(jobs._next_job(timeout=TIMEOUT_S) for _ in range(12))):
             assert len(job.value) == 250_000
             await job.done()
 

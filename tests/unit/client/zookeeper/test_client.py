@@ -131,23 +131,23 @@ def test_each_task_sees_zxid_and_sequence_of_its_own_reply() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster, make_client(cluster) as client:
             events: list[int] = []
-            await client.exists("/a", lambda event: events.append(client.messages_received))
+            await client.exists("/a", lambda event: events.append(client._messages_received))
 
             async def create() -> tuple[int, int]:
                 await client.create2("/a")
-                return client.reply_zxid, client.reply_sequence
+                return client.reply_zxid, client._reply_sequence
 
             async def fail() -> tuple[int, int]:
                 with pytest.raises(NoNode):
                     await client.delete("/none")
-                return client.reply_zxid, client.reply_sequence
+                return client.reply_zxid, client._reply_sequence
 
             (create_zxid, create_sequence), (failed_zxid, failed_sequence) = await asyncio.gather(create(), fail())
             assert (await client.get("/a"))[1].czxid == create_zxid
             assert failed_zxid == create_zxid + 1
             # The event arrived after the reply to exists and before the reply to the create that triggered it.
             assert [*events, create_sequence, failed_sequence] == [2, 3, 4]
-            assert client.unmatched_events == 0
+            assert client._unmatched_events == 0
             assert client.server == cluster.endpoints[0]
 
     on_simulated_loop(scenario)
@@ -165,7 +165,7 @@ def test_event_without_watcher_is_counted() -> None:
             async with make_client(cluster) as other:
                 await other.delete("/a")
             await client.sync()
-            assert client.unmatched_events == 1
+            assert client._unmatched_events == 1
 
     on_simulated_loop(scenario)
 
@@ -189,7 +189,7 @@ def test_session_watches_and_ephemerals_survive_reconnect() -> None:
             await other.set("/watched", b"now")
             await client.sync()
             assert events[1:] == [WatchEvent(EventType.DATA_CHANGED, "/watched")]
-            assert (client.session_id, client.connections) == (session, 2)
+            assert (client.session_id, client._connections) == (session, 2)
             stat = await client.exists("/e")
             assert stat is not None and stat.ephemeral_owner == session
 
@@ -210,7 +210,7 @@ def test_suspended_client_reattaches_to_session_on_resume(connecting: bool) -> N
             assert not call.done()
             client.resume()
             assert await call == "/a"
-            assert client.connections == 2
+            assert client._connections == 2
 
     on_simulated_loop(scenario)
 
@@ -245,8 +245,8 @@ def test_pings_keep_idle_session_alive() -> None:
             assert client.state is SessionState.CONNECTED
             # The session epoch is unchanged, so the client never had to reconnect.
             assert cluster.nodes[1].store.sessions == sessions
-            assert client.confirmed_at_s is not None
-            assert 0 < asyncio.get_running_loop().time() - client.confirmed_at_s < 1
+            assert client._confirmed_at_s is not None
+            assert 0 < asyncio.get_running_loop().time() - client._confirmed_at_s < 1
 
     on_simulated_loop(scenario)
 
@@ -327,7 +327,7 @@ def test_client_skips_server_that_speaks_another_protocol() -> None:
             client = ZooKeeperClient(["127.0.0.1:9999", cluster.endpoints[0]], random.Random(1), 4_000)
             await client.start()
             assert await client.exists("/") is not None
-            assert client.broken_connections == 1
+            assert client._broken_connections == 1
             await client.close()
             server.close()
 

@@ -37,6 +37,8 @@ def decode_set_watches2(reader: JuteReader) -> SetWatches:
 
 WATCHES = SetWatches(7, [b"/a", b"/b"], [b"/c"], [])
 WATCHES2 = SetWatches(7, [b"/a"], [], [b"/b"], [b"/c"], [b"/d", b"/e"])
+STAT = Stat(1, 2, 3, 4, 5, -6, 7, 8, 9, 10, 11)
+ACL_ENTRY = AclEntry(31, b"world", b"anyone")
 
 RECORDS: list[tuple[Callable[[JuteReader], object], object, bytes]] = [
     (value.decode, value, value.encode())
@@ -44,14 +46,14 @@ RECORDS: list[tuple[Callable[[JuteReader], object], object, bytes]] = [
         ConnectRequest(5, 6000, 7, b"p" * 16, read_only=True),
         ConnectResponse(6000, 7, b"p" * 16),
         WatcherEvent(3, b"/a"),
-        Stat(1, 2, 3, 4, 5, -6, 7, 8, 9, 10, 11),
-        AclEntry(31, b"world", b"anyone"),
         PathAndWatch(b"/a", True),
         AuthPacket(b"digest", b"user:password"),
         PathAndMode(b"/a", 1),
     )
 ]
 RECORDS += [
+    (protocol.read_stat, STAT, protocol.pack_stat(STAT)),
+    (protocol.read_acl_entry, ACL_ENTRY, protocol.pack_acl_entry(ACL_ENTRY)),
     (decode_set_watches, WATCHES, WATCHES.encode(Op.SET_WATCHES)),
     (decode_set_watches2, WATCHES2, WATCHES2.encode(Op.SET_WATCHES2)),
     (read_acl, protocol.OPEN_ACL_UNSAFE, protocol.pack_acl(protocol.OPEN_ACL_UNSAFE)),

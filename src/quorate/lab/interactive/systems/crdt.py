@@ -89,7 +89,7 @@ class ReplicatedSet(System):
     def _on_write_durable(self, node: int, saved: _Changes, delta: _Changes, write: Write) -> Text:
         self._disks[node] = saved
         self.run.on_committed(write)
-        label = f"Delta {'+' if delta.state.entries else '-'}{write.value}"
+        label = f"Delta {'+' if delta.state._entries else '-'}{write.value}"
         for peer in self.run.nodes:
             if peer != node:
                 self.run.send(node, peer, delta, label, "request")
@@ -116,8 +116,8 @@ class ReplicatedSet(System):
         process = self.processes[node]
         before = process.replica.state()
         if REMEMBER_REMOVALS.name in self.run.rules_off:
-            entries = crdt.State(before.entries, context_of(before.entries)).merge(changes.state).entries
-            process.replica = _load_replica(node, crdt.State(entries, before.context.union(changes.state.context)))
+            entries = crdt.State(before._entries, context_of(before._entries)).merge(changes.state)._entries
+            process.replica = _load_replica(node, crdt.State(entries, before._context.union(changes.state._context)))
         else:
             process.replica.merge(changes.state)
         after, updates = process.replica.state(), process.updates | changes.updates
@@ -128,9 +128,9 @@ class ReplicatedSet(System):
         self.run.note(node, "note", f"has {words['elements']}")
         self.run.check(self._checker.check, node, updates, process.replica.data.to_plain())
         self.run.persist(node, partial(self._on_merge_durable, node, _Changes(after, updates)))
-        if changes.state.entries.keys() - after.entries.keys():
+        if changes.state._entries.keys() - after._entries.keys():
             return Text("Node {node} skips an entry that it knows to be removed, and now has {elements}.", **words)
-        if before.entries.keys() - after.entries.keys():
+        if before._entries.keys() - after._entries.keys():
             return Text(
                 "Node {node} removes an entry that node {sender} has seen but no longer has, leaving {elements}.",
                 **words,
@@ -168,12 +168,12 @@ class ReplicatedSet(System):
         """Show the entries with their dots. An entry is committed as soon as it is durable."""
         durable = self._disks[node].state
         state = self.processes[node].replica.state() if node in self.processes else durable
-        elements = sorted((entry.value, dot) for dot, entry in state.entries.items() if isinstance(entry, Element))
+        elements = sorted((entry.value, dot) for dot, entry in state._entries.items() if isinstance(entry, Element))
         log = [
-            EntryView(index, value, "committed" if dot in durable.entries else "volatile", f"{dot[0]}:{dot[1]}")
+            EntryView(index, value, "committed" if dot in durable._entries else "volatile", f"{dot[0]}:{dot[1]}")
             for index, (value, dot) in enumerate(elements, 1)
         ]
-        vector = ",".join(str(state.context.prefix_of(str(each))) for each in self.run.nodes)
+        vector = ",".join(str(state._context.prefix_of(str(each))) for each in self.run.nodes)
         return StateView(Text("replica"), detail=Text("seen [{vector}]", vector=vector), log=log)
 
 
@@ -184,7 +184,7 @@ def _load_replica(node: int, state: crdt.State) -> crdt.Replica[crdt.Set[str]]:
 
 
 def _format_elements(state: crdt.State) -> str:
-    text = ",".join(sorted({entry.value for entry in state.entries.values() if isinstance(entry, Element)}))
+    text = ",".join(sorted({entry.value for entry in state._entries.values() if isinstance(entry, Element)}))
     return f"{{{text if len(text) <= 16 else text[:15].rpartition(',')[0] + ',…'}}}"
 
 

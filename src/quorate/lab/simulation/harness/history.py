@@ -41,20 +41,18 @@ class RunHistory:
 
     def all_operations(self) -> list[Operation]:
         """Return the finished and unfinished operations in order of invocation."""
-        unfinished = [operation.as_operation(None) for operation in self.in_flight.values()]
+        unfinished = [operation._as_operation(None) for operation in self.in_flight.values()]
         return sorted([*self.operations, *unfinished], key=lambda operation: operation.line)
 
 
 class ClientHistory:
-    """Records one simulated client's operations for the linearizability checker.
-
-    `progress` is called for each operation that succeeds.
-    """
+    """Records one simulated client's operations for the linearizability checker. It is `ClientWorld.history`."""
 
     def __init__(self, run: RunHistory, machine: Machine, progress: Callable[[], None]) -> None:
-        self.run = run
-        self.machine = machine
-        self.progress = progress
+        self._run = run
+        self._machine = machine
+        self._progress = progress
+        """Called for each operation that succeeds."""
         self._free_processes: list[str] = []
         self._process_count = 0
 
@@ -70,7 +68,7 @@ class ClientHistory:
         """
         return OpenOperation(self, f, argument, key)
 
-    def acquire_process(self) -> str:
+    def _acquire_process(self) -> str:
         """Return a history process name that has no operation in flight.
 
         Each process may run only one operation at a time.
@@ -78,10 +76,10 @@ class ClientHistory:
         if self._free_processes:
             return self._free_processes.pop()
         self._process_count += 1
-        name = self.machine.name
+        name = self._machine.name
         return name if self._process_count == 1 else f"{name}/{self._process_count}"
 
-    def release_process(self, process: str) -> None:
+    def _release_process(self, process: str) -> None:
         self._free_processes.append(process)
 
 
@@ -111,13 +109,13 @@ class OpenOperation:
         self._outcome: _Outcome | None = None
 
     def __enter__(self) -> OpenOperation:
-        client, run = self._client, self._client.run
+        client, run = self._client, self._client._run
         run.last_number += 1
         self._number = run.last_number
-        self._process = client.acquire_process()
-        self._invoked_at_s = client.machine.true_s()
+        self._process = client._acquire_process()
+        self._invoked_at_s = client._machine.true_s()
         run.in_flight[self._number] = self
-        run.record_trace(client.machine, "invoke", self._describe())
+        run.record_trace(client._machine, "invoke", self._describe())
         return self
 
     def ok(self, result: JsonValue = None) -> None:
@@ -140,7 +138,7 @@ class OpenOperation:
                 raise RuntimeError(f"{self._describe()}: the block ended without ok(), fail() or unknown()")
             self._finish(_Outcome.FAIL if issubclass(exc_type, Refused) else _Outcome.UNKNOWN)
 
-    def as_operation(self, returned_at_s: float | None) -> Operation:
+    def _as_operation(self, returned_at_s: float | None) -> Operation:
         """Return the record for the checker. A `returned_at_s` of None means that the outcome is unknown."""
         return Operation(
             self._process,
@@ -159,25 +157,25 @@ class OpenOperation:
                 f"{self._describe()}: the outcome was recorded twice, as {self._outcome.value} and {outcome.value}"
             )
         self._outcome, self._result = outcome, result
-        if not self._client.machine.alive:
+        if not self._client._machine.alive:
             # The run is over, and its abandoned coroutines are being garbage-collected.
             return
-        client, run = self._client, self._client.run
+        client, run = self._client, self._client._run
         del run.in_flight[self._number]
         outcome_text = outcome.value if result is None else f"{outcome.value} {result!r}"
-        run.record_trace(client.machine, "return", f"{self._describe()}: {outcome_text}")
+        run.record_trace(client._machine, "return", f"{self._describe()}: {outcome_text}")
         if outcome is _Outcome.UNKNOWN:
-            run.operations.append(self.as_operation(None))
+            run.operations.append(self._as_operation(None))
             run.coverage["unknown outcomes"] += 1
             return
-        client.release_process(self._process)
+        client._release_process(self._process)
         if outcome is _Outcome.FAIL:
             run.coverage["failed operations"] += 1
             return
-        run.operations.append(self.as_operation(client.machine.true_s()))
+        run.operations.append(self._as_operation(client._machine.true_s()))
         run.coverage["operations"] += 1
         run.coverage[self._f] += 1
-        client.progress()
+        client._progress()
 
     def _describe(self) -> str:
         key = "" if self._key is None else f" {self._key}"

@@ -50,20 +50,22 @@ class ClientWorld:
     """
 
     def __init__(self, workload: Workload, number: int, machine: Machine) -> None:
-        """Create the world on the client's first machine. `restart` replaces the machine."""
+        """Create the world on the client's first machine. `_restart` replaces the machine."""
         self.number = number
-        """The client's number, starting at 0. `Scenario.finish` gets the number after the last client."""
+        """The client's number, starting at 0. The `finish` function gets the number after the last client."""
         self.servers = workload.servers
         """The address of every node, as "host:port"."""
         self.random = Random(f"{workload.plan.seed}/own client {number}")
-        self.history = ClientHistory(workload.history, machine, self.progress)
+        """This client's source of randomness, which the seed determines."""
+        self.history: ClientHistory = ClientHistory(workload.history, machine, self.progress)
+        """Records this client's operations for the checks."""
         self.coverage = workload.coverage
         """Named counters of the events that the run exercised. Increment them for events that your test requires."""
         self.shared = workload.shared
         """A dict that all clients of a run share, initially empty. Use it to model external systems such as a
         database.
         """
-        self.progress_count = 0
+        self._progress_count = 0
         """Number of times that the client has made progress."""
         self._workload = workload
         self._machine = machine
@@ -77,14 +79,14 @@ class ClientWorld:
     def stopping(self) -> bool:
         """Whether the client should finish its work and return."""
         max_operations = self._workload.plan.max_operations
-        return self._workload.stopping or (max_operations is not None and self.progress_count >= max_operations)
+        return self._workload.stopping or (max_operations is not None and self._progress_count >= max_operations)
 
     def progress(self) -> None:
         """Report that the client has made progress. Recording a successful operation does this automatically.
 
         After all faults have ended, every client that is still running must make progress, or the run fails.
         """
-        self.progress_count += 1
+        self._progress_count += 1
 
     def now_s(self) -> float:
         """Return the true time in seconds since the start of the run.
@@ -112,9 +114,9 @@ class ClientWorld:
         """
         self._workload.simulation.stop(Violation(check, text, self._machine.name, self.now_s()))
 
-    def restart(self, machine: Machine) -> None:
+    def _restart(self, machine: Machine) -> None:
         """Move the client to a new machine after it was killed."""
-        self._machine = self.history.machine = machine
+        self._machine = self.history._machine = machine
 
 
 Client: TypeAlias = Callable[[ClientWorld], Coroutine[Any, Any, None]]
@@ -260,7 +262,7 @@ class Workload:
         if world is None:
             world = self._worlds[number] = ClientWorld(self, number, machine)
         else:
-            world.restart(machine)
+            world._restart(machine)
         task = self._running[number] = self.simulation.start(machine, client(world), "client")
         task.add_done_callback(lambda finished: self._on_client_done(number, finished))
 
@@ -284,16 +286,16 @@ class Workload:
 
     def completed(self) -> int:
         """Return the number of operations that have received a response."""
-        return sum(world.progress_count for world in self._worlds.values())
+        return sum(world._progress_count for world in self._worlds.values())
 
     def require_progress(self) -> None:
         """Signal that the faults have ended, so that every client must now make progress."""
-        self._progress_baseline = {number: self._worlds[number].progress_count for number in self._running}
+        self._progress_baseline = {number: self._worlds[number]._progress_count for number in self._running}
 
     def has_progressed(self) -> bool:
         """Return whether every running client has made progress since `require_progress` was called."""
         baseline = self._progress_baseline
-        return all(self._worlds[number].progress_count > baseline.get(number, 0) for number in self._running)
+        return all(self._worlds[number]._progress_count > baseline.get(number, 0) for number in self._running)
 
     def stop(self) -> None:
         """Stop issuing operations, and run `finish` once all clients have returned."""

@@ -9,14 +9,15 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from quorate.common.duration import Duration, to_seconds
+from quorate.lab.checking.history import Operation
 from quorate.lab.checking.models import MODELS, Model
 from quorate.lab.simulation.faults import FAULTS
-from quorate.lab.simulation.harness.workload import Check, Client, Scenario, SimulatedService
+from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService
 from quorate.lab.simulation.runner import report
 from quorate.lab.simulation.runner.campaign import PlanRunner, Summary, run_and_summarize
 from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
@@ -53,22 +54,22 @@ class Simulate:
         ```
     """
 
-    fail: Callable[[str], NoReturn]
-    repeat: Callable[[int], str]
+    _fail: Callable[[str], NoReturn]
+    _repeat: Callable[[int], str]
     """Returns the shell command that reruns the test with the given seed."""
-    seeds: Sequence[int] | None = None
+    _seeds: Sequence[int] | None = None
     """Seeds given on the command line, which override those of the test."""
-    ascii_only: bool = False
+    _ascii_only: bool = False
 
     def __call__(
         self,
-        client: Client,
+        client: Callable[[ClientWorld], Coroutine[Any, Any, None]],
         *,
-        finish: Client | None = None,
+        finish: Callable[[ClientWorld], Coroutine[Any, Any, None]] | None = None,
         state_machine: Callable[[], ByteStateMachine | StateMachine] | None = None,
         service: str = "zookeeper",
         model: str | Model | None = None,
-        check: Check | None = None,
+        check: Callable[[Sequence[Operation]], Iterable[str]] | None = None,
         seeds: int | Iterable[int] = 20,
         nodes: int = 3,
         clients: int = 4,
@@ -120,15 +121,17 @@ class Simulate:
         coverage = Counter[str]()
         runner = make_runner(service_factory)
         runs = 0
-        for seed in self.seeds if self.seeds is not None else range(seeds) if isinstance(seeds, int) else seeds:
+        for seed in self._seeds if self._seeds is not None else range(seeds) if isinstance(seeds, int) else seeds:
             runs += 1
             summary = run_and_summarize(runner, generate_plan(seed, options, service=service_factory()))
             if summary.check:
-                self.fail(explain_failure(summary, runner, self.repeat(seed), shrink_tries, ascii_only=self.ascii_only))
+                self._fail(
+                    explain_failure(summary, runner, self._repeat(seed), shrink_tries, ascii_only=self._ascii_only)
+                )
             coverage.update(summary.coverage)
         if not runs:
             # A test that ran nothing must not pass.
-            requested = seeds if self.seeds is None else "none given on the command line"
+            requested = seeds if self._seeds is None else "none given on the command line"
             raise ValueError(f"no seeds to run ({requested}): pass a count of at least 1 or a non-empty list of seeds")
         return coverage
 

@@ -172,7 +172,18 @@ class WatcherEvent(msgspec.Struct, frozen=True):
 class Stat(msgspec.Struct, frozen=True):
     """The metadata of a znode: its zxids, timestamps, versions, ephemeral owner and sizes.
 
-    Times are in Unix milliseconds, and `data_length` is in bytes.
+    Attributes:
+        czxid: The zxid of the znode's creation.
+        mzxid: The zxid of the last change of its data.
+        ctime: The time of its creation, in Unix milliseconds.
+        mtime: The time of the last change of its data, in Unix milliseconds.
+        version: The number of changes of its data.
+        cversion: The number of changes of its children.
+        aversion: The number of changes of its ACL.
+        ephemeral_owner: The ID of the session that owns an ephemeral znode, or 0.
+        data_length: The size of its data in bytes.
+        num_children: The number of its children.
+        pzxid: The zxid of the last change of its children.
     """
 
     czxid: int
@@ -187,37 +198,42 @@ class Stat(msgspec.Struct, frozen=True):
     num_children: int
     pzxid: int
 
-    def encode(self) -> bytes:
-        return STAT.pack(*msgspec.structs.astuple(self))
 
-    @classmethod
-    def decode(cls, reader: JuteReader) -> Stat:
-        offset = reader.offset
-        if reader.remaining() < STAT.size:
-            raise JuteError(f"stat: expected {STAT.size} bytes at offset {offset}, found {reader.remaining()}")
-        reader.offset = offset + STAT.size
-        return cls(*STAT.unpack_from(reader.data, offset))
+def read_stat(reader: JuteReader) -> Stat:
+    offset = reader.offset
+    if reader.remaining() < STAT.size:
+        raise JuteError(f"stat: expected {STAT.size} bytes at offset {offset}, found {reader.remaining()}")
+    reader.offset = offset + STAT.size
+    return Stat(*STAT.unpack_from(reader.data, offset))
+
+
+def pack_stat(stat: Stat) -> bytes:
+    return STAT.pack(*msgspec.structs.astuple(stat))
 
 
 class AclEntry(msgspec.Struct, frozen=True):
     """One entry of a znode's access control list, which grants permissions to an identity.
 
-    `permissions` is a bit mask of read (1), write (2), create (4), delete (8) and admin (16).
+    Attributes:
+        permissions: A bit mask of read (1), write (2), create (4), delete (8) and admin (16).
+        scheme: The authentication scheme, such as `b"digest"` or `b"world"`.
+        identity: The identity within the scheme, such as `b"anyone"`.
     """
 
     permissions: int
     scheme: bytes
     identity: bytes
 
-    def encode(self) -> bytes:
-        return _INT.pack(self.permissions) + pack_buffer(self.scheme) + pack_buffer(self.identity)
 
-    @classmethod
-    def decode(cls, reader: JuteReader) -> AclEntry:
-        permissions = reader.int32("perms")
-        scheme = reader.string("scheme")
-        # kazoo encodes an empty string, such as the id of an `auth` entry, as null.
-        return cls(permissions, scheme, reader.buffer("id") or b"")
+def pack_acl_entry(entry: AclEntry) -> bytes:
+    return _INT.pack(entry.permissions) + pack_buffer(entry.scheme) + pack_buffer(entry.identity)
+
+
+def read_acl_entry(reader: JuteReader) -> AclEntry:
+    permissions = reader.int32("perms")
+    scheme = reader.string("scheme")
+    # kazoo encodes an empty string, such as the id of an `auth` entry, as null.
+    return AclEntry(permissions, scheme, reader.buffer("id") or b"")
 
 
 MAX_ACL_ENTRIES: Final = 100
@@ -227,7 +243,7 @@ OPEN_ACL_UNSAFE: Final = (AclEntry(31, b"world", b"anyone"),)
 
 def pack_acl(entries: tuple[AclEntry, ...]) -> bytes:
     """Encode a vector of ACL entries."""
-    return _INT.pack(len(entries)) + b"".join([entry.encode() for entry in entries])
+    return _INT.pack(len(entries)) + b"".join([pack_acl_entry(entry) for entry in entries])
 
 
 def read_acl(reader: JuteReader) -> tuple[AclEntry, ...]:
@@ -235,7 +251,7 @@ def read_acl(reader: JuteReader) -> tuple[AclEntry, ...]:
 
     A null vector is read as empty. Raise `JuteError` if it is malformed or too long.
     """
-    return tuple([AclEntry.decode(reader) for _ in range(read_acl_count(reader))])
+    return tuple([read_acl_entry(reader) for _ in range(read_acl_count(reader))])
 
 
 def read_acl_count(reader: JuteReader) -> int:
@@ -451,7 +467,14 @@ def pack_multi(items: tuple[MultiItem, ...]) -> bytes:
 
 
 class MultiResult(msgspec.Struct, frozen=True):
-    """The result of one operation in a ZooKeeper multi. Creates set `path`, and create2 and setData set `stat`."""
+    """The result of one operation in a ZooKeeper multi.
+
+    Attributes:
+        op: The kind of operation, or `Op.ERROR` if the multi failed.
+        error: ZooKeeper's error code, or 0.
+        path: The path of the znode, if the operation created one.
+        stat: The znode's new metadata, after create2 and setData.
+    """
 
     op: Op
     error: int = ErrorCode.OK
@@ -473,9 +496,9 @@ def read_multi_results(reader: JuteReader) -> list[MultiResult]:
                 results.append(MultiResult(Op.CREATE, path=reader.string("path")))
             case Op.CREATE2:
                 path = reader.string("path")
-                results.append(MultiResult(Op.CREATE2, path=path, stat=Stat.decode(reader)))
+                results.append(MultiResult(Op.CREATE2, path=path, stat=read_stat(reader)))
             case Op.SET_DATA:
-                results.append(MultiResult(Op.SET_DATA, stat=Stat.decode(reader)))
+                results.append(MultiResult(Op.SET_DATA, stat=read_stat(reader)))
             case Op.DELETE | Op.CHECK:
                 results.append(MultiResult(Op(op)))
             case Op.ERROR:

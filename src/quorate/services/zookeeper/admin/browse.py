@@ -20,7 +20,7 @@ from typing import Final
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.net.wire.zookeeper.jute import JuteReader
-from quorate.net.wire.zookeeper.protocol import STAT, Stat
+from quorate.net.wire.zookeeper.protocol import STAT, read_stat
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
     MAX_CLAIMS_PER_QUEUE,
@@ -201,7 +201,7 @@ class ZnodeBrowser:
         lease, claim = self._store.tree.get(lease_path), self._store.tree.get(lock_claim_path)
         if lease is None or claim is None or _CLAIM_PATH.fullmatch(lease_path) is None:
             return False
-        lease_stat, claim_stat = Stat.decode(JuteReader(lease.stat)), Stat.decode(JuteReader(claim.stat))
+        lease_stat, claim_stat = read_stat(JuteReader(lease.stat)), read_stat(JuteReader(claim.stat))
         return lease_stat.ephemeral_owner == claim_stat.ephemeral_owner and lease_stat.czxid > claim_stat.czxid
 
     async def unlock(self, path: bytes, token: int) -> str | None:

@@ -24,7 +24,6 @@ from quorate.net.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
     STAT,
-    AclEntry,
     Op,
     PathAndMode,
     PathAndWatch,
@@ -32,6 +31,7 @@ from quorate.net.wire.zookeeper.protocol import (
     SetWatches,
     WatcherEvent,
     pack_acl,
+    read_acl_entry,
 )
 from quorate.services.zookeeper.auth.authenticator import Authenticator
 from quorate.services.zookeeper.server.audit import AuditTrail
@@ -206,7 +206,7 @@ def _get_acl(connection: ClientConnection, xid: int, reader: JuteReader) -> byte
 def _mask_digests(acl: bytes) -> bytes:
     """Replace the hash in each `digest` entry of a stored ACL by `x`. `auth` expansion may exceed a request's limit."""
     reader = JuteReader(acl)
-    entries = [AclEntry.decode(reader) for _ in range(reader.count("acl", 12))]
+    entries = [read_acl_entry(reader) for _ in range(reader.count("acl", 12))]
     for index, entry in enumerate(entries):
         if entry.scheme == b"digest":
             entries[index] = replace(entry, identity=entry.identity.partition(b":")[0] + b":x")

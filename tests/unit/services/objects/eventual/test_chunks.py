@@ -41,15 +41,15 @@ def test_table_matches_a_merge_of_whole_states(max_delay: int) -> None:
     choices, table, expected = random.Random(1), ObjectTable(), crdt.State()
     seen = set()
     for _, delta in sorted(enumerate(random_deltas(choices)), key=lambda pair: pair[0] + choices.uniform(0, max_delay)):
-        encoded = ObjectDelta(KEY, encode_entries(delta.entries), delta.context)
+        encoded = ObjectDelta(KEY, encode_entries(delta._entries), delta._context)
         predicted = table.joined_state(encoded)
         table.apply(Update((encoded,)))
 
         expected = expected.merge(delta)
-        state = encode_entries(expected.entries)
-        resets = [isinstance(entry, Tally) and entry.is_reset() for entry in expected.entries.values()]
+        state = encode_entries(expected._entries)
+        resets = [isinstance(entry, Tally) and entry.is_reset() for entry in expected._entries.values()]
         assert table.get(KEY) == predicted == state
-        assert decode_entries(state) == expected.entries
+        assert decode_entries(state) == expected._entries
         assert table.hash_of(KEY) == row_hash(KEY, state)
         assert (KEY in table.reset_keys, table.exists(KEY)) == (any(resets), not all(resets))
         seen.add(is_large(state))

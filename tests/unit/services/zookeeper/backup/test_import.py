@@ -22,7 +22,14 @@ from quorate.cli.main import main
 from quorate.cli.ops.migration.zookeeper_data_dir import LoadedDataDir, load_zookeeper_dir
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
-from quorate.net.wire.zookeeper.protocol import AclEntry, Create, Op, PathAndWatch, SetACL, Stat
+from quorate.net.wire.zookeeper.protocol import (
+    AclEntry,
+    Create,
+    Op,
+    PathAndWatch,
+    SetACL,
+    read_stat,
+)
 from quorate.services.zookeeper.backup.log_file import read_records
 from quorate.services.zookeeper.backup.snapshot_file import load_snapshot
 from quorate.services.zookeeper.server.container_reaper import ContainerReaper
@@ -318,7 +325,7 @@ def test_imported_cluster_serves_the_data(directory: Path, make_cluster: MakeClu
         assert tree == TREE if keeps_sessions else "/fixed/ephemeral" not in tree
         reader = JuteReader((await raw.call(1, Op.CREATE2, Create(b"/fixed/", b"", flags=2).encode()))[1])
         assert reader.string("path") == b"/fixed/0000000004"
-        assert Stat.decode(reader).czxid > 3 << 32
+        assert read_stat(reader).czxid > 3 << 32
         codes = [(await raw.call(1, Op.CREATE, Create(b"/fixed/", b"", flags=2).encode()))[0] for _ in range(3)]
         assert codes.count(ErrorCode.QUOTA_EXCEEDED) == (2 if keeps_sessions else 1)
 

@@ -15,8 +15,8 @@ from quorate.net.wire.zookeeper.protocol import (
     EventType,
     Op,
     PathAndWatch,
-    Stat,
     pack_multi,
+    read_stat,
 )
 from quorate.services.zookeeper.server.container_reaper import SCAN_BATCH_SIZE, SCAN_INTERVAL_MS, ContainerReaper
 from quorate.services.zookeeper.store import commands
@@ -39,7 +39,7 @@ def test_create_container_returns_path_and_stat() -> None:
     writer = Writer()
     result = writer.write(Op.CREATE_CONTAINER, Create(b"/box", b"data", flags=CONTAINER).encode())
     reader = JuteReader(result[2])
-    assert (reader.string("path"), Stat.decode(reader)) == (b"/box", writer.stat(b"/box"))
+    assert (reader.string("path"), read_stat(reader)) == (b"/box", writer.stat(b"/box"))
 
 
 def test_container_accepts_children_of_every_create_mode(writer: Writer) -> None:

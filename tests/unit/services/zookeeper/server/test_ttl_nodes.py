@@ -12,9 +12,9 @@ from quorate.net.wire.zookeeper.protocol import (
     Delete,
     MultiItem,
     Op,
-    Stat,
     pack_multi,
     read_multi_results,
+    read_stat,
 )
 from quorate.services.zookeeper.server.container_reaper import ContainerReaper, WriteAges
 from quorate.services.zookeeper.store import commands
@@ -36,7 +36,7 @@ def writer() -> Writer:
 
 def test_create_returns_a_stat_without_an_owner(writer: Writer) -> None:
     reader = JuteReader(writer.execute(CreateTTL(b"/t/s-", None, MAX_TTL_MS, flags=SEQUENTIAL_TTL))[2])
-    path, stat = reader.string("path"), Stat.decode(reader)
+    path, stat = reader.string("path"), read_stat(reader)
     assert (path, stat, stat.ephemeral_owner) == (b"/t/s-0000000000", writer.stat(path), 0)
     assert writer.store.tree.ttls == {b"/t": TTL_MS, path: MAX_TTL_MS}
 

@@ -22,6 +22,7 @@ from quorate.net.wire.zookeeper.protocol import (
     Stat,
     pack_acl,
     pack_multi,
+    pack_stat,
 )
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import OPEN_ACL
@@ -60,7 +61,7 @@ def test_create_sets_stats_and_emits_events(writer: Writer) -> None:
 
 def test_create2_also_returns_the_stat(writer: Writer) -> None:
     result = writer.execute(Create(b"/a", b"data", op=Op.CREATE2))
-    assert result[2] == pack_buffer(b"/a") + writer.stat(b"/a").encode()
+    assert result[2] == pack_buffer(b"/a") + pack_stat(writer.stat(b"/a"))
 
 
 @pytest.mark.parametrize(
@@ -198,7 +199,7 @@ def test_invalid_delete_is_rejected(writer: Writer, path: bytes, error: int) -> 
 def test_set_data_checks_version_and_updates_stat(writer: Writer) -> None:
     writer.create(b"/a", b"old")
     result = writer.set_data(b"/a", b"newer", 0)
-    assert result == (0, 3, Stat(2, 3, 2, 3, 1, 0, 0, 0, 5, 0, 2).encode(), ((3, b"/a", OPEN_ACL),))
+    assert result == (0, 3, pack_stat(Stat(2, 3, 2, 3, 1, 0, 0, 0, 5, 0, 2)), ((3, b"/a", OPEN_ACL),))
     assert writer.set_data(b"/a", b"x", 0)[0] == BAD_VERSION
     assert writer.set_data(b"/a", b"x", -1)[0] == 0
     assert writer.set_data(b"/missing", b"")[0] == NO_NODE
@@ -233,7 +234,7 @@ def test_set_acl_checks_version_and_validates_acl(writer: Writer) -> None:
     writer.create(b"/a")
     acl = (AclEntry(1, b"digest", b"user:hash"), AclEntry(16, b"world", b"anyone"))
     result = writer.execute(SetACL(b"/a", acl, 0))
-    assert result == (0, 3, Stat(2, 2, 2, 2, 0, 0, 1, 0, 0, 0, 2).encode(), ())
+    assert result == (0, 3, pack_stat(Stat(2, 2, 2, 2, 0, 0, 1, 0, 0, 0, 2)), ())
     node = writer.store.tree.get(b"/a")
     assert node is not None and node.acl == pack_acl(acl)
     assert writer.execute(SetACL(b"/a", acl, 0))[0] == BAD_VERSION

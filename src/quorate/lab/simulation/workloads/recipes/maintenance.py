@@ -50,7 +50,7 @@ async def force_release_lock(actor: RecipeActor) -> None:
             await lost.wait()  # a missed notification shows up as a client that never finishes
             world.coverage["locks released by an operator"] += 1
     finally:
-        await lock.end_block(failed=True)
+        await lock._end_block(failed=True)
 
 
 async def revoke_session(actor: RecipeActor) -> None:

@@ -157,13 +157,13 @@ class RecordedSession:
     def _record_end(self, end: SessionEnd) -> None:
         self.record.end = end
         self.record.ended_at = self.recorder.now_s()
-        if self.zk.confirmed_at_s is not None and not self.is_local:
+        if self.zk._confirmed_at_s is not None and not self.is_local:
             # Client clocks run at the same rate as true time, so an interval on one is valid on the other.
-            elapsed_s = asyncio.get_running_loop().time() - self.zk.confirmed_at_s
+            elapsed_s = asyncio.get_running_loop().time() - self.zk._confirmed_at_s
             self.record.renewed_at = self.record.ended_at - elapsed_s
             self.recorder.coverage["sessions acknowledged"] += 1
-        self.record.unexpected_events = self.zk.unmatched_events
-        self.record.broken_connections = self.zk.broken_connections
+        self.record.unexpected_events = self.zk._unmatched_events
+        self.record.broken_connections = self.zk._broken_connections
 
     # --- reads -------------------------------------------------------------------------------
 
@@ -250,7 +250,7 @@ class RecordedSession:
         call.expected_value = expected_value
         if is_private:
             # A request that is made while disconnected is sent on the next connection.
-            call.connection = self.zk.connections + (self.zk.state is not SessionState.CONNECTED)
+            call.connection = self.zk._connections + (self.zk.state is not SessionState.CONNECTED)
         self._record_invocation(call)
         try:
             stat = await self.zk.set(path, value.encode(), expected_version)
@@ -358,16 +358,16 @@ class RecordedSession:
     def _on_modeled_event(self, event: WatchEvent) -> None:
         """Record an event once, however many of the session's watches it triggers."""
         zk, events = self.zk, self.record.events
-        if event.event_type == WatchEvent.SESSION_ENDED or (events and events[-1].arrival == zk.messages_received):
+        if event.event_type == WatchEvent.SESSION_ENDED or (events and events[-1].arrival == zk._messages_received):
             return
         if self.one_shot_paths.get(event.path) is (event.event_type == EventType.CHILDREN_CHANGED):
             del self.one_shot_paths[event.path]
         if self.persistent_watch_count:
             self.recorder.coverage["persistent watch events"] += 1
-            is_restored = bool(events) and events[-1].connection != zk.connections
+            is_restored = bool(events) and events[-1].connection != zk._connections
             self.recorder.coverage["persistent watches restored"] += is_restored
         now_s = self.recorder.now_s()
-        events.append(ReceivedEvent(event.event_type, event.path, zk.messages_received, zk.connections, now_s))
+        events.append(ReceivedEvent(event.event_type, event.path, zk._messages_received, zk._connections, now_s))
 
     # --- recording ---------------------------------------------------------------------------
 
@@ -383,8 +383,8 @@ class RecordedSession:
         zk = self.zk
         call.returned_at = self.recorder.now_s()
         call.zxid = zk.reply_zxid
-        call.arrival = zk.reply_sequence
-        call.reply_connection = zk.connections
+        call.arrival = zk._reply_sequence
+        call.reply_connection = zk._connections
         if zk.is_read_only and not self.is_local:
             text = f"{zk.server} has no quorum, but served session {self.number}, which the quorum may have expired"
             self.recorder.report_violation("read-only mode", text, self.record.client)
@@ -449,7 +449,7 @@ class RecordedSession:
             if event.event_type != WatchEvent.SESSION_ENDED:
                 record = recorded_watch.record
                 record.fire_count += 1
-                record.fired_arrival = self.zk.messages_received
+                record.fired_arrival = self.zk._messages_received
                 record.event_type = event.event_type
                 self.recorder.coverage["watches fired"] += 1
             if recorded_watch in self.watches:

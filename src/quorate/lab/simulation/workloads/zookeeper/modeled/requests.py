@@ -21,6 +21,7 @@ from quorate.net.wire.zookeeper.protocol import (
     SetData,
     Stat,
     read_multi_results,
+    read_stat,
 )
 
 _TTL_FLAGS: Final = 5
@@ -41,7 +42,7 @@ async def send_write(zk: ZooKeeperClient, call: Call) -> Stat | None:
     reader = JuteReader(await zk.request(op, call.record))
     if call.kind is CallType.CREATE:
         reader.string("path")
-    return None if call.kind is CallType.DELETE else Stat.decode(reader)
+    return None if call.kind is CallType.DELETE else read_stat(reader)
 
 
 def _encode(op: ModeledOp) -> tuple[Op, bytes]:
