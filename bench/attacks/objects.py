@@ -9,6 +9,9 @@ from itertools import count
 from attacks.connections import ConnectionSet
 from attacks.http1 import constant_request, get, post, run_clients
 from attacks.target import AttackTarget
+from quorate.crdt.context import CausalContext
+from quorate.objects.protocol.causal_token import ClientToken
+from quorate.objects.protocol.slot_contexts import SlotContext
 
 FIRST_PAGE = "/thing?limit=1000"
 
@@ -101,6 +104,13 @@ def reminders(target: AttackTarget) -> None:
     run_clients(target, 8, lambda _: lambda response: post(f"/thing/{next(numbers)}/remind", {"count": 1_000}))
 
 
+def largest_session_tokens(target: AttackTarget) -> None:
+    """Read with a session token of 800 characters that expands to 50,000 numbers, from 100 clients."""
+    context = CausalContext(dict.fromkeys("abcdefgh", (0, 1)))
+    token = ClientToken(contexts=tuple(SlotContext(2 * n, 2 * n + 1, context) for n in range(2_048)))
+    run_clients(target, 100, constant_request(get("/thing/000000", f"quorate-token: {token}\r\n")))
+
+
 ATTACKS = (
     hot_object,
     lists_of_all,
@@ -114,4 +124,5 @@ ATTACKS = (
     transactions_that_fight,
     largest_transactions,
     reminders,
+    largest_session_tokens,
 )

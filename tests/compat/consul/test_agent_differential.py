@@ -340,8 +340,10 @@ def test_files_reloads_tokens_and_leaving_have_the_same_effects(agents: Agents) 
             assert expected.status == actual.status
             assert actual.status == 403 or expected.body.keys() <= actual.body.keys()
     for caller in ("agent", "operator"):
-        for kind in ("replication", "acl_replication_token", "unknown"):
-            agents.send(replace(put(f"agent/token/{kind}", {"Token": "x"}), token=SECRETS[caller]))
+        agents.send(replace(put("agent/token/unknown", {"Token": "x"}), token=SECRETS[caller]))
+        for kind in ("replication", "acl_replication_token"):  # Exception: Consul's client agents ignore this token.
+            request = replace(put(f"agent/token/{kind}", {"Token": "x"}), token=SECRETS[caller])
+            assert [side.call(request).status for side in agents.sides] in ([403, 403], [200, 501])
         agents.send(replace(put("agent/leave"), token=SECRETS[caller]))
     agents.check()
     eventually(lambda: all(side.server.get(f"health/node/{NODE}") == [] for side in agents.sides), "the nodes are gone")

@@ -31,6 +31,7 @@ OUT_OF_SCOPE = {
     "TestHealth.test_health_ingress": "service mesh",
     "TestHealth.test_health_service_peer": "peering",
     "TestAgent.test_agent_checks": "registering scripts through the API, which would let clients run programs",
+    "TestAgent.test_agent_token_set": "the replication token, which only federated datacenters use",
     "TestAgent.test_agent_service_connect": "service mesh",
     "TestCatalog.test_catalog_service_peer_unknown": "peering",
     "TestHealth.test_health_connect": "service mesh",

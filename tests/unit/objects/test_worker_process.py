@@ -32,6 +32,8 @@ from quorate.services.objects.workers import supervisor
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import WorkerOptions, WorkerProcess
 from tests.support.deadlines import scaled
+from tests.support.e2e.cluster import eventually
+from tests.support.paths import ROOT
 from tests.support.process_state import has_exited
 
 pytestmark = pytest.mark.processes
@@ -201,10 +203,43 @@ class Speaker(quorate.Object):
         await harness.worker.stop()
 
     asyncio.run(scenario())
+    # A thread relays the output, and `readouterr` would lose what arrives while it truncates the file.
+    eventually(lambda: os.pread(2, 1 << 20, 0).count(b"\n") >= 2, "both lines are relayed")
     sold, failed = map(json.loads, capfd.readouterr().err.splitlines())
     assert (sold["level"], sold["node"], sold["logger"], sold["message"]) == ("info", 2, "shop", "sold 3")
     assert failed["message"] == "Speaker.speak of '1' failed"
     assert failed["stacktrace"].endswith("ZeroDivisionError: division by zero")
+
+
+NOISY_CODE = """
+import logging, os, subprocess, quorate
+class Noisy(quorate.Object):
+    def shout(self) -> int:
+        for _ in range(100):
+            print("x" * 10_000)
+            os.write(2, b"y" * 10_000)
+            logging.error("z" * 10_000)
+        return subprocess.call(["head", "-c", "1000000", "/dev/zero"])
+"""
+NOISY_NODE = """
+import asyncio, os, pathlib, sys
+from tests.unit.objects.test_worker_process import WorkerHarness
+async def main():
+    harness = WorkerHarness(pathlib.Path(sys.argv[1]), time_limit_s=float(sys.argv[2]))
+    await harness.start()
+    result = await harness.call(1, "shout")
+    print(result.problem or result.results[0].value.decode(), flush=True)
+    os._exit(0)
+asyncio.run(main())
+"""
+
+
+@pytest.mark.integration
+def test_output_does_not_block_on_a_stalled_log_pipe(tmp_path: Path) -> None:
+    (file := tmp_path / "noisy.py").write_text(NOISY_CODE)
+    command = [sys.executable, "-c", NOISY_NODE, str(file), str(scaled(20))]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, cwd=ROOT) as node:
+        assert node.stdout is not None and node.stdout.readline() == b"0\n"
 
 
 def test_failed_process_start_is_retried(

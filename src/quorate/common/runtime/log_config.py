@@ -9,6 +9,7 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import cache
 from queue import SimpleQueue
 from typing import Final
 
@@ -16,6 +17,9 @@ MAX_BACKLOG_BYTES: Final = 1 << 20
 WRITE_WAIT_S: Final = 0.05
 """How long the caller waits for its line, so that the line is normally written before the process can be killed."""
 FLUSH_WAIT_S: Final = 2.0
+MAX_RELAYED_BYTES: Final = MAX_BACKLOG_BYTES // 2
+"""The output of child processes is dropped at this backlog, which leaves room for this process's own messages."""
+RELAY_READ_BYTES: Final = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,11 +36,47 @@ def configure_logging(config: LogConfig, node_id: int | str) -> None:
     """Configure the root logger of this process, labeling every line with a node's ID or an agent's name."""
     label = f"node-{node_id}" if isinstance(node_id, int) else node_id
     text_format = f"%(asctime)s.%(msecs)03d %(levelname)-7s {label} %(name)s: %(message)s"
-    handler = NonBlockingHandler()
+    handler = _stderr_handler()
     handler.setFormatter(
         _JsonFormatter(node_id) if config.format == "json" else logging.Formatter(text_format, "%Y-%m-%d %H:%M:%S")
     )
     logging.basicConfig(level=config.level.upper(), handlers=[handler])
+
+
+def open_output_relay() -> int:
+    """Return a file descriptor for the output of a child process, which the caller must close. Raises `OSError`.
+
+    A thread copies the output to standard error, or drops it while that is blocked. This also covers native code and
+    the child's own children, and keeps the last lines of a child that is killed.
+    """
+    read_fd, write_fd = os.pipe()
+    try:
+        threading.Thread(target=_relay, args=(read_fd, _stderr_handler()), name="log-relay", daemon=True).start()
+    except RuntimeError as error:
+        os.close(read_fd)
+        os.close(write_fd)
+        raise OSError(str(error)) from error
+    return write_fd
+
+
+def _relay(read_fd: int, handler: NonBlockingHandler) -> None:
+    """Pass on whole lines, so that the output of several processes does not mix within a line."""
+    pending = bytearray()
+    with open(read_fd, "rb", buffering=0) as pipe:
+        while data := pipe.read(RELAY_READ_BYTES):
+            lines, newline, rest = data.rpartition(b"\n")
+            if newline or len(pending) >= MAX_RELAYED_BYTES:
+                handler.relay(bytes(pending) + lines + newline)
+                pending.clear()
+            pending += rest
+    if pending:
+        handler.relay(bytes(pending) + b"\n")
+
+
+@cache
+def _stderr_handler() -> NonBlockingHandler:
+    """Return the only handler of this process, whose backlog is bounded however many children come and go."""
+    return NonBlockingHandler()
 
 
 class NonBlockingHandler(logging.Handler):
@@ -61,23 +101,37 @@ class NonBlockingHandler(logging.Handler):
             self._dropped_count += 1
             return
         try:
-            self._enqueue(f"{self.format(record)}\n", 0 if backlog_bytes else WRITE_WAIT_S)
+            self._enqueue(self._encode(record)).wait(0 if backlog_bytes else WRITE_WAIT_S)
         except Exception:
             self.handleError(record)
 
+    def relay(self, lines: bytes) -> None:
+        """Write the output of a child process unchanged."""
+        assert self.lock is not None
+        with self.lock:
+            if self._queued_bytes - self._written_bytes >= MAX_RELAYED_BYTES:
+                self._dropped_count += lines.count(b"\n")
+                return
+            written = self._enqueue(lines)
+        written.wait(WRITE_WAIT_S)  # This slows a burst down, so that a working reader loses nothing.
+
     def flush(self) -> None:
         """Wait a limited time for the queued lines. `logging` calls this when the process exits."""
-        self._enqueue("", FLUSH_WAIT_S)
+        self._enqueue(b"").wait(FLUSH_WAIT_S)
 
-    def _enqueue(self, text: str, wait_s: float) -> None:
+    def _encode(self, record: logging.LogRecord) -> bytes:
+        return f"{self.format(record)}\n".encode(errors="backslashreplace")
+
+    def _enqueue(self, data: bytes) -> threading.Event:
+        """Queue data, and return an event that is set when it has been written."""
         if self._dropped_count:
             message = f"dropped {self._dropped_count} log messages, because standard error was blocked"
             notice = logging.LogRecord(__name__, logging.WARNING, "", 0, message, None, None)
-            text, self._dropped_count = f"{self.format(notice)}\n{text}", 0
-        data, written = text.encode(errors="backslashreplace"), threading.Event()
+            data, self._dropped_count = self._encode(notice) + data, 0
+        written = threading.Event()
         self._queued_bytes += len(data)
         self._queue.put((data, written))
-        written.wait(wait_s)
+        return written
 
     def _write_forever(self) -> None:
         while True:

@@ -7,7 +7,7 @@ nodes can take a replica, and whether a shard would keep a quorum of live replic
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
@@ -144,11 +144,11 @@ def plan_requested_move(
     return PlaceShard(store.directory.version, shard, moved, is_pinned=True)
 
 
-def plan_rebalance(store: ClusterStore, health: NodeHealth) -> list[ReplicaMove]:
-    """Return the moves that would follow a `Rebalance`. Raises `PlacementError`."""
+def plan_rebalance(store: ClusterStore, health: NodeHealth) -> Iterator[ReplicaMove]:
+    """Return the moves that would follow a `Rebalance` now, which are computed lazily. Raises `PlacementError`."""
     _require_replica_set(store, FIRST_SHARD)
     layout = build_layout(store, health)
-    return [*plan_moves(layout, current_placement(store), store.sharding.replica_count, layout.available, ())]
+    return plan_moves(layout, current_placement(store), store.sharding.replica_count, layout.available, ())
 
 
 def shards_to_repair(store: ClusterStore, health: NodeHealth) -> set[ShardId]:

@@ -7,7 +7,7 @@ has committed the request. The data moves afterwards, which `description.describ
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from quorate.node.sharding import decisions
@@ -75,13 +75,18 @@ class ShardOperations:
 
     async def rebalance(self, dry_run: bool = False) -> list[ReplicaMove]:
         """Start evening out the replica counts, unless `dry_run` is set. Return the expected moves."""
-        moves: list[ReplicaMove] = []
+        planned: Iterable[ReplicaMove] = ()
 
         def plan(store: ClusterStore) -> Rebalance | None:
-            moves[:] = decisions.plan_rebalance(store, self.health())
+            nonlocal planned
+            planned = decisions.plan_rebalance(store, self.health())
             return None if dry_run else Rebalance()
 
         await self._submit(plan)
+        moves = []
+        for move in planned:
+            moves.append(move)
+            await asyncio.sleep(0)  # With 100 nodes, planning all moves at once would delay the heartbeats.
         return moves
 
     async def drain(self, node: int, *, cancel: bool = False, dry_run: bool = False) -> None:

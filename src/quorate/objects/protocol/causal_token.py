@@ -17,12 +17,14 @@ The replica IDs are then compressed too. If the text is still too long, `OVERFLO
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections.abc import Iterable
 from itertools import accumulate, islice, pairwise
 from typing import Final
 
 import msgspec
 
+from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.crdt.context import CausalContext
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken, pack_numbers, parse_token, unpack_numbers
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotContexts
@@ -83,15 +85,21 @@ def limit_gaps(part: SlotContext) -> SlotContext:
 
 def contexts_of_slot(contexts: tuple[SlotContext, ...], slot: int) -> tuple[SlotContext, ...]:
     """Return the part of a token that a request for one object must satisfy."""
-    return tuple([part for part in contexts if part.start <= slot < part.end])
+    index = bisect_right(contexts, slot, key=lambda part: part.start)
+    return (contexts[index - 1],) if index and slot < contexts[index - 1].end else ()
 
 
 def format_contexts(contexts: tuple[SlotContext, ...]) -> str:
     """Return the text that follows the `SessionToken`, given the result of `merge_contexts`."""
+    return run_to_completion(format_contexts_in_steps(contexts)) if contexts else ""
+
+
+def format_contexts_in_steps(contexts: tuple[SlotContext, ...]) -> Steps[str]:
+    """Like `format_contexts`, for a node, whose event loop a large token would block for tens of milliseconds."""
     if not contexts:
         return ""
-    text = _format_unlimited(contexts)
-    return text if len(text) <= len("~") + MAX_CONTEXTS_CHARS else _format_unlimited(OVERFLOW)
+    text = yield from _format_unlimited(contexts)
+    return text if len(text) <= len("~") + MAX_CONTEXTS_CHARS else format_contexts(OVERFLOW)
 
 
 def has_overflowed(text: str) -> bool:
@@ -99,11 +107,13 @@ def has_overflowed(text: str) -> bool:
     return text.endswith(format_contexts(OVERFLOW))
 
 
-def _format_unlimited(contexts: tuple[SlotContext, ...]) -> str:
+def _format_unlimited(contexts: tuple[SlotContext, ...]) -> Steps[str]:
     replicas = sorted({replica for part in contexts for replica in part.context.bounds})
     positions = {replica: position for position, replica in enumerate(replicas)}
     pieces = ["~", ".".join(replicas)]
-    if MAX_PLAIN_RANGES < len(contexts) <= MAX_PACKED_RANGES and (packed := _pack_ranges(contexts, replicas)):
+    if MAX_PLAIN_RANGES < len(contexts) <= MAX_PACKED_RANGES and (
+        packed := (yield from _pack_ranges(contexts, replicas))
+    ):
         return f"~{_pack_names(replicas)}~_{packed}"
     for part in contexts:
         pieces.append(f"~{part.start}-{part.end}")
@@ -113,6 +123,7 @@ def _format_unlimited(contexts: tuple[SlotContext, ...]) -> str:
             else:
                 numbers = (0, *bounds) if bounds[0] else bounds[1:]
                 pieces.append(f".{positions[replica]}-{'-'.join(map(str, numbers))}")
+        yield len(part.context.bounds)
     return "".join(pieces).replace(_SEALED_TEXT, "-r")
 
 
@@ -121,19 +132,43 @@ def parse_client_token(text: str) -> ClientToken:
 
     An eventual part that is not compressed must be exactly as `format_contexts` writes it.
     """
+    return run_to_completion(parse_client_token_in_steps(text)) if "~" in text else ClientToken(parse_token(text))
+
+
+def has_more_numbers(text: str, limit: int) -> bool:
+    """Return whether a token has more than about `limit` numbers, in a time that does not depend on their count.
+
+    The numbers determine what a token costs. Its length does not, because 800 characters can expand to 50,000 numbers.
+    The result for malformed text is arbitrary, but parsing is cheap whenever it is False.
+    """
+    strong, _, rest = text.partition("~")
+    names, _, packed = rest.partition("~_")
+    for part in (strong, names, "_" + packed):
+        plain, _, columns = part.partition("_")
+        limit -= plain.count(".") + plain.count("-")
+        for column in columns.split(".", 4) if columns else ():
+            try:
+                limit -= len(unpack_numbers(column, max(limit, 0)))
+            except ValueError:
+                return True
+    return limit < 0
+
+
+def parse_client_token_in_steps(text: str) -> Steps[ClientToken]:
+    """Like `parse_client_token`, for a token that may be large."""
     strong, separator, rest = text.partition("~")
     if not separator:
         return ClientToken(parse_token(strong))
     names, _, packed = rest.partition("~_")
-    if packed and (contexts := _unpack_ranges(packed, _unpack_names(names))):
+    if packed and (contexts := (yield from _unpack_ranges(packed, _unpack_names(names)))):
         return ClientToken(parse_token(strong), contexts)
-    contexts = _parse_contexts(rest)
-    if not contexts or format_contexts(contexts) != separator + rest:
+    contexts = yield from _parse_contexts(rest)
+    if not contexts or (yield from format_contexts_in_steps(contexts)) != separator + rest:
         raise ValueError(f"{text[:80]!r} is not a session token")
     return ClientToken(parse_token(strong), contexts)
 
 
-def _parse_contexts(text: str) -> tuple[SlotContext, ...]:
+def _parse_contexts(text: str) -> Steps[tuple[SlotContext, ...]]:
     """Return the contexts, or none if the text is malformed, or its ranges are not disjoint and coalesced."""
     if _CONTEXTS.fullmatch(text) is None:
         return ()
@@ -153,6 +188,7 @@ def _parse_contexts(text: str) -> tuple[SlotContext, ...]:
         if not previous.end <= start < end <= SLOT_COUNT or (previous.end, previous.context) == (start, context):
             return ()
         parts.append(SlotContext(start, end, context))
+        yield len(vector)
     return tuple(parts[1:])
 
 
@@ -174,7 +210,7 @@ def _unpack_names(text: str) -> list[str]:
     return [f"n{node}r{suffix:x}" for node, suffix in zip(nodes, suffixes, strict=True)]
 
 
-def _pack_ranges(contexts: tuple[SlotContext, ...], names: list[str]) -> str:
+def _pack_ranges(contexts: tuple[SlotContext, ...], names: list[str]) -> Steps[str]:
     """Return the ranges as five compressed columns, or an empty string if they are too large for `_unpack_ranges`.
 
     The first column holds the distances between the ranges' edges. The others describe one replica after another: the
@@ -196,17 +232,25 @@ def _pack_ranges(contexts: tuple[SlotContext, ...], names: list[str]) -> str:
             gaps.append(index - previous)
             shapes.append(4 * len(stored) + 2 * has_zero + is_sealed)
             values += stored
+        yield len(indexes)
     sizes = [len(indexes) for indexes in ranges_of.values()]
     differences = [2 * (b - a) if b >= a else 2 * (a - b) - 1 for a, b in pairwise(values)]
     columns = [[b - a for a, b in pairwise(edges)], sizes, gaps, shapes, differences or [0]]
-    return "" if max(map(len, columns)) > MAX_COLUMN_NUMBERS else ".".join(map(pack_numbers, columns))
+    if max(map(len, columns)) > MAX_COLUMN_NUMBERS:
+        return ""
+    packed = []
+    for column in columns:
+        yield len(column) // 8
+        packed.append(pack_numbers(column))
+    return ".".join(packed)
 
 
-def _unpack_ranges(text: str, names: list[str]) -> tuple[SlotContext, ...]:
+def _unpack_ranges(text: str, names: list[str]) -> Steps[tuple[SlotContext, ...]]:
     """Reverse `_pack_ranges`. For malformed text, return no contexts or raise `ValueError`."""
     distances, sizes, gaps, shapes, numbers = [unpack_numbers(each, MAX_COLUMN_NUMBERS) for each in text.split(".", 4)]
     if len(distances) > 2 * MAX_PACKED_RANGES:
         return ()
+    yield len(gaps) // 8
     edges = [*accumulate(distances)]
     parts = [SlotContext(start, end, CausalContext({})) for start, end in zip(edges[::2], edges[1::2], strict=True)]
     if not sum(sizes) == len(gaps) == len(shapes) or sum([shape // 4 for shape in shapes]) > len(numbers):
@@ -221,6 +265,7 @@ def _unpack_ranges(text: str, names: list[str]) -> tuple[SlotContext, ...]:
             if index >= len(parts) or not _are_intervals(bounds) or bounds[0] < 0:
                 return ()
             parts[index].context.bounds[name] = bounds
+            yield len(bounds) // 2
     return tuple(parts) if all(part.context.bounds and part.start < part.end <= SLOT_COUNT for part in parts) else ()
 
 

@@ -15,7 +15,7 @@ from quorate.objects.protocol.messages import Catalogue
 from quorate.objects.protocol.session_token import parse_token
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
-from quorate.services.objects.http.common import CallOptions
+from quorate.services.objects.http.common import CallOptions, RequestToken
 from quorate.services.objects.http.listener import HttpListener
 from tests.support.objects_cluster import Cell, Cluster, sharded_cluster
 
@@ -38,11 +38,15 @@ class Listener(HttpListener):
         return self.site.urls
 
     def _handle_request(
-        self, request: Request, found: Catalogue | None = None, batch: CallOptions | None = None
+        self,
+        request: Request,
+        found: Catalogue | None = None,
+        batch: CallOptions | None = None,
+        token: RequestToken | None = None,
     ) -> HandlerResult:
         if request.path.startswith("/cell"):
             self.site.receivers.append(self.node)
-        return super()._handle_request(request, found, batch)
+        return super()._handle_request(request, found, batch, token)
 
 
 class Site:

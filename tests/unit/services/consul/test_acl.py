@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 
+import msgspec
 import pytest
 
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.acl.permissions import RuleAuthorizer
+from quorate.services.consul.agent import protocol
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store import acl, acl_rows, kv
 from quorate.services.consul.store.acl_rows import Rule
@@ -132,15 +134,7 @@ def test_all_nodes_enforce_acls_until_the_last_one_disables_them(caplog: pytest.
     assert cluster.put("/v1/kv/a", node=0).status == 200
 
 
-@pytest.mark.parametrize(
-    ("target", "body"),
-    [
-        ("/v1/kv/secret", b"forged"),
-        ("/v1/catalog/register", {"Node": "forged", "Address": "a"}),
-        ("/v1/txn", [{"KV": {"Verb": "set", "Key": "a"}}, {"KV": {"Verb": "get-tree", "Key": "s"}}]),
-    ],
-)
-def test_node_that_missed_the_enabling_of_acls_cannot_write(target: str, body: object) -> None:
+def _enable_acls_behind_a_follower() -> tuple[Cluster, int]:
     cluster = Cluster()
     cluster.sleep(2)
     leader, lagging = cluster.leader, cluster.follower
@@ -150,12 +144,48 @@ def test_node_that_missed_the_enabling_of_acls_cannot_write(target: str, body: o
     for command in (acl.SetAclMode(leader, acl_rows.Mode.DENY), kv.SetKey("secret", b"new", 0, None)):
         cluster.run(leader, backend.submit(command))
     assert cluster.get("/v1/kv/secret", node=leader).status == 403
-    index = backend.store.index
     cluster.simulation.network.heal(node_host(leader), node_host(lagging))
+    return cluster, lagging
+
+
+@pytest.mark.parametrize(
+    ("method", "target"),
+    [
+        ("GET", "/v1/operator/raft/configuration"),
+        ("GET", "/v1/operator/autopilot/state"),
+        ("POST", "/v1/operator/raft/transfer-leader"),
+        ("DELETE", "/v1/operator/raft/peer?id=unknown"),
+        ("PUT", "/v1/agent/force-leave/unknown"),
+    ],
+)
+def test_node_that_missed_the_enabling_of_acls_grants_no_operator_rights(method: str, target: str) -> None:
+    cluster, lagging = _enable_acls_behind_a_follower()
+    assert "ACLs have been enabled" in cluster.request(method, target, node=lagging).text
+    assert cluster.request(method, target, node=lagging).status == 403
+
+
+@pytest.mark.parametrize(
+    ("target", "body"),
+    [
+        ("/v1/kv/secret", b"forged"),
+        ("/v1/catalog/register", {"Node": "forged", "Address": "a"}),
+        ("/v1/txn", [{"KV": {"Verb": "set", "Key": "a"}}, {"KV": {"Verb": "get-tree", "Key": "s"}}]),
+    ],
+)
+def test_node_that_missed_the_enabling_of_acls_cannot_write(target: str, body: object) -> None:
+    cluster, lagging = _enable_acls_behind_a_follower()
+    backend = cluster.frontend(cluster.leader).backend
+    index = backend.store.index
     reply = cluster.put(target, body, node=lagging)
     assert (reply.status, backend.store.index) == (500, index), reply.text
     assert "ACLs have been enabled" in reply.text
     assert cluster.put(target, body, node=lagging).status in (403, 409)
+
+
+def test_node_that_missed_the_enabling_of_acls_does_not_disable_them_on_agents() -> None:
+    cluster, lagging = _enable_acls_behind_a_follower()
+    reply = cluster.get(protocol.PERMISSIONS_PATH, node=lagging)
+    assert msgspec.json.decode(reply.body, type=protocol.Permissions).mode is acl_rows.Mode.DENY
 
 
 def test_restoring_a_snapshot_restores_the_permissions() -> None:

@@ -15,9 +15,12 @@ from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import FaultState, Undo
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.client import HttpClient
+from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.agent import client_liveness, protocol
+from quorate.services.consul.api.discovery import client_agents
 from quorate.services.consul.client_agent import agent, servers
 from quorate.services.consul.store import catalog_rows as rows
+from quorate.services.consul.store.acl_rows import Mode
 from tests.support.consul_cluster import Cluster, Reply
 
 NAME = "host"
@@ -341,3 +344,20 @@ def test_failing_check_that_exceeds_the_quota_still_hides_its_instance(cluster: 
     assert before.json == [] and cluster.get("/v1/health/service/web?passing").index == before.index
     cluster.ask("PUT", "agent/check/pass/new")
     cluster.wait_until(cluster.is_passing, 1)
+
+
+@pytest.mark.integration
+def test_agent_disables_acls_only_after_a_lookup(cluster: AgentCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def status_with_mode(mode: Mode) -> int:
+        for node in range(3):
+            access_control = cluster.frontend(node).backend.component(AccessControl)
+            access_control.mode = access_control._own_mode = mode
+        cluster.sleep(10)
+        return cluster.ask("GET", "agent/self?token=unknown").status
+
+    assert status_with_mode(Mode.ALLOW) == 403
+    with monkeypatch.context() as patch:  # The heartbeats now reach a server that lags.
+        stale = protocol.HeartbeatResponse(1, Mode.DISABLED, ())
+        patch.setattr(client_agents, "_heartbeat_response", lambda request, index: request.respond(stale))
+        assert status_with_mode(Mode.ALLOW) == 403
+    assert status_with_mode(Mode.DISABLED) == 200

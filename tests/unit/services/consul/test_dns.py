@@ -14,6 +14,7 @@ from typing import Any
 import dns.asyncquery
 import dns.flags
 import dns.message
+import dns.name
 import dns.rcode
 import dns.rdatatype
 import dns.rrset
@@ -27,7 +28,8 @@ from quorate.services.consul.agent.liveness import Liveness
 from quorate.services.consul.authorizer import ALLOW_ALL
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.config import ConsulConfig
-from quorate.services.consul.dns import recursion
+from quorate.services.consul.dns import rate_limit, recursion
+from quorate.services.consul.dns.messages import Query
 from quorate.services.consul.dns.server import MAX_CONNECTIONS, MAX_PENDING_DATAGRAMS, Route
 from quorate.services.consul.dns.service import MAX_LARGE_LOOKUPS, DnsListener, DnsService
 from quorate.services.consul.dns_settings import DnsSettings
@@ -316,9 +318,9 @@ async def recursors(*codes: Rcode | None) -> AsyncIterator[list[tuple[str, int]]
             transport.close()
 
 
-async def resolve(listener: DnsListener, name: str, type_: str = "A") -> str | list[str]:
+async def resolve(listener: DnsListener, name: str, type_: str = "A", host: str = "10.0.0.1") -> str | list[str]:
     query = dns.message.make_query(name, type_)
-    response = dns.message.from_wire(await listener.respond(query.to_wire(), False) or b"")
+    response = dns.message.from_wire(await listener.respond(query.to_wire(), False, host) or b"")
     assert query.is_response(response) and bool(response.flags & dns.flags.RA) == bool(listener.recursors)
     return response.rcode().name if response.rcode() else [each[0].to_text() for each in response.answer]
 
@@ -350,6 +352,10 @@ def test_silent_recursor_holds_a_limited_number_of_queries(
             done, waiting = await asyncio.wait(tasks, timeout=30, return_when=asyncio.FIRST_COMPLETED)
             assert [task.result() for task in done] == ["SERVFAIL"]
             assert await resolve(listener, "n1.node.consul") == ["10.9.0.1"]
+            async with recursors(Rcode.NOERROR) as listener.recursors:
+                assert await resolve(listener, "example.com", host="10.0.0.2") == ["10.7.7.7"]
+            done, waiting = await asyncio.wait(waiting, timeout=30, return_when=asyncio.FIRST_COMPLETED)
+            assert [task.result() for task in done] == ["SERVFAIL"], "the other host has taken one slot"
             assert all(task.cancel() for task in waiting)
             await asyncio.wait(waiting)
         async with recursors(Rcode.NOERROR) as listener.recursors:
@@ -357,6 +363,29 @@ def test_silent_recursor_holds_a_limited_number_of_queries(
 
     monkeypatch.setattr(recursion, "RECURSOR_TIMEOUT_S", 60)
     asyncio.run(run())
+
+
+def test_forged_queries_cannot_direct_many_large_responses_at_a_host(service: DnsService) -> None:
+    async def run() -> None:
+        listener = make_listener(service)  # Its clock is simulated, and stands still.
+        query = dns.message.make_query("many.service.consul", "SRV", use_edns=0, payload=65_535).to_wire()
+        responses = [await listener.respond(query, False, "10.0.0.1") or b"" for _ in range(7)]
+        assert sum(map(len, responses)) <= rate_limit.BURST_S * rate_limit.NAME_BYTES_PER_S
+        assert len(responses[-1]) <= len(query) and dns.message.from_wire(responses[-1]).flags & dns.flags.TC
+        for is_tcp, host in (True, "10.0.0.1"), (False, "10.0.0.2"):
+            assert len(await listener.respond(query, is_tcp, host) or b"") > 50 * MANY
+        assert len(await resolve(listener, "many.service.consul")) == 1, "small responses are not limited"
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("network", ["10.0.0.", "fd00::"])
+def test_rate_limit_covers_varied_names_and_addresses_but_allows_polling(network: str) -> None:
+    limiter, size_bytes = rate_limit.ResponseRateLimiter(), 64 << 10
+    queries = [Query(0, 0, name=dns.name.from_text(f"n{number}.example")) for number in range(100)]
+    count = sum(limiter.admit(f"{network}{number}", query, size_bytes, 0) for number, query in enumerate(queries))
+    assert count * size_bytes == rate_limit.BURST_S * rate_limit.NETWORK_BYTES_PER_S
+    assert all(limiter.admit(f"{network}1", queries[0], size_bytes, now_s) for now_s in range(1, 60))
 
 
 def test_only_an_unreachable_catalog_is_a_server_fault(service: DnsService) -> None:

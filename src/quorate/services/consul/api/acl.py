@@ -314,7 +314,7 @@ async def put_policy(request: Request) -> Response:
     except RulesError as error:
         raise ConsulError(500, str(error)) from None
     # The token may have been revoked while the rules were parsed.
-    await request.backend.sync()
+    await request.sync()
     request.resolve_token().require("acl", "", "write")
     request.audit_details = {"id": policy_id, "name": name}
     policy = Policy(policy_id, name, body.description, body.rules, rules, body.datacenters)

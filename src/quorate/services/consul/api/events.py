@@ -41,7 +41,7 @@ async def fire(request: Request) -> Response:
         raise ConsulError(500, f"user event exceeds configured limit of {MAX_EVENT_BYTES} bytes before encoding")
     event = Event(backend.new_uuid(), name, payload, node, service, tag)
     if node or service:
-        await backend.sync()
+        await request.sync()
         known = backend.component(Liveness).agents() + backend.component(ClientLiveness).agents()
         steps = _find_agents(backend.store, [agent.node.name for agent in known], event)
         try:

@@ -92,7 +92,7 @@ async def _read_servers(request: Request) -> list[tuple[Member, str, dict[str, A
     if not request.is_stale:
         if not await cluster.sync_members():
             raise ServerError(500, NO_LEADER)
-        await backend.sync()
+        await request.sync()
     names = {agent.node.id: agent.node.name for agent in backend.component(Liveness).agents()}
     membership, leader = cluster.membership(), backend.group.leadership.leader
     servers, lags, applied_index = [], cluster.lags(), backend.group.describe().applied_index
@@ -176,6 +176,7 @@ async def remove_peer(request: Request) -> Response:
         raise ConsulError(400, "Must specify only one of ?id or ?address")
     request.authorizer.require("operator", "", "write")
     with as_cluster_operator(request):
+        await request.sync()
         member = await _find_member(request.backend, fields[0], request.query[fields[0]])
         await _cluster(request.backend).remove(member.node)
     return EMPTY
@@ -185,7 +186,7 @@ async def transfer_leader(request: Request) -> Response:
     backend = request.backend
     request.authorizer.require("operator", "", "write")
     with as_cluster_operator(request):
-        await backend.sync()
+        await request.sync()
         if id_ := request.query.get("id"):
             target = (await _find_member(backend, "id", id_)).node
         else:

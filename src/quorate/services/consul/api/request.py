@@ -93,6 +93,7 @@ class Request:
         "_access_control",
         "_authorizer",
         "_queries",
+        "_was_enforced",
         "audit_details",
         "backend",
         "has_synced",
@@ -121,6 +122,7 @@ class Request:
         self.audit_details: object = None
         """For the audit log: the keys or names that the request affects, if they are not in its path."""
         self.has_synced = False
+        self._was_enforced = bool(access_control.mode)
         """Whether the check of the ACL token has waited for a read index, so that `read` needs no second one."""
         self.is_denied = False
         """Whether the audit log has recorded a denial of this request."""
@@ -157,6 +159,15 @@ class Request:
         access_control = self._access_control
         self._authorizer = access_control.resolve(self.token) if access_control.mode else ALLOW_ALL
         return self._authorizer
+
+    async def sync(self) -> None:
+        """Wait for a read index, like `Backend.sync`. Raise `ConsulError` if that invalidates the caller's permissions.
+
+        The router requests no read index while this node believes that ACLs are disabled, and the node may lag.
+        """
+        await self.backend.sync()
+        if self._access_control.mode and not self._was_enforced and self._authorizer is ALLOW_ALL:
+            raise ConsulError(500, "ACLs have been enabled since this request was authorized; retry it")
 
     def require_while_open(self, check: Callable[[Authorizer], object] = lambda authorizer: None) -> None:
         """Disconnect the client if its token is revoked, or `check` raises `ConsulError`, before the response ends."""

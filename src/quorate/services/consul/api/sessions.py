@@ -114,7 +114,7 @@ async def renew(request: Request) -> Response:
 async def _find_for_write(request: Request) -> Session | None:
     """Read the request's session linearizably, because this node may not have applied its creation yet."""
     session_id = _require_id(request)
-    await request.backend.sync()
+    await request.sync()
     request.resolve_token()
     session = sessions.get_session(request.backend.store, session_id)
     if session is not None:

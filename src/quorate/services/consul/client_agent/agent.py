@@ -291,8 +291,7 @@ class ClientAgent:
             raise ConsulError(401, "ACL support disabled")
         request.authorizer.require("agent", self._backend.node_name, "write")
         if request.tail in ("replication", "acl_replication_token"):
-            request.decode(_TokenBody)
-            return EMPTY  # Consul's client agents accept this token too, although only servers replicate.
+            raise ConsulError(501, "Quorate has no replication token, because it has no federation of datacenters")
         if (kind := _OLD_TOKEN_KINDS.get(request.tail, request.tail)) not in TokenSettings.__struct_fields__:
             raise ConsulError(404, f'Token "{request.tail}" is unknown')
         self._tokens.overrides[kind] = request.decode(_TokenBody).token

@@ -172,7 +172,7 @@ class AntiEntropy(Component):
             self.request_pass()
         self._is_connected = True
         self._servers.set_members(response.servers)
-        self._tokens.set_mode(response.acl_mode)
+        self._tokens.on_heartbeat(response.acl_mode)
 
     # --- Passes --------------------------------------------------------------------------------
 

@@ -82,7 +82,14 @@ class AgentTokens(TokenResolver):
         is_node_check = isinstance(row, Check) and not row.service_id
         return self.get("agent" if is_node_check else "config_file_service_registration")
 
-    def set_mode(self, mode: Mode) -> None:
+    def on_heartbeat(self, mode: Mode) -> None:
+        """Adopt a server's mode. That server may lag, so a weaker mode needs a lookup, which has a read index."""
+        if mode >= self.mode:
+            self._set_mode(mode)
+        else:
+            self._look_up("", self.backend.group.now_ms())
+
+    def _set_mode(self, mode: Mode) -> None:
         """Adopt the servers' mode."""
         if mode != self.mode or not self._is_mode_confirmed:
             self._cache.clear()
@@ -127,9 +134,12 @@ class AgentTokens(TokenResolver):
         cached, now_ms = self._cache.get(secret), self.backend.group.now_ms()
         if (cached and now_ms - cached.fetched_ms < self._settings.token_ttl_ms) or self._is_recovery_token(secret):
             return None
+        if secret not in self._lookups and cached is None and len(self._lookups) >= MAX_LOOKUPS:
+            raise ConsulError(429, "too many requests with unknown tokens")
+        return self._look_up(secret, now_ms)
+
+    def _look_up(self, secret: str, now_ms: int) -> _Lookup:
         if secret not in self._lookups:
-            if cached is None and len(self._lookups) >= MAX_LOOKUPS:
-                raise ConsulError(429, "too many requests with unknown tokens")
             self._lookups[secret] = _Lookup(asyncio.create_task(self._fetch(secret, now_ms)), now_ms)
         return self._lookups[secret]
 
@@ -144,7 +154,7 @@ class AgentTokens(TokenResolver):
             return error
         finally:
             del self._lookups[secret]
-        self.set_mode(permissions.mode)
+        self._set_mode(permissions.mode)
         authorizer = RuleAuthorizer(permissions.rules, allows_by_default=permissions.mode is Mode.ALLOW)
         lifetime_ms = float("inf") if permissions.expires_in_ms is None else permissions.expires_in_ms
         self._cache.pop(secret, None)

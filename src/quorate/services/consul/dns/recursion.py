@@ -19,6 +19,7 @@ from dns.name import Name
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
+from quorate.common.runtime.fair_share import ClientId, FairShare
 from quorate.common.runtime.steps import Steps
 from quorate.services.consul.dns.messages import (
     HEADER,
@@ -41,36 +42,39 @@ MAX_DECODED_BYTES: Final = 4096
 
 
 class Forwarder:
-    """Sends a limited number of concurrent queries to recursors."""
+    """Sends a limited number of concurrent queries to recursors. At the limit, the host with the most loses one."""
 
     def __init__(self) -> None:
-        self._in_flight = 0
+        self._in_flight: FairShare[asyncio.Timeout] = FairShare()
+        """Each query has a timeout without a deadline, through which another query can end it."""
 
-    async def forward(self, recursors: Sequence[tuple[str, int]], query: Query, wire: bytes) -> bytes | None:
+    async def forward(self, recursors: Sequence[tuple[str, int]], query: Query, wire: bytes, host: str) -> bytes | None:
         """Try the recursors in order, over the client's transport. Return None if all fail, or at the limit."""
-        if self._in_flight >= MAX_FORWARDED_QUERIES:
-            return None
-        self._in_flight += 1
-        exchange = _exchange_tcp if query.is_tcp else _exchange_udp
+        client = ClientId("", host)
+        if len(self._in_flight) >= MAX_FORWARDED_QUERIES:
+            if (victim := self._in_flight.find_victim(client)) is None:
+                return None
+            self._in_flight.remove(victim)
+            victim.reschedule(0)
+        eviction = asyncio.timeout(None)
+        self._in_flight.add(eviction, client)
         try:
-            for recursor in recursors:
-                with contextlib.suppress(OSError, EOFError):
-                    async with asyncio.timeout(RECURSOR_TIMEOUT_S):
-                        response = await exchange(recursor, query, secrets.token_bytes(2) + wire[2:])
-                    if response is not None and code_of(response) in (Rcode.NOERROR, Rcode.NXDOMAIN):
-                        fits = len(response) <= query.max_bytes
-                        return wire[:2] + response[2:] if fits else encode_empty(query, Rcode.NOERROR, TC)
+            async with eviction:
+                return await _ask_in_order(recursors, query, wire)
+        except TimeoutError:
             return None
         finally:
-            self._in_flight -= 1
+            self._in_flight.remove(eviction)
 
-    async def look_up(self, recursors: Sequence[tuple[str, int]], name: Name, type_: RdataType) -> bytes | None:
+    async def look_up(
+        self, recursors: Sequence[tuple[str, int]], name: Name, type_: RdataType, host: str
+    ) -> bytes | None:
         """Return the recursors' response to a question, or None. A truncated one is requested again over TCP."""
         wire = dns.message.make_query(name, type_, use_edns=0, payload=MAX_DECODED_BYTES, id=0).to_wire()
         for is_tcp in (False, True):
             query = decode_query(wire, is_tcp)
             assert query is not None
-            response = await self.forward(recursors, query, wire)
+            response = await self.forward(recursors, query, wire, host)
             if response is None or not HEADER.unpack_from(response)[1] & TC:
                 return response
         return None
@@ -92,6 +96,18 @@ def decode_answers(response: bytes | None) -> Steps[list[Answer] | None]:
         return None
     yield RECORD_WORK * len(records)
     return [Answer(record) for record in records]
+
+
+async def _ask_in_order(recursors: Sequence[tuple[str, int]], query: Query, wire: bytes) -> bytes | None:
+    exchange = _exchange_tcp if query.is_tcp else _exchange_udp
+    for recursor in recursors:
+        with contextlib.suppress(OSError, EOFError):
+            async with asyncio.timeout(RECURSOR_TIMEOUT_S):
+                response = await exchange(recursor, query, secrets.token_bytes(2) + wire[2:])
+            if response is not None and code_of(response) in (Rcode.NOERROR, Rcode.NXDOMAIN):
+                fits = len(response) <= query.max_bytes
+                return wire[:2] + response[2:] if fits else encode_empty(query, Rcode.NOERROR, TC)
+    return None
 
 
 async def _exchange_udp(recursor: tuple[str, int], query: Query, wire: bytes) -> bytes | None:

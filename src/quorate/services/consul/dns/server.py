@@ -108,10 +108,10 @@ class UdpSocket:
 
 
 class DnsServer:
-    """Passes each query to `respond`, with whether it came over TCP, and sends the response if there is one."""
+    """Passes each query to `respond`, with whether it came over TCP and from which host, and sends any response."""
 
     def __init__(
-        self, respond: Callable[[bytes, bool], Awaitable[bytes | None]], input_scheduler: InputScheduler
+        self, respond: Callable[[bytes, bool, str], Awaitable[bytes | None]], input_scheduler: InputScheduler
     ) -> None:
         self.query_count = 0
         self.dropped_count = 0
@@ -178,7 +178,7 @@ class DnsServer:
 
     async def _serve_datagram(self, number: int, query: bytes, route: Route) -> None:
         try:
-            response = await self._respond(query, False)
+            response = await self._respond(query, False, host_of(route.client))
         finally:
             self._datagrams.remove(number)
             self._datagram_tasks.pop(number, None)
@@ -211,7 +211,7 @@ class DnsServer:
                 return False
             query = await reader.readexactly(size)
             self.query_count += 1
-            response = await self._respond(query, True)
+            response = await self._respond(query, True, host_of(writer.get_extra_info("peername")))
             if response is None or writer.is_closing():
                 return False
             writer.write(len(response).to_bytes(2) + response)

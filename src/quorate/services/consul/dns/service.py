@@ -12,7 +12,7 @@ from time import perf_counter
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from dns.flags import RA
+from dns.flags import RA, TC
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
@@ -31,6 +31,7 @@ from quorate.services.consul.dns.messages import (
     encode_empty,
     encode_response,
 )
+from quorate.services.consul.dns.rate_limit import ResponseRateLimiter
 from quorate.services.consul.dns.recursion import Forwarder, decode_answers, starts_with_alias
 from quorate.services.consul.dns.server import DnsServer
 from quorate.services.consul.dns.zone import Lookup, find_domain, is_reverse_lookup
@@ -126,6 +127,8 @@ class DnsListener(Component):
         self.recursors = recursors
         self._ask_catalog = ask_catalog
         self._forwarder = Forwarder()
+        self._rate_limiter = ResponseRateLimiter()
+        self._limited_count = 0
         self._addresses = backend.config.extra_addresses.get("dns", ())
         self._operation = backend.config.request_metrics.operation("DNS")
         self.server = DnsServer(self.respond, InputScheduler(backend.config.scheduler, backend.config.memory))
@@ -142,9 +145,13 @@ class DnsListener(Component):
         self.server.close()
 
     def stats(self) -> dict[str, int]:
-        return {"dns_queries": self.server.query_count, "dns_queries_dropped": self.server.dropped_count}
+        return {
+            "dns_queries": self.server.query_count,
+            "dns_queries_dropped": self.server.dropped_count,
+            "dns_responses_limited": self._limited_count,
+        }
 
-    async def respond(self, wire: bytes, is_tcp: bool) -> bytes | None:
+    async def respond(self, wire: bytes, is_tcp: bool, host: str) -> bytes | None:
         """Return the response to a query, or None if the bytes must be ignored."""
         received_s, is_server_fault = perf_counter(), False
         if not self.backend.config.scheduler.has_time():
@@ -152,17 +159,20 @@ class DnsListener(Component):
         if (query := decode_query(wire, is_tcp)) is None:
             return None
         try:
-            response = await self._resolve(query, wire)
+            response = await self._resolve(query, wire, host)
         except ConsulError:
             # A recursor's failure is not a server fault, because any client can ask for a broken domain.
             response, is_server_fault = None, True
         response = response or encode_empty(query, Rcode.SERVFAIL)
+        if not self._rate_limiter.admit(host, query, len(response), self.backend.group.now_ms() / 1000):
+            self._limited_count += 1
+            response = encode_empty(query, Rcode.NOERROR, TC)
         self._operation.record(received_s)
         if code := code_of(response):
             self._operation.count_error(code.name, is_server_fault)
         return response[:3] + bytes([response[3] | RA]) + response[4:] if self.recursors else response
 
-    async def _resolve(self, query: Query, wire: bytes) -> bytes | None:
+    async def _resolve(self, query: Query, wire: bytes, host: str) -> bytes | None:
         """Return the response, or None if the recursors or the catalog did not provide one."""
         if query.error:
             return encode_empty(query, query.error)
@@ -174,14 +184,14 @@ class DnsListener(Component):
             if not self.recursors:
                 return response
             if query.type in (RdataType.A, RdataType.AAAA) and starts_with_alias(query, response):
-                return await self._follow_alias(query, response)
+                return await self._follow_alias(query, response, host)
             if is_own or code_of(response) != Rcode.NXDOMAIN:
                 return response
         elif not self.recursors:
             return encode_empty(query, Rcode.REFUSED)
-        return await self._forwarder.forward(self.recursors, query, wire)
+        return await self._forwarder.forward(self.recursors, query, wire, host)
 
-    async def _follow_alias(self, query: Query, response: bytes) -> bytes:
+    async def _follow_alias(self, query: Query, response: bytes, host: str) -> bytes:
         """Add the addresses to a response that ends with a CNAME record for a host in another domain."""
         aliases = await self._run(decode_answers(response))
         if not aliases or aliases[-1].record.rdtype != RdataType.CNAME:
@@ -189,7 +199,7 @@ class DnsListener(Component):
         target = aliases[-1].record[0].target
         if find_domain(target, self.settings) is not None:
             return response
-        found = await self._run(decode_answers(await self._forwarder.look_up(self.recursors, target, query.type)))
+        found = await self._run(decode_answers(await self._forwarder.look_up(self.recursors, target, query.type, host)))
         # Without an error code, a client would conclude that the host has no address.
         code = Rcode.SERVFAIL if found is None else Rcode.NOERROR
         answers = aliases + [each for each in found or () if each.record.rdtype in (RdataType.CNAME, query.type)]

@@ -294,17 +294,38 @@ def _revision_filter(request: pb.RangeRequest) -> Callable[[KeyVersion], bool]:
     return matches
 
 
+def needed_key_count(request: pb.RangeRequest) -> int | None:
+    """Return how many keys from one end of the range determine the response, or None if all of them do."""
+    if request.count_only:
+        return 0
+    limit, is_by_key = request.limit, request.sort_target not in _SORT_KEYS
+    if limit > 0 and not has_revision_filter(request) and (is_by_key or request.sort_order == pb.RangeRequest.NONE):
+        # Without a sort order, etcd reads only `limit + 1` keys, although it then sorts those by the sort target.
+        return limit + (not is_by_key)
+    return None
+
+
+def select_by_scan(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[list[KeyVersion], int, bool]]:
+    """Like `select_versions` for a request that has a limit but needs all keys, in memory for twice the limit."""
+    collector = _SortingRangeCollector(request)
+    count = trimmed_at = 0
+    for versions in view.scan(request.key, parse_range_end(request.range_end)):
+        count += len(versions)
+        yield TURN_WORK
+        for batch in batches(versions, collector.batch_size):
+            yield collector.add(batch)
+        if collector.count - trimmed_at > request.limit:
+            trimmed_at = collector.count
+            yield from collector.trim()
+    selected = yield from collector.trim()
+    return selected, count, request.limit < collector.count
+
+
 def select_versions(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[list[KeyVersion], int, bool]]:
     """Return the versions for the response, the number of keys in the range, and whether the limit truncated it."""
     limit, order = request.limit, request.sort_order
     is_by_key, has_filter = request.sort_target not in _SORT_KEYS, has_revision_filter(request)
-    lookup_limit: int | None = None
-    """Only this many keys from the start of the range are needed. None means all of them."""
-    if request.count_only:
-        lookup_limit = 0
-    elif limit > 0 and not has_filter and (is_by_key or order == pb.RangeRequest.NONE):
-        # Without a sort order, etcd reads only `limit + 1` keys, although it then sorts those by the sort target.
-        lookup_limit = limit + (not is_by_key)
+    lookup_limit = needed_key_count(request)
     is_descending = is_by_key and order == pb.RangeRequest.DESCEND
     keys, known_count = yield from view.range_keys(
         request.key, parse_range_end(request.range_end), lookup_limit, is_descending
@@ -381,6 +402,17 @@ class _SortingRangeCollector(_RangeCollector):
             return 2 * TURN_WORK
         self._add_run(versions, self._sort_key)
         return len(versions) // 2
+
+    def trim(self) -> Steps[list[KeyVersion]]:
+        """Drop the versions beyond the limit, and return the others in response order. Keys must arrive ascending."""
+        versions = yield from self.finish()
+        if self._sort_key is not None:
+            self._runs = [versions]
+            return versions
+        step = -1 if self._is_descending else 1
+        kept = versions[::step][: self._limit]
+        self._versions = kept[::step]
+        return kept
 
     def _add_run(self, run: list[KeyVersion], sort_key: Callable[[KeyVersion], Any]) -> None:
         if self._runs and self._limit is not None and self._limit <= TURN_WORK:

@@ -14,7 +14,13 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.fast_encode import integer_field
 from quorate.services.etcd.mvcc.encoding import encode_fields
 from quorate.services.etcd.mvcc.key_value import KeyVersion
-from quorate.services.etcd.mvcc.range import has_revision_filter, parse_range_end, select_versions
+from quorate.services.etcd.mvcc.range import (
+    has_revision_filter,
+    needed_key_count,
+    parse_range_end,
+    select_by_scan,
+    select_versions,
+)
 from quorate.services.etcd.mvcc.read_view import ReadView
 
 MAX_MESSAGE_KEYS: Final = TURN_WORK
@@ -35,7 +41,10 @@ def selection_bytes(view: ReadView, request: pb.RangeRequest) -> int:
     if not _needs_selection(request):
         return 0
     key_count = view.candidate_count(*_bounds(request))
-    return SELECTED_KEY_BYTES * key_count + CHANGED_KEY_BYTES * min(key_count, view.hidden_change_count())
+    changed_count = 0 if _can_scan(request) else min(key_count, view.hidden_change_count())
+    if request.limit > 0:
+        key_count = min(key_count, 2 * request.limit + TURN_WORK + changed_count)
+    return SELECTED_KEY_BYTES * key_count + CHANGED_KEY_BYTES * changed_count
 
 
 def stream_range(view: ReadView, request: pb.RangeRequest) -> Generator[int | bytes, None, bytes]:
@@ -54,7 +63,8 @@ def stream_range(view: ReadView, request: pb.RangeRequest) -> Generator[int | by
     else:
         ranged = pb.RangeRequest(range_end=end or b"")  # `select_versions` needs a range, even for one key.
         ranged.MergeFrom(request)
-        versions, count, more = yield from select_versions(view, ranged)
+        select = select_by_scan if _can_scan(request) else select_versions
+        versions, count, more = yield from select(view, ranged)
         last, _, _ = yield from _split(batches(versions, TURN_WORK), request)
     return encode_fields(b"\x12", last, request.keys_only) + integer_field(3, more) + integer_field(4, count)
 
@@ -84,6 +94,10 @@ def _split(
 
 def _bounds(request: pb.RangeRequest) -> tuple[bytes, bytes | None]:
     return request.key, parse_range_end(request.range_end) if request.range_end else request.key + b"\0"
+
+
+def _can_scan(request: pb.RangeRequest) -> bool:
+    return request.limit > 0 and needed_key_count(request) is None
 
 
 def _needs_selection(request: pb.RangeRequest) -> bool:

@@ -29,19 +29,21 @@ from quorate.net.http1.messages import (
 )
 from quorate.net.http1.server import error_response
 from quorate.net.server.request_metrics import OperationMetrics
-from quorate.objects.protocol.causal_token import ClientToken
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.http.common import RequestError
 from quorate.services.objects.http.watches import is_watch
 
 MAX_IN_FLIGHT: Final = 4_096
 """The connection limit bounds ordinary requests, and this bounds batched ones. Beyond it, clients send them singly."""
-MAX_TOKEN_BOUNDS: Final = 32_768
-"""Limits the numbers in the tokens of a batch's responses, each of which encodes the request's token again."""
 MAX_HOLD_S: Final = 0.005
 MAX_HELD_BYTES: Final = 256 << 10
 """A finished response waits for the rest of its batch within these limits. After that, the responses are streamed."""
 CONTENT_TYPE: Final = "application/x-ndjson"
+TOKEN_TOO_LARGE: Final = json_response(
+    {"problem": "the session token is too large for a batch: send these requests one by one"},
+    HTTPStatus.TOO_MANY_REQUESTS,
+)
+"""Each response of a batch would encode the token again."""
 
 _SEGMENT: Final = r"/[!-.0->@-~]+"
 _POST_PATH: Final = re.compile(rf"(?!/-){_SEGMENT}(?:{_SEGMENT}{_SEGMENT})?")
@@ -60,17 +62,11 @@ class BatchRoute:
     def stop(self) -> None:
         self._tasks.cancel()
 
-    def handle(
-        self, request: Request, token: ClientToken, handler: Callable[[Request], HandlerResult]
-    ) -> HandlerResult:
+    def handle(self, request: Request, handler: Callable[[Request], HandlerResult]) -> HandlerResult:
         """Start the requests of a batch. Raises `RequestError`, before any has started, if the batch is invalid."""
         items = _parse(request)
         if self._in_flight_count + len(items) > MAX_IN_FLIGHT:
             problem = "too many batched requests are in flight: send these requests one by one"
-            return json_response({"problem": problem}, HTTPStatus.TOO_MANY_REQUESTS)
-        bound_count = sum(len(bounds) for part in token.contexts for bounds in part.context.bounds.values())
-        if bound_count * len(items) > MAX_TOKEN_BOUNDS:
-            problem = "the session token is too large for a batch: send these requests one by one"
             return json_response({"problem": problem}, HTTPStatus.TOO_MANY_REQUESTS)
         self._in_flight_count += len(items)
         batch, received_s = _PendingBatch(len(items), request.set_held_bytes), perf_counter()

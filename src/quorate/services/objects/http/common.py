@@ -11,8 +11,15 @@ from typing import Final
 
 import msgspec
 
+from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.net.http1.messages import Request, Response
-from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, NO_CLIENT_TOKEN, ClientToken, parse_client_token
+from quorate.objects.protocol.causal_token import (
+    MAX_CONTEXTS_CHARS,
+    NO_CLIENT_TOKEN,
+    ClientToken,
+    has_more_numbers,
+    parse_client_token_in_steps,
+)
 from quorate.objects.protocol.messages import Call, Problem
 from quorate.objects.protocol.request_id import (
     MAX_GENERATION,
@@ -35,6 +42,10 @@ but that state can grow before it is read, and its JSON can be much larger.
 """
 LIST_TIME_FRACTION: Final = 0.95
 """The fraction of a list's remaining time that each step may use, so that its error can name the shard."""
+MAX_SMALL_TOKEN_NUMBERS: Final = 1_024
+"""Parsing a session token of this size takes up to a millisecond. A token has two numbers for each shard, and three for
+each writer of eventually consistent objects in a shard.
+"""
 
 STATUS_BY_CODE: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
     {
@@ -81,13 +92,30 @@ class RequestError(Exception):
         self.problem = Problem(code, name, message)
 
 
+class LargeTokenError(Exception):
+    """Raised, before a request has any effect, if its session token must be parsed by a `LargeTokenGate`."""
+
+
+class RequestToken(ClientToken, frozen=True, gc=False):
+    """The session token of a request."""
+
+    contexts_text: str = ""
+    """The text of `contexts`, which a response from a strongly consistent object passes on unchanged."""
+
+
+NO_REQUEST_TOKEN: Final = RequestToken()
+
+
 class CallOptions:
     """The request id, retry flag, timeout, consistency level and session token in a request's HTTP headers."""
 
     __slots__ = ("consistency", "headers", "is_retry", "method", "request_id", "timeout_s", "token")
 
-    def __init__(self, request: Request, batch: CallOptions | None = None) -> None:
-        """Parse the headers that a request does not share with its `batch`. Raises `RequestError` if one is invalid."""
+    def __init__(self, request: Request, batch: CallOptions | None = None, token: RequestToken | None = None) -> None:
+        """Parse the headers that a request does not share with its `batch`. Raises `RequestError` if one is invalid.
+
+        Raises `LargeTokenError` if the session token is large, unless the caller provides it as `token`.
+        """
         self.method, self.headers = request.method, request.headers
         if batch is None:
             _reject_unsupported_headers(request)
@@ -96,8 +124,8 @@ class CallOptions:
             request.headers.get("quorate-attempt") != "1" or "quorate-retry-failed" in request.headers
         )
         """Whether the id may have been sent before, which is assumed unless the client marks its first attempt."""
-        self.timeout_s: float = _parse_timeout_s(request) if batch is None else batch.timeout_s
-        self.token: ClientToken = _parse_token(request) if batch is None else batch.token
+        self.timeout_s: float = parse_timeout_s(request) if batch is None else batch.timeout_s
+        self.token: RequestToken = (token or _parse_small_token(request)) if batch is None else batch.token
         self.consistency = request.headers.get("quorate-consistency")
         """Not validated yet, because the valid levels depend on the class."""
 
@@ -152,24 +180,33 @@ def _parse_idempotency_key(headers: Mapping[str, str]) -> str:
         raise RequestError("invalid", f"idempotency-key: {error}") from None
 
 
-def _parse_timeout_s(request: Request) -> float:
+def parse_timeout_s(request: Request) -> float:
     """Return the request's timeout in seconds. Raises `RequestError` if the header is invalid."""
     text = request.headers.get("quorate-timeout")
     return DEFAULT_TIMEOUT_S if text is None else parse_seconds("quorate-timeout", text, MAX_TIMEOUT_S)
 
 
-def _parse_token(request: Request) -> ClientToken:
+def _parse_small_token(request: Request) -> RequestToken:
     text = request.headers.get("quorate-token")
     if text is None:
-        return NO_CLIENT_TOKEN
-    if (length := len(text.partition("~")[2])) > MAX_CONTEXTS_CHARS:
+        return NO_REQUEST_TOKEN
+    if ("_" in text or len(text) > MAX_SMALL_TOKEN_NUMBERS) and has_more_numbers(text, MAX_SMALL_TOKEN_NUMBERS):
+        raise LargeTokenError
+    return run_to_completion(parse_request_token(text))
+
+
+def parse_request_token(text: str) -> Steps[RequestToken]:
+    """Parse the value of the `quorate-token` header. Raises `RequestError` if it is invalid."""
+    _, separator, contexts_text = text.partition("~")
+    if (length := len(contexts_text)) > MAX_CONTEXTS_CHARS:
         raise RequestError(
             "invalid",
             f"quorate-token: the part for eventually consistent objects has {length} characters, and at most "
             f"{MAX_CONTEXTS_CHARS} are allowed; start a new session, or keep one token per object",
         )
     try:
-        return parse_client_token(text)
+        token = yield from parse_client_token_in_steps(text)
+        return RequestToken(token.strong, token.contexts, separator + contexts_text)
     except ValueError:
         raise RequestError(
             "invalid", f"quorate-token: {text[:80]}: must be the token from a previous response"
@@ -192,7 +229,7 @@ def encoding_failure_response(result: object, error: Exception) -> Response:
     return problem_response(Problem("unknown", type(error).__name__, "cannot build the response; see the node's log"))
 
 
-def problem_response(problem: Problem, token: ClientToken = NO_CLIENT_TOKEN) -> Response:
+def problem_response(problem: Problem, token: str = "") -> Response:
     """Return an RFC 9457 error response. An error that is based on stored state has that state's session token."""
     status = STATUS_BY_CODE.get(problem.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     document = {
@@ -204,7 +241,9 @@ def problem_response(problem: Problem, token: ClientToken = NO_CLIENT_TOKEN) -> 
         "error": problem.name,
         **msgspec.json.decode(problem.details),
     }
-    headers: tuple[tuple[str, str], ...] = (("quorate-token", str(token)),) if token != NO_CLIENT_TOKEN else ()
+    headers: tuple[tuple[str, str], ...] = (
+        (("quorate-token", token),) if token not in ("", str(NO_CLIENT_TOKEN)) else ()
+    )
     if status is HTTPStatus.UNAUTHORIZED:
         headers += (("www-authenticate", "Bearer"),)
     return Response(status, "application/problem+json", msgspec.json.encode(document) + b"\n", headers)

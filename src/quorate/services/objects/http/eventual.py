@@ -28,11 +28,14 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.net.http1.messages import DeferredResponse, Response
 from quorate.objects.protocol.causal_token import (
     OVERFLOW,
     ClientToken,
     contexts_of_slot,
+    format_contexts_in_steps,
     has_overflowed,
     merge_contexts,
 )
@@ -56,6 +59,8 @@ from quorate.services.objects.routing.locator import ShardLocator
 REPLICAS_BY_LEVEL: Final[Mapping[str, Replicas]] = MappingProxyType(
     {"one": Replicas.ONE, "session": Replicas.ONE, "quorum": Replicas.QUORUM, "all": Replicas.ALL}
 )
+MAX_INLINE_TOKEN_CHARS: Final = 512
+"""A longer or compressed token is extended as bulk work, because thousands of calls can finish at the same time."""
 SESSION_TOO_LARGE_MESSAGE: Final = (
     "not executed: this session covers too many replicas of eventually consistent objects for one token; its earlier "
     "writes are unaffected; start a new session (in Python, a new client), keep one token per object, and list "
@@ -90,7 +95,8 @@ class EventualHost(Protocol):
 class EventualRoutes:
     """Translates HTTP requests for eventually consistent objects. Its methods raise `RequestError` for a bad header."""
 
-    def __init__(self, host: EventualHost) -> None:
+    def __init__(self, host: EventualHost, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
         self._host = host
         self._locator = host.locator
         self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in REPLICAS_BY_LEVEL}
@@ -124,15 +130,28 @@ class EventualRoutes:
         level = _parse_level(target.type_name, options)
         required = contexts_of_slot(_enforced_contexts(level, options.token), key_slot(target.key))
         pending = DeferredResponse()
-        on_result = partial(self._complete_response, pending, target.key, level, options.token)
-        return pending, EventualOptions(REPLICAS_BY_LEVEL[level], required, options.timeout_s), on_result
+        respond = partial(self._respond, pending, target.key, level, options.token)
+        guarantees, text = (
+            EventualOptions(REPLICAS_BY_LEVEL[level], required, options.timeout_s),
+            options.token.contexts_text,
+        )
+        if len(text) <= MAX_INLINE_TOKEN_CHARS and "_" not in text:
+            return pending, guarantees, lambda result: run_to_completion(respond(result))
+        abandoned = asyncio.Event()
+        pending.on_abandoned = abandoned.set
 
-    def _complete_response(
+        def respond_as_job(result: EventualResult) -> None:
+            if not abandoned.is_set():  # Otherwise, clients that disconnect could queue any number of jobs.
+                pending.on_abandoned = self._scheduler.spawn(respond(result), Priority.BULK, self).cancel
+
+        return pending, guarantees, respond_as_job
+
+    def _respond(
         self, pending: DeferredResponse, key: str, level: str, token: ClientToken, result: EventualResult
-    ) -> None:
+    ) -> Steps[None]:
         """Complete a pending response. This never raises, because the caller has other work to finish."""
         try:
-            response = self._to_response(result, level, token)
+            response = yield from self._to_response(result, level, token)
             if not self._locator.is_all_local:
                 shard = self._locator.owner(key_slot(key))
                 node = self._locator.nearest_replica(shard)
@@ -143,16 +162,16 @@ class EventualRoutes:
             response = encoding_failure_response(result, error)
         pending.resolve(response)
 
-    def _to_response(self, result: EventualResult, level: str, token: ClientToken) -> Response:
+    def _to_response(self, result: EventualResult, level: str, token: ClientToken) -> Steps[Response]:
         """Return the response for a result, with a token that includes that of the request."""
         problem = result.problem
         if problem is not None and problem.code == "session_lost":
             # This token starts a new session, so a client that sends its last token gets the error only once.
             return replace(problem_response(problem), headers=(("quorate-token", str(token.strong)),))
         if problem is not None:
-            return problem_response(problem, _extend_token(token, result))
+            return problem_response(problem, (yield from _extend_token(token, result)))
         if token is not self._last_token[0] or result.observed is not self._last_token[1]:
-            self._last_token = token, result.observed, str(_extend_token(token, result))
+            self._last_token = token, result.observed, (yield from _extend_token(token, result))
         headers: tuple[tuple[str, str], ...] = (("quorate-token", self._last_token[2]), ("quorate-consistency", level))
         if result.revision:
             headers += (("etag", f'"{result.revision}"'),)
@@ -162,15 +181,18 @@ class EventualRoutes:
 
     async def _list(self, query: ListQuery, level: str, guarantees: EventualOptions, options: CallOptions) -> Response:
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s
+        token_text = options.headers.get("quorate-token", "")
         try:
             async with asyncio.timeout_at(deadline_s), self._list_semaphores[level]:
                 result = await self._build_page(query, guarantees, deadline_s)
+                response = await self._scheduler.run(self._to_response(result, level, options.token), Priority.BULK)
         except TimeoutError:
-            result = EventualResult(problem=Problem("unavailable", "Unavailable", "not executed: the list timed out"))
-        response = self._to_response(result, level, options.token)
+            return problem_response(
+                Problem("unavailable", "Unavailable", "not executed: the list timed out"), token_text
+            )
         if level == "session" and has_overflowed(dict(response.headers).get("quorate-token", "")):
             # A list has no effect, so it can be refused, which keeps the session usable for single objects.
-            return problem_response(Problem("invalid", SESSION_TOO_LARGE, SESSION_TOO_LARGE_MESSAGE), options.token)
+            return problem_response(Problem("invalid", SESSION_TOO_LARGE, SESSION_TOO_LARGE_MESSAGE), token_text)
         return response
 
     async def _build_page(self, query: ListQuery, guarantees: EventualOptions, deadline_s: float) -> EventualResult:
@@ -241,7 +263,10 @@ def _no_deduplication(type_name: str) -> RequestError:
     )
 
 
-def _extend_token(token: ClientToken, result: EventualResult) -> ClientToken:
+def _extend_token(token: ClientToken, result: EventualResult) -> Steps[str]:
+    """Return the text of the token that adds what a result has observed."""
     if token.contexts == OVERFLOW:
-        return token
-    return ClientToken(token.strong, merge_contexts([*token.contexts, *result.observed]))
+        return str(token)
+    contexts = merge_contexts([*token.contexts, *result.observed])
+    yield len(contexts)
+    return str(token.strong) + (yield from format_contexts_in_steps(contexts))

@@ -65,11 +65,9 @@ from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http1.strict_input import read_query
 from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
-from quorate.objects.protocol.causal_token import NO_CLIENT_TOKEN, ClientToken, format_contexts
 from quorate.objects.protocol.indexes import COUNT_PATH
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem, TraceContext
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
-from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import key_slot, primary_slot
 from quorate.services.api import ConsistencyLevel, FrontendConfig, client_url
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
@@ -84,13 +82,16 @@ from quorate.services.objects.execution.result import (
     unavailable,
 )
 from quorate.services.objects.http.audit import with_audit_log
-from quorate.services.objects.http.batches import BatchRoute
+from quorate.services.objects.http.batches import TOKEN_TOO_LARGE, BatchRoute
 from quorate.services.objects.http.common import (
     DEFAULT_TIMEOUT_S,
     MAX_CONCURRENT_LISTS,
+    NO_REQUEST_TOKEN,
     READ_FIELDS,
     CallOptions,
+    LargeTokenError,
     RequestError,
+    RequestToken,
     encoding_failure_response,
     parse_request_id,
     parse_seconds,
@@ -99,6 +100,7 @@ from quorate.services.objects.http.common import (
 )
 from quorate.services.objects.http.cors import CorsPolicy, is_preflight
 from quorate.services.objects.http.eventual import EventualHost, EventualRoutes, reject_replica_count
+from quorate.services.objects.http.large_tokens import LargeTokenGate
 from quorate.services.objects.http.list_query import ListQuery
 from quorate.services.objects.http.tasks import TASKS_PATH, TaskRoutes
 from quorate.services.objects.http.watches import WatchRoutes, is_watch, outage_response
@@ -200,7 +202,8 @@ class HttpListener:
         """
         self._executor = executor
         self._locator = executor.locator
-        self._eventual = EventualRoutes(executor)
+        self._eventual = EventualRoutes(executor, config.scheduler)
+        self._large_tokens = LargeTokenGate(config.scheduler)
         self._tasks = TaskRoutes(executor.task_manager)
         self._watches = WatchRoutes(executor.watches, config, self._find_read_refusal)
         self._batches = BatchRoute(self._find_operation)
@@ -247,6 +250,7 @@ class HttpListener:
         self._watches.stop()
         await self._server.stop(DRAIN_TIMEOUT_S)
         self._batches.stop()
+        self._large_tokens.stop()
 
     @property
     def port(self) -> int:
@@ -294,11 +298,16 @@ class HttpListener:
         return self._operations.get((request.method, request.path.count("/")), self._other_operation)
 
     def _handle_request(
-        self, request: Request, found: Catalogue | None = None, batch: CallOptions | None = None
+        self,
+        request: Request,
+        found: Catalogue | None = None,
+        batch: CallOptions | None = None,
+        token: RequestToken | None = None,
     ) -> HandlerResult:
         """Route a request by this node's catalogue, or by the one that `_handle_with_other_catalogue` has `found`.
 
         `batch` holds the options of the batch that contains the request, whose headers have just been checked.
+        `token` is the request's session token, if the `LargeTokenGate` has parsed it.
         """
         try:
             if batch is not None:
@@ -308,11 +317,11 @@ class HttpListener:
                 raise RequestError("unauthorized", OBSERVER_DENIED_MESSAGE)
             if request.method == "POST" and not request.path.startswith(TASKS_PATH):
                 self._check_headers(request)
-                options = self._parse_options(request)
+                options = self._parse_options(request, token=token)
                 if request.path == BATCH_PATH:
                     handler = partial(self._handle_request, batch=options)
                     return self._batches.handle(
-                        request, options.token, with_audit_log(handler, self._config.audit, self._principal_of)
+                        request, with_audit_log(handler, self._config.audit, self._principal_of)
                     )
                 return self._reject_if_leaderless(request) or self._post(request, options, found)
             if self._cors is not None and is_preflight(request):
@@ -324,12 +333,17 @@ class HttpListener:
                 access = TaskAccess(self._require_catalogue(found)).with_rules(self._executor.schemas.disabled)
                 return self._tasks.handle(request, _split_path(request.path), access)
             if request.method in ("GET", "HEAD"):
-                return self._get(request, found)
+                return self._get(request, found, token)
             if request.method == "DELETE":
-                return self._delete(request, found)
+                return self._delete(request, found, token)
             raise RequestError("method_not_allowed", f"{request.method} is not supported: use GET, POST or DELETE")
         except _NeedsOtherCatalogue as needed:
-            return self._handle_with_other_catalogue(request, needed.args[0])
+            return self._handle_with_other_catalogue(request, needed.args[0], token)
+        except LargeTokenError:
+            if request.path == BATCH_PATH and request.method == "POST":
+                return TOKEN_TOO_LARGE
+            client = self._config.connections.client_at(request.peer)
+            return self._large_tokens.serve(request, client, partial(self._handle_request, request, found, None))
         except RequestError as error:
             if error.problem.code == "unauthorized" and (audit := self._config.audit) is not None:
                 call, origin = f"{request.method} {request.path}", f"{request.client_host}:{request.client_port}"
@@ -340,21 +354,29 @@ class HttpListener:
         except BadRequestError as error:
             return problem_response(Problem("invalid", "BadRequest", str(error)))
 
-    def _parse_options(self, request: Request, batch: CallOptions | None = None) -> CallOptions:
+    def _parse_options(
+        self, request: Request, batch: CallOptions | None = None, token: RequestToken | None = None
+    ) -> CallOptions:
         """Return a request's options. Consecutive requests often share their headers (see `SimpleRequestParser`).
 
         Only parsing is skipped for those. `_check_headers` also depends on the path and on files that are reloaded.
         """
+        if token is not None:
+            return CallOptions(request, token=token)  # If it were cached, the next request would bypass the gate.
         options = self._last_options
         if options is None or request.headers is not options.headers or request.method != options.method:
             options = self._last_options = CallOptions(request, batch)
         return options
 
-    async def _handle_with_other_catalogue(self, request: Request, name: str) -> AnyResponse:
+    async def _handle_with_other_catalogue(
+        self, request: Request, name: str, token: RequestToken | None
+    ) -> AnyResponse:
         found = await self._executor.find_catalogue(name)
         if isinstance(found, Problem) and found.code == "unavailable" and is_watch(request):
             return outage_response(found)
-        response = problem_response(found) if isinstance(found, Problem) else self._handle_request(request, found)
+        response = (
+            problem_response(found) if isinstance(found, Problem) else self._handle_request(request, found, None, token)
+        )
         return await response if isinstance(response, Awaitable) else response
 
     async def _find_read_refusal(self, type_name: str) -> Problem | None:
@@ -473,11 +495,11 @@ class HttpListener:
         shard_map = self._locator.map
         return observed.merge(token.without_dropped(shard_map.version, shard_map.groups))
 
-    def _respond(self, result: RequestResult, token: ClientToken, slot: int | None) -> Response:
+    def _respond(self, result: RequestResult, token: RequestToken, slot: int | None) -> Response:
         """Return the response for a result, given the request's session token and its `_slot_of`."""
-        if token is not NO_CLIENT_TOKEN:
+        if token is not NO_REQUEST_TOKEN:
             result = replace(result, token=self._extend_token(token.strong, result.token))
-        response = _to_response(result, token.contexts)
+        response = _to_response(result, token.contexts_text)
         if slot is None:
             return response
         shard = self._locator.owner(slot)
@@ -488,7 +510,7 @@ class HttpListener:
         return replace(response, headers=(*response.headers, header))
 
     def _complete_response(
-        self, pending: DeferredResponse, token: ClientToken, slot: int | None, result: RequestResult
+        self, pending: DeferredResponse, token: RequestToken, slot: int | None, result: RequestResult
     ) -> None:
         """Complete a pending response.
 
@@ -501,13 +523,13 @@ class HttpListener:
         pending.resolve(response)
 
     async def _await_response(
-        self, pending: Awaitable[RequestResult], token: ClientToken, slot: int | None
+        self, pending: Awaitable[RequestResult], token: RequestToken, slot: int | None
     ) -> Response:
         return self._respond(await pending, token, slot)
 
     # --- requests ----------------------------------------------------------------------------
 
-    def _get(self, request: Request, found: Catalogue | None) -> HandlerResult:
+    def _get(self, request: Request, found: Catalogue | None, token: RequestToken | None) -> HandlerResult:
         if page := self._pages.get(request.path):
             return page
         if request.path in ("/openapi.json", "/-/nodes", "/-/shards"):
@@ -520,7 +542,7 @@ class HttpListener:
             return self._describe_nodes()
         if request.path == "/-/shards":
             return self._describe_shards()
-        return self._get_objects(request, self._parse_options(request), found)
+        return self._get_objects(request, self._parse_options(request, token=token), found)
 
     def _get_objects(self, request: Request, options: CallOptions, found: Catalogue | None) -> HandlerResult:
         parts = _split_path(request.path)
@@ -595,7 +617,7 @@ class HttpListener:
         is_retry: bool,
         read_options: ObjectReadOptions | None,
         timeout_s: float,
-        token: ClientToken,
+        token: RequestToken,
     ) -> DeferredResponse:
         pending = DeferredResponse()
         on_result = partial(
@@ -606,13 +628,13 @@ class HttpListener:
         )
         return pending
 
-    def _delete(self, request: Request, found: Catalogue | None) -> HandlerResult:
+    def _delete(self, request: Request, found: Catalogue | None, token: RequestToken | None) -> HandlerResult:
         parts = _split_path(request.path)
         if len(parts) != 2:
             raise RequestError("not_found", f"DELETE {request.path}: expected /CLASS/KEY")
         target, options = (
             _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts),
-            CallOptions(request),
+            CallOptions(request, token=token),
         )
         self._check_allowed(catalogue, target.type_name, "delete")
         read_query(request)
@@ -634,14 +656,14 @@ class HttpListener:
         try:
             async with asyncio.timeout_at(deadline_s), self._list_semaphores[read_options.level]:
                 build = self._count if query.is_count else self._build_page
-                return await build(query, read_options, options.token.contexts, deadline_s)
+                return await build(query, read_options, options.token.contexts_text, deadline_s)
         except RequestError as error:
             return problem_response(error.problem)
         except TimeoutError:
             return _to_response(unavailable("the request timed out"))
 
     async def _count(
-        self, query: ListQuery, read_options: ObjectReadOptions, contexts: tuple[SlotContext, ...], deadline_s: float
+        self, query: ListQuery, read_options: ObjectReadOptions, contexts: str, deadline_s: float
     ) -> Response:
         try:
             count, last, result = await self._executor.lister.count(
@@ -654,7 +676,7 @@ class HttpListener:
         return _to_response(replace(result, value=body, token=token, class_version=query.class_version), contexts)
 
     async def _build_page(
-        self, query: ListQuery, read_options: ObjectReadOptions, contexts: tuple[SlotContext, ...], deadline_s: float
+        self, query: ListQuery, read_options: ObjectReadOptions, contexts: str, deadline_s: float
     ) -> Response:
         page = await self._executor.lister.list(
             query.selection, query.after_position, query.key_limit, read_options, step_timeout_s(deadline_s)
@@ -797,15 +819,15 @@ def _parse_consistency(text: str) -> tuple[ConsistencyLevel, int]:
     return level, max_age_ms
 
 
-def _to_response(result: RequestResult, contexts: tuple[SlotContext, ...] = ()) -> Response:
+def _to_response(result: RequestResult, contexts: str = "") -> Response:
     """Return the response for a result. `contexts` is the eventual part of the request's token, which is passed on."""
     if result.problem is not None:
-        return problem_response(result.problem, ClientToken(result.token, () if result.token == NO_TOKEN else contexts))
+        return problem_response(result.problem, "" if result.token == NO_TOKEN else f"{result.token}{contexts}")
     headers = _response_headers(result.token, result.level, result.age_ms, result.class_version)
     if result.revision:
         headers += (("etag", f'"{result.revision}"'),)
     if contexts:
-        headers = (("quorate-token", headers[0][1] + format_contexts(contexts)), *headers[1:])
+        headers = (("quorate-token", headers[0][1] + contexts), *headers[1:])
     return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
 
 

@@ -6,8 +6,8 @@ continues on another node. All watchers of an object share these reads.
 
 To learn when to read again, the node long-polls each watched shard for the keys that were written since its last poll.
 Idle watches thus cost one poll per shard, and replicas keep no state about them. Whenever the keys are not known, the
-node reads all watched objects of the shard again: after a snapshot installation, a slot move, a recovery, or a poll
-without a response. A replica responds only after a read index, so a node that is cut off cannot mistake that for an
+node reads all watched objects of the shard again: after a snapshot installation, a slot move, a recovery, or several
+unanswered polls. A replica responds only after a read index, so a node that is cut off cannot mistake that for an
 idle shard. If it also knows no leader, it ends the watches with an error, so that their clients try another node.
 """
 
@@ -43,11 +43,17 @@ from quorate.services.objects.store.commands import object_key
 POLL_HOLD_S: Final = 0.8 * RESEND_INTERVAL_S
 """How long a replica waits for a write. It responds before the poll would be sent to the next replica."""
 POLL_TIMEOUT_S: Final = 2.0
+TIMEOUTS_PER_READ: Final = 2
+"""A poll that times out loses no keys, because the next one covers the same writes. Reading all objects only reveals an
+outage, and would add to an overload, so it takes this many timeouts in a row.
+"""
 POLL_PAUSE_S: Final = 0.025
 """The pause between two polls, which limits how often a frequently written object is read and sent."""
 PAUSE_PER_WATCHER_S: Final = 0.001
 MAX_PAUSE_S: Final = 1.0
 """An object with many watchers is sent less often. Without a pause, 1,000 of them made its calls six times slower."""
+HOLD_PER_WATCHER_S: Final = 0.0004
+"""Four times the cost of sending. If this adds up to more than the pause, only new watchers get a state meanwhile."""
 READ_TIMEOUT_S: Final = 3.0
 _CLIENT_READ: Final = ObjectReadOptions(is_client=True)
 WAKE_WORK: Final = 100
@@ -69,6 +75,10 @@ class Watcher:
         self._unread: RequestResult | None = None
         self._waiter: asyncio.Future[None] | None = None
         self._has_failed = False
+
+    @property
+    def is_new(self) -> bool:
+        return self._revision is None
 
     def needs(self, result: RequestResult) -> bool:
         return not self._has_failed and (result.revision != self._revision or is_failure(result))
@@ -106,6 +116,8 @@ class _WatchedObject:
         self.key: Final = object_key(target)
         self.watchers: Final[dict[Watcher, None]] = {}
         self.needs_read: Final = asyncio.Event()
+        self.held_until_s = 0.0
+        """The time before which changes are not sent. See `HOLD_PER_WATCHER_S`."""
 
 
 class WatchHub:
@@ -173,23 +185,34 @@ class WatchHub:
         assert result is not None, "reading the fields has no effects"
         watchers = [watcher for watcher in watchers if watcher.needs(result)]
         weight = 1 + len(result.value) // BYTES_PER_WAKE
+        loop = asyncio.get_running_loop()
+        held_s = 0.0 if is_failure(result) else watched.held_until_s - loop.time()
+        if held_s > 0:
+            watchers = [watcher for watcher in watchers if watcher.is_new]
+            watched.needs_read.set()
         await self._wake((partial(watcher.deliver, result) for watcher in watchers), weight)
-        if (pause_s := len(watchers) * weight * PAUSE_PER_WATCHER_S) > POLL_PAUSE_S:
+        hold_s = len(watchers) * weight * HOLD_PER_WATCHER_S
+        if held_s <= 0 and hold_s > MAX_PAUSE_S:
+            watched.held_until_s = loop.time() + hold_s
+        if (pause_s := max(held_s, len(watchers) * weight * PAUSE_PER_WATCHER_S)) > POLL_PAUSE_S or held_s > 0:
             await asyncio.sleep(min(pause_s, MAX_PAUSE_S))
         return None if is_failure(result) else result.token.indexes[0][0]
 
     async def _poll(self, shard: ShardId) -> None:
         objects = self._polled[shard]
         revision: int | None = None
+        timeout_count = 0
         while objects:
             try:
                 async with asyncio.timeout(POLL_TIMEOUT_S):
                     polled: PolledWrites = await self._client.request_any(shard, PollWrites(revision))
                 revision, keys = polled.revision, polled.keys
+                timeout_count = 0
             except ShardGone:
                 keys = None
             except TimeoutError:
-                keys = None
+                timeout_count += 1
+                keys = () if timeout_count % TIMEOUTS_PER_READ else None
                 if self._locator.is_leaderless(shard):
                     await self._end_watches(shard)
             changed = [*objects.values()] if keys is None else [objects[key] for key in keys if key in objects]
@@ -210,7 +233,7 @@ class WatchHub:
                 callback()
                 yield weight * WAKE_WORK
 
-        await self._scheduler.run(steps(), Priority.FOREGROUND, self)
+        await self._scheduler.run(steps(), Priority.FOREGROUND if weight == 1 else Priority.BULK, self)
 
     async def _serve(self, shard: LocalShard, request: PollWrites) -> PolledWrites | None:
         if not shard.has_caught_up:

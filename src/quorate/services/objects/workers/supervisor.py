@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol, TypeAlias
 
 from quorate.common.backoff import RetryDelays
-from quorate.common.runtime.log_config import LogConfig
+from quorate.common.runtime.log_config import LogConfig, open_output_relay
 from quorate.objects.protocol.code_location import locate_code
 from quorate.objects.protocol.messages import (
     BatchResult,
@@ -150,6 +150,8 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
             stop_fd, write_fd = os.pipe()
             inherited.callback(os.close, stop_fd)
             stop_pipe = on_error.enter_context(os.fdopen(write_fd, "wb", 0))
+            output_fd = open_output_relay()
+            inherited.callback(os.close, output_fd)
             marker_file = inherited.enter_context(tempfile.TemporaryFile())
             source_file = inherited.enter_context(tempfile.TemporaryFile())
             marker_file.write(
@@ -175,6 +177,8 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
                 *command,
                 *map(str, arguments),
                 stdin=source_file,
+                stdout=output_fd,
+                stderr=output_fd,
                 pass_fds=(worker_socket.fileno(), marker_file.fileno(), stop_fd),
                 start_new_session=True,
             )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from itertools import product
 from random import Random
 from typing import Any
 from unittest.mock import Mock
@@ -124,6 +125,24 @@ def test_writes_and_compactions_between_steps_do_not_change_the_result(seed: int
         except StopIteration as stop:
             received += stop.value
         assert pb.RangeResponse.FromString(received) == pb.RangeResponse.FromString(expected), request
+
+
+@pytest.mark.parametrize("options", [{}, {"sort_target": "MOD"}, {"sort_target": "VALUE"}, {"min_mod_revision": 500}])
+def test_memory_of_a_sorted_stream_depends_on_its_limit(options: dict[str, Any]) -> None:
+    rng, store = Random(0), EtcdStore()
+    for _ in range(2_000):
+        put(store, rng.randbytes(4), rng.randbytes(1))
+    view = store.view_at(store.revision)
+    for limit, order in product((1, 300), (pb.RangeRequest.ASCEND, pb.RangeRequest.DESCEND)):
+        request = pb.RangeRequest(key=b"\0", range_end=b"\0", limit=limit, sort_order=order, **options)
+        assert range_stream.selection_bytes(view, request) < 1_000 * range_stream.SELECTED_KEY_BYTES
+        steps, received = range_stream.stream_range(view, request), b""
+        try:
+            while True:
+                received += item if isinstance(item := next(steps), bytes) else b""
+        except StopIteration as stop:
+            received += stop.value
+        assert pb.RangeResponse.FromString(received) == pb.RangeResponse.FromString(store.range(request).body)
 
 
 def read_with_pause(frontends: ClusterHarness, pause: Callable[[ClientStream], None], **metadata: str) -> Any:

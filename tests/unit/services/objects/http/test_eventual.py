@@ -18,13 +18,15 @@ from quorate.crdt.context import CausalContext
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.net.http1.messages import HandlerResult, Request
-from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, parse_client_token
+from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, ClientToken, parse_client_token
 from quorate.objects.protocol.messages import Catalogue
+from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContext
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.eventual.requests import EventualResult, outcome_unknown
-from quorate.services.objects.http.common import CallOptions
+from quorate.services.objects.http.common import CallOptions, RequestToken
+from quorate.services.objects.http.large_tokens import MAX_IN_FLIGHT_PER_CLIENT
 from quorate.services.objects.http.listener import HttpListener
 from tests.support.objects_cluster import Cell, Cluster, move
 
@@ -68,9 +70,13 @@ class Listener(HttpListener):
         return self.site.urls
 
     def _handle_request(
-        self, request: Request, found: Catalogue | None = None, batch: CallOptions | None = None
+        self,
+        request: Request,
+        found: Catalogue | None = None,
+        batch: CallOptions | None = None,
+        token: RequestToken | None = None,
     ) -> HandlerResult:
-        response = super()._handle_request(request, found, batch)
+        response = super()._handle_request(request, found, batch, token)
         if request.path.startswith("/cart"):
             self.site.requests.append((self.node, request))
             if self.site.loses_next_response:
@@ -430,3 +436,50 @@ def test_data_browser_lists_finds_shows_and_deletes(healthy: Site) -> None:
         assert await browser.item(b"cart/shown", True) is None
 
     healthy.cluster.run(0, scenario())
+
+
+def forged_contexts(range_count: int, name_count: int) -> tuple[SlotContext, ...]:
+    names, width = [f"w{number}" for number in range(name_count)], 16_384 // range_count
+    return tuple(
+        SlotContext(n * width, (n + 1) * width, CausalContext(dict.fromkeys(names, (0, n + 1))))
+        for n in range(range_count)
+    )
+
+
+LARGE_TOKENS = {
+    "compressed": ClientToken(contexts=forged_contexts(64, 8)),
+    "plain": ClientToken(contexts=forged_contexts(16, 40)),
+    "strong": ClientToken(SessionToken(9, tuple((shard, 1) for shard in range(2_048)))),
+}
+
+
+@pytest.mark.parametrize("kind", LARGE_TOKENS)
+def test_large_token_is_served_singly_and_passed_on(healthy: Site, kind: str) -> None:
+    token = LARGE_TOKENS[kind]
+    for line in ("GET /cell/big", "GET /cell", "POST /cart/big/view", "GET /cart", "DELETE /cart/big"):
+        response = healthy.send(1, line, token=str(token), consistency="eventual")
+        returned = parse_client_token(response.headers["quorate-token"])
+        assert len(returned.contexts) >= len(token.contexts) and returned.strong.version == token.strong.version
+    assert healthy.send(1, "GET /unknown/a", token=str(token)).status == 404
+    assert healthy.send(1, "GET /cell/a", token=f"{token}!").status == 400
+    assert healthy.send(1, "POST /-/batch", [["GET", "/cell/a", "", ""]], token=str(token)).status == 429
+
+
+def test_client_has_few_large_tokens_in_flight() -> None:
+    site = Site()
+    site.isolate(1)
+
+    def read(token: object, timeout_s: int) -> Coroutine[Any, Any, ClientResponse]:
+        headers = {"quorate-token": str(token), "quorate-timeout": str(timeout_s), "quorate-consistency": "session"}
+        return HttpClient(node_host(1), 8000).request("GET", "/cell/a", headers, b"")
+
+    async def scenario() -> None:
+        unreached = ClientToken(SessionToken(0, ((0, 10**6),)), LARGE_TOKENS["compressed"].contexts)
+        waiting = asyncio.gather(*[read(unreached, 3) for _ in range(MAX_IN_FLIGHT_PER_CLIENT)])
+        await asyncio.sleep(0.5)
+        assert b"large session tokens" in (await read(unreached, 1)).body
+        assert (await read(0, 1)).status != 503
+        await waiting
+        assert (await read(LARGE_TOKENS["compressed"], 1)).status != 503
+
+    site.run(scenario())

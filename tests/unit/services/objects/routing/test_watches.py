@@ -203,3 +203,37 @@ def test_recording_stops_when_nothing_reads_it() -> None:
     writes.add(7, [b"b"] * (MAX_RECENT_WRITES + 1))
     assert not writes.is_recording
     assert writes.keys_after(6, 7) is None
+
+
+def test_one_late_poll_causes_no_read_and_hides_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    def count_read(start: Any) -> Any:
+        reads.append(start)
+        return await_result(start)
+
+    async def time_out_once(*_: object) -> None:
+        monkeypatch.setattr(client, "request_any", request_any)
+        await asyncio.sleep(60)
+
+    reads: list[object] = []
+    cluster = WatchedCluster(node_count=1)
+    seen, _ = cluster.watch(0), cluster.watch(0, target=PEARS)
+    cluster.sleep(1)
+    client = cluster.frontend(0).watches._client
+    request_any = client.request_any
+    monkeypatch.setattr(watches, "await_result", count_read)
+    monkeypatch.setattr(client, "request_any", time_out_once)
+    cluster.wait_until(lambda: client.request_any is request_any)
+    cluster.add(0, APPLES, 1)
+    cluster.sleep(2 * watches.POLL_TIMEOUT_S)
+    assert (seen, len(reads)) == ([0, 1], 1)
+
+
+def test_costly_object_is_sent_rarely_but_at_once_to_a_new_watcher(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "HOLD_PER_WATCHER_S", 10)  # As for a thousand watchers of a large state.
+    cluster = WatchedCluster(node_count=1)
+    seen = cluster.watch(0)
+    for _ in range(3):
+        cluster.add(0, APPLES, 1)
+        cluster.sleep(1.5)
+    assert (cluster.watch(0), seen) == ([3], [0])
+    cluster.wait_until(lambda: seen == [0, 3], 10)

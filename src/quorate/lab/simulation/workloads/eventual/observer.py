@@ -583,7 +583,7 @@ class _ObservedListener(HttpListener):
     def __init__(self, replica: ObservedReplica, router: ObjectsRouter, config: FrontendConfig) -> None:
         super().__init__(router, config)
         self._replica = replica
-        self._eventual = EventualRoutes(_ObservedExecutor(replica, router))
+        self._eventual = EventualRoutes(_ObservedExecutor(replica, router), self._config.scheduler)
 
     async def start(self) -> None:
         self._replica.on_start()

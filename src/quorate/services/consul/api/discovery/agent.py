@@ -133,7 +133,7 @@ async def register_service(request: Request) -> Response:
     service, checks = request.decode(AgentServiceBody).to_rows(request.backend.node_name)
     request.audit_details = {"service": service.name, "service_id": service.id}
     replace_checks = request.query.get("replace-existing-checks") in ("", "true")
-    await request.backend.sync()
+    await request.sync()
     checks = await _prepare_registration(request, service, checks)
     await request.submit(catalog.AddService(service, checks, replace_checks))
     return EMPTY
@@ -173,7 +173,7 @@ def _require_allowed_targets(request: Request, checks: Sequence[Check]) -> None:
 async def register_check(request: Request) -> Response:
     check = request.decode(CheckRegistrationBody).to_row(request.backend.node_name)
     request.audit_details = {"check_id": check.id}
-    await request.backend.sync()
+    await request.sync()
     if check.service_id:
         if (service := _find_service(request, check.service_id)) is None:
             raise ConsulError(404, f'ServiceID "{check.service_id}" does not exist')
@@ -184,7 +184,7 @@ async def register_check(request: Request) -> Response:
 
 
 async def deregister_service(request: Request) -> Response:
-    await request.backend.sync()
+    await request.sync()
     service = _require_service(request)
     request.authorizer.require("service", service.name, "write")
     await request.submit(catalog.RemoveService(service.node, service.id))
@@ -192,7 +192,7 @@ async def deregister_service(request: Request) -> Response:
 
 
 async def deregister_check(request: Request) -> Response:
-    await request.backend.sync()
+    await request.sync()
     check = _require_check(request)
     authorize_check(request, check)
     await request.submit(catalog.RemoveCheck(check.node, check.id))
@@ -214,7 +214,7 @@ async def update_check(request: Request) -> Response:
 
 
 async def _heartbeat(request: Request, status: str, output: str) -> Response:
-    await request.backend.sync()
+    await request.sync()
     check = _require_check(request)
     authorize_check(request, check)
     if not check.definition.ttl_ns:
@@ -226,14 +226,14 @@ async def _heartbeat(request: Request, status: str, output: str) -> Response:
 async def node_maintenance(request: Request) -> Response:
     is_enabled, node = _parse_enable(request), request.backend.node_name
     request.authorizer.require("node", node, "write")
-    await request.backend.sync()
+    await request.sync()
     return await _set_maintenance(request, Check(node, NODE_MAINTENANCE_ID, "Node Maintenance Mode"), is_enabled)
 
 
 async def service_maintenance(request: Request) -> Response:
     require_tail(request, "service ID")
     is_enabled = _parse_enable(request)
-    await request.backend.sync()
+    await request.sync()
     service = _require_service(request)
     request.authorizer.require("service", service.name, "write")
     check_id = SERVICE_MAINTENANCE_PREFIX + service.id

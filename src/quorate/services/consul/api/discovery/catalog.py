@@ -153,7 +153,7 @@ async def deregister(request: Request) -> Response:
     body = request.decode(DeregisterBody)
     _validate_target(request, body)
     request.audit_details = {"node": body.node, "service_id": body.service_id, "check_id": body.check_id}
-    await request.backend.sync()
+    await request.sync()
     table = request.backend.store.table
     node = rows.get_node(table, body.node)
     if not request.authorizer.allows("node", body.node if node is None else node.name, "write"):

@@ -91,7 +91,7 @@ def heartbeat(request: Request, *, is_current: bool = False) -> HandlerResult:
 
 
 async def _heartbeat_after_sync(request: Request) -> AnyResponse:
-    await request.backend.sync()  # This node may lag behind the agent's registration.
+    await request.sync()  # This node may lag behind the agent's registration.
     result = heartbeat(request, is_current=True)
     return await result if isinstance(result, Awaitable) else result
 
@@ -132,7 +132,7 @@ def read_node(request: Request) -> HandlerResult:
 
 async def register_node(request: Request) -> Response:
     backend, body = request.backend, request.decode(_NodeBody)
-    await backend.sync()
+    await request.sync()
     name, datacenter = _authorize_node(request), backend.settings.datacenter
     if body.datacenter != datacenter:
         raise ConsulError(400, f'the servers are in the datacenter "{datacenter}"; set the agent\'s datacenter to it')
@@ -153,7 +153,7 @@ def remove_node(request: Request) -> HandlerResult:
 
 async def update(request: Request) -> Response:
     backend, body = request.backend, request.decode(_UpdateBody)
-    await backend.sync()
+    await request.sync()
     name = _authorize_node(request)
     limit_checks(body.checks)
     service = None if body.service is None else body.service.to_row(name)
@@ -205,7 +205,9 @@ def _within_quota(request: Request, check: Check) -> Check:
     return check
 
 
-def permissions(request: Request) -> Response:
+async def permissions(request: Request) -> Response:
+    if not request.has_synced:
+        await request.sync()  # A server that lags must not tell an agent that ACLs are disabled.
     backend = request.backend
     access_control = backend.component(AccessControl)
     request.resolve_token()
@@ -234,7 +236,7 @@ async def force_leave(request: Request) -> Response:
     """Remove a failed client agent at once. As in Consul, this has no effect on a healthy one."""
     backend, name = request.backend, require_tail(request, "node name")
     request.authorizer.require("operator", "", "write")
-    await backend.sync()
+    await request.sync()
     if (node := rows.get_node(backend.store.table, name)) is None or not node.is_agent:
         raise ConsulError(500, f"agent: No node found with name '{name}'")
     if not node.is_client:
