@@ -20,6 +20,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from quorate.common.security.ca import CertificateAuthority
 from quorate.common.security.certificate_identity import CertificateIdentity
 from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal
+from quorate.net.http1.messages import text_response
+from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.tls import server
 from quorate.net.tls.contexts import server_context
 from quorate.net.tls.credentials import TlsCredentials
@@ -216,5 +218,30 @@ def test_write_after_an_incomplete_handshake_message_closes_the_connection(
                 await asyncio.sleep(0.01)
                 transports[0].write(b"x")
             writer.transport.abort()
+
+    run_with_timeout(scenario())
+
+
+@pytest.mark.parametrize("keep_alive_s", [0, 60])
+def test_last_http_response_is_not_followed_by_a_reset(
+    cert_dir: Path, run_with_timeout: Callable[[Awaitable[None]], None], keep_alive_s: float
+) -> None:
+    """A reset ends `kubectl port-forward`, through which operators reach the admin port."""
+
+    def request(connection: ssl.SSLSocket, port: int) -> bytes:
+        connection.connect((HOST, port))
+        connection.sendall(b"GET / HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
+        return b"".join(iter(connection.recv, b""))
+
+    async def scenario() -> None:
+        http = HttpServer(lambda _: text_response("hello"), HttpOptions(10, 100, keep_alive_s))
+        await http.listener.bind(HOST, 0, credentials(cert_dir))
+        with ann_client_context(cert_dir).wrap_socket(socket.socket(), server_hostname=HOST) as connection:
+            connection.settimeout(TIMEOUT_S)
+            assert (await asyncio.to_thread(request, connection, http.listener.port)).endswith(b"hello")
+            await asyncio.to_thread(connection.unwrap)
+            await until(lambda: not http.connections)
+            assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0
+        await http.stop()
 
     run_with_timeout(scenario())

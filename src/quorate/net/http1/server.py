@@ -43,6 +43,7 @@ from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler, Stage
 from quorate.net.server.protocol_sniffer import ProtocolSniffer
 from quorate.net.server.request_metrics import OperationMetrics
+from quorate.net.tls.server import TlsTransport
 
 _log = logging.getLogger(__name__)
 
@@ -675,7 +676,7 @@ class HttpConnection(asyncio.Protocol):
             is_last = self._simple_parser.wants_close
             self._write(encode_simple_response(response, is_last))
             if is_last or CONNECTION_CLOSE in response.headers:
-                self._close()
+                self._close_after_response()
             else:
                 self._finish_exchange()
             return
@@ -746,7 +747,7 @@ class HttpConnection(asyncio.Protocol):
             self._set_deadline(self._options.request_timeout_s, self._close)
             return
         else:
-            self._close()
+            self._close_after_response()
             return
         self._set_deadline(self._options.keep_alive_s, self._close)
         if self._pending_response is None and self._has_pending_input:
@@ -763,6 +764,22 @@ class HttpConnection(asyncio.Protocol):
         except Exception as error:
             self.abort()
             report_contained_error(error)
+
+    def _close_after_response(self) -> None:
+        """Close the connection. With TLS, first let the client answer the close_notify alert.
+
+        A closed socket would respond to that answer with a reset, on which `kubectl port-forward` exits.
+        """
+        if (
+            isinstance(self._transport, TlsTransport)
+            and self in self._server.connections
+            and not self._server.is_stopping
+        ):
+            self._is_discarding = True
+            self._transport.send_close_notify()
+            self._set_deadline(self._options.drain_timeout_s, self._transport.abort)
+        else:
+            self._close()
 
     def _close(self) -> None:
         """Close after flushing the output, or abort after a timeout.

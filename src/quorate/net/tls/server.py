@@ -258,7 +258,7 @@ class _TlsProtocol(asyncio.Protocol):
             self._acceptor.client_certificates[self] = certificate
             self._acceptor.schedule_expiry_check()
         self._app_protocol = self._acceptor.protocol_factory()
-        self._app_protocol.connection_made(_TlsTransport(self, self._transport, self._tls))
+        self._app_protocol.connection_made(TlsTransport(self, self._transport, self._tls))
 
     def _decrypt(self) -> tuple[bytes, bool]:
         """Return the plaintext of all complete records, and whether the client has closed TLS.
@@ -356,7 +356,7 @@ class _PlaintextTransport(asyncio.Transport):
         return False
 
 
-class _TlsTransport(_PlaintextTransport):
+class TlsTransport(_PlaintextTransport):
     """The transport given to the application protocol on a TLS connection, which encrypts all writes."""
 
     def __init__(self, tls_protocol: _TlsProtocol, raw_transport: asyncio.Transport, tls: ssl.SSLObject) -> None:
@@ -372,7 +372,11 @@ class _TlsTransport(_PlaintextTransport):
         if not self._raw_transport.is_closing():
             self._tls_protocol.encrypt(data)
 
-    def close(self) -> None:
+    def send_close_notify(self) -> None:
+        """End the output. The connection closes when the client ends its own."""
         if not self._raw_transport.is_closing():
             self._tls_protocol.send_close_notify()
-            self._raw_transport.close()
+
+    def close(self) -> None:
+        self.send_close_notify()
+        self._raw_transport.close()
