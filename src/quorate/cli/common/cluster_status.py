@@ -147,7 +147,7 @@ class ClusterView:
 
     def all_services_have_leader(self) -> bool:
         """Return whether every service has a leader that a quorum follows. The leaders may not be ready yet."""
-        if all(any(m.node == s.node and m.data_node for m in s.members) for s in self.statuses()):
+        if all(map(_is_data_node, self.statuses())):
             return False  # No core node responds, and data nodes do not report the unsharded services.
         leaders = self.leaders()
         return bool(leaders) and None not in leaders.values()
@@ -235,13 +235,13 @@ class ClusterView:
         return max(backups, key=lambda backup: backup.last_success_s, default=None)
 
     def backup_warnings(self) -> list[str]:
-        """Return a message for each node that lacks the backup schedule of the other nodes."""
+        """Return a message for each core node that lacks the backup schedule of the other nodes."""
         if all(status.backup is None for status in self.statuses()):
             return []
         return [
             f"node {status.node} has no [backup] section: no backups are saved while it leads the cluster group"
             for status in self.statuses()
-            if status.backup is None
+            if status.backup is None and not _is_data_node(status)
         ]
 
     def dead_letter_warnings(self) -> list[str]:
@@ -798,3 +798,7 @@ async def _query_endpoint(endpoint: Address, credentials: Credentials) -> tuple[
         except AdminRequestError as discovery_error:
             raise AdminRequestError(str(error)) from discovery_error
         return admin, (await fetch_status(admin, credentials, STATUS_TIMEOUT_S)).status
+
+
+def _is_data_node(status: NodeStatus) -> bool:
+    return any(member.node == status.node and member.data_node for member in status.members)

@@ -53,3 +53,10 @@ def test_data_node_can_stop_unless_its_shard_needs_it(cluster: FakeCluster) -> N
     assert reasons_not_to_stop(cluster.survey(), 40) == []
     cluster.statuses[73].update(disk_full=True)
     assert any("is not a quorum" in reason for reason in reasons_not_to_stop(cluster.survey(), 40))
+
+
+def test_only_core_nodes_need_the_backup_schedule(cluster: FakeCluster) -> None:
+    for node in (0, 1):
+        cluster.statuses[node]["backup"] = {"destination": "/backups", "interval_s": 60, "last_success_s": 0}
+    [warning] = cluster.survey().view.backup_warnings()
+    assert warning.startswith("node 2 has no [backup] section")
