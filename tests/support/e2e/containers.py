@@ -26,7 +26,18 @@ from tests.support.programs import require_program
 
 NEW_NAMESPACES: Final = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 PATH: Final = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
-IMAGE_DIRECTORIES: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib64", sys.base_prefix, str(ROOT), sys.prefix)
+LIBRARIES: Final = tuple(path for path in sys.path if path.endswith("site-packages"))
+IMAGE_DIRECTORIES: Final = (
+    "/usr",
+    "/bin",
+    "/sbin",
+    "/lib",
+    "/lib64",
+    sys.base_prefix,
+    str(ROOT),
+    sys.prefix,
+    *LIBRARIES,
+)
 CONTAINERFILE: Final = (ROOT / "deploy" / "Containerfile").read_text()
 ENTRYPOINT: Final[list[str]] = json.loads(re.findall(r"^ENTRYPOINT (.*)", CONTAINERFILE, re.MULTILINE)[0])
 IMAGE_USER: Final = int(re.findall(r"useradd --uid (\d+)", CONTAINERFILE)[0])
