@@ -207,6 +207,7 @@ nav:
           - reference/python/zookeeper.md
       - reference/errors.md
       - reference/stability.md
+      - reference/known-issues.md
       - reference/cli.md
       - reference/configuration.md
       - reference/metrics.md
