@@ -140,7 +140,7 @@ def read_source(source: Any, objects: list[Any], secrets: dict[str, Path]) -> di
     if kind == "serviceAccountToken":
         return {reference["path"]: "token"}
     name = reference.get("secretName") or reference["name"]
-    if name in secrets:
+    if kind == "secret" or name == "kube-root-ca.crt":
         files = {file.name: file.read_text() for file in secrets[name].iterdir()}
     else:
         files = find(objects, "ConfigMap", name)["data"]
