@@ -18,7 +18,7 @@
 #   bind9-dnsutils                    dig, for the tests of the DNS interface
 #   haproxy                           finds its backends through the DNS interface
 #   nginx                             the reverse proxy of docs/operations/reverse-proxy.md
-#   systemd                           systemd-analyze validates deploy/quorate.service
+#   systemd                           validates and runs the units in deploy/
 #   npm                               fetches grpc-js, a gRPC client, and the programs in package.json
 #   fish, zsh                         shells for which the command line's completion is tested
 #

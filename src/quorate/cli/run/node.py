@@ -80,7 +80,7 @@ def _listen_options(command: Callable[..., None]) -> Callable[..., None]:
     "--config",
     "file",
     metavar="FILE",
-    type=click.Path(path_type=Path),
+    type=click.Path(readable=False, path_type=Path),
     help="Configuration file, in TOML. Optional if environment variables provide the settings.",
 )
 @click.option("--node", "node_id", type=int, metavar="ID", help="ID of this node in [members].")

@@ -89,7 +89,10 @@ cannot read its stored objects, the command exits and explains what to add.
 @click.command(epilog=EPILOG)
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option(
-    "--config", type=click.Path(path_type=Path), metavar="FILE", help="Run a single node with this configuration file."
+    "--config",
+    type=click.Path(readable=False, path_type=Path),
+    metavar="FILE",
+    help="Run a single node with this configuration file.",
 )
 @nodes_option(
     type=click.IntRange(1, MAX_MEMBERS),
