@@ -6,7 +6,7 @@
 import itertools
 import os
 import sys
-import time
+import threading
 from contextlib import suppress
 
 import quorate
@@ -37,7 +37,7 @@ def main() -> None:
                 client.put(key, "value")
                 objects.call(Counter.add, key)
                 print(key, flush=True)
-            time.sleep(0.1)
+            threading.Event().wait(0.1)  # Limits the load, like `e2e.cluster.pause`, which the machines do not have.
 
 
 if __name__ == "__main__":
