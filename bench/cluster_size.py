@@ -160,12 +160,14 @@ def observe(cluster: SimulatedCluster, duration_s: float) -> Traffic:
         sizes[source[0]] += size
         sizes[target[0]] += size
 
-    def count_message(dispatcher: MessageDispatcher, peer: int, incarnation: str, group: int, message: Any) -> None:
+    def count_message(
+        dispatcher: MessageDispatcher, peer: int, incarnation: str, group: int, message: Any, is_data_node: bool
+    ) -> None:
         receiver = simulation.running_machine()
         assert receiver is not None
         for host in (node_host(peer), receiver.host):
             messages[host][type(getattr(message, "message", message)).__name__] += 1
-        dispatch(dispatcher, peer, incarnation, group, message)
+        dispatch(dispatcher, peer, incarnation, group, message, is_data_node)
 
     def count_entries() -> list[int]:
         return [sum(group.applied_index for group in node.groups()) for node in cluster.nodes.values()]
