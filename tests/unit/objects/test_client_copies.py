@@ -3,7 +3,7 @@
 import copy
 import enum
 import pickle
-from dataclasses import make_dataclass
+from dataclasses import dataclass, make_dataclass, replace
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Any, Literal, TypedDict
@@ -98,16 +98,53 @@ def test_copy_that_ignored_a_field_is_refused(container: Any, cls: Any) -> None:
 @pytest.mark.parametrize(
     ("cls", "complete", "extended"),
     [
+        (make_dataclass("User", [("name", str)]), {"name": "a"}, {"name": "a", "phone": "1"}),
+        (pydantic.dataclasses.dataclass(make_dataclass("User", [("name", str)])), {"name": "a"}, {"name": "a", "b": 1}),
         (make_dataclass("User", [("name", str)], slots=True), {"name": "a"}, {"name": "a", "phone": "1"}),
         (msgspec.defstruct("User", [("name", str)], tag=1), {"type": 1, "name": "a"}, {"name": "a", "phone": "1"}),
         (msgspec.defstruct("User", [("name", str)], tag=1, array_like=True), [1, "a"], [1, "a", "1"]),
     ],
 )
-def test_class_with_slots_is_refused_once_it_has_ignored_a_field(cls: Any, complete: Any, extended: Any) -> None:
-    assert send(read(cls, complete)) == cls("a")
+def test_only_records_derived_from_an_incomplete_one_are_refused(cls: Any, complete: Any, extended: Any) -> None:
     user = read(cls, extended)
+    assert send(read(cls, complete)) == send(cls("a")) == user
+    assert (repr(user), msgspec.json.encode(user)) == (repr(cls("a")), msgspec.json.encode(cls("a")))
+    change: Any = msgspec.structs.replace if issubclass(cls, msgspec.Struct) else replace
+    for derived in (user, copy.copy(user), copy.deepcopy(user), change(user, name="b")):
+        with pytest.raises(ValueError, match="does not declare its"):
+            echo(cls).encode_arguments({"value": derived})
+    assert type(store(cls, cls("a"))) is cls
+
+
+class Point(msgspec.Struct, frozen=True, order=True, tag=True, gc=False):
+    x: int
+
+
+@dataclass(frozen=True, order=True, slots=True)
+class Size:
+    x: int
+
+
+@pytest.mark.parametrize("cls", [Point, Size])
+def test_incomplete_record_can_be_compared_hashed_and_pickled(cls: Any) -> None:
+    [record] = records = read(set[cls], [{"x": 1, "y": 2}])
+    assert cls(1) in records and cls(0) < record < cls(2) and record != cls(2)
+    assert msgspec.to_builtins(record) == msgspec.to_builtins(cls(1))
     with pytest.raises(ValueError, match="does not declare its"):
-        send(copy.copy(user))
+        send(pickle.loads(pickle.dumps(record)))
+
+
+def test_incomplete_record_is_refused_inside_a_new_model() -> None:
+    box = create_model("Box", size=(Size, ...))(size=read(Size, {"x": 1, "y": 2}))
+    assert box.model_dump() == {"size": {"x": 1}}
+    with pytest.raises(ValueError, match="does not declare its"):
+        send(box)
+
+
+def test_mark_does_not_run_a_subclass_hook() -> None:
+    cls = make_dataclass("User", [("name", str)], namespace={"__init_subclass__": lambda cls: pytest.fail("called")})
+    with pytest.raises(ValueError, match="does not declare its"):
+        send(replace(read(cls, {"name": "a", "phone": "1"})))
 
 
 def test_record_from_a_crdt_is_refused_once_it_has_ignored_a_field() -> None:

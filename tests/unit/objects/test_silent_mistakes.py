@@ -5,6 +5,7 @@ import copy
 import decimal
 import gc
 import json
+import warnings
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -127,6 +128,33 @@ def test_forgotten_await_commits_nothing(client: quorate.Objects) -> None:
             client.run(ship, mistake)
         assert client.get(Depot, mistake).total == 0
     client.run(ship, "none")
+
+
+@pytest.mark.usefixtures("recwarn")
+@pytest.mark.parametrize("action", ["ignore", "error"])
+def test_later_warning_filter_does_not_hide_a_forgotten_await(client: quorate.Objects, action: Any) -> None:
+    client.run(ship, "none")
+    warnings.simplefilter(action)
+    with pytest.raises(quorate.CallFailed, match="was not awaited"):
+        client.run(ship, "helper")
+
+
+@quorate.transaction
+async def cancel_some_tasks(t: quorate.Transaction) -> None:
+    async def start_child() -> None:
+        await asyncio.wait_for(asyncio.Event().wait(), 3600)
+
+    reader, writer, parent = map(asyncio.create_task, (restock(t), restock(t), start_child()))
+    await asyncio.sleep(0)
+    reader.cancel()  # It waits for the same object as the writer.
+    await writer
+    parent.cancel()
+
+
+def test_transaction_may_cancel_its_tasks() -> None:
+    with quorate.Server(objects=[Depot, cancel_some_tasks]) as server, quorate.Objects(server.objects) as objects:
+        objects.run(cancel_some_tasks)
+        assert objects.get(Depot, "restocked").total == 1
 
 
 def test_transaction_is_not_blamed_for_the_garbage_of_others(client: quorate.Objects) -> None:

@@ -1,20 +1,28 @@
-"""Marks a client's copy of a record that may not be the whole stored value, and refuses to send that copy back."""
+"""Marks a client's copy of a record that may not be the whole stored value, and refuses to send that copy back.
+
+A dataclass or Struct is marked by becoming an instance of a generated subclass.
+`dataclasses.replace`, `msgspec.structs.replace` and `copy` keep a record's class, but not always its attributes. A mark
+in the class therefore reaches every derived record, and no record that the application constructs.
+"""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from copy import copy as shallow_copy
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, Generic, Protocol
 
 import msgspec
 
 from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, is_record
 from quorate.common.serialization.models import derives_from, is_model
 from quorate.common.serialization.plain_values import CLASS_MEMBER
+from quorate.common.serialization.type_codecs import DECLARED_CLASS_ATTR, declared_class
 
 _LOSS_ATTR: Final = "__quorate_loss__"
-"""Describes a loss of data that no assignment repairs. See `_record_loss` for its place."""
+"""Describes a loss of data that no assignment repairs."""
+_VALUE_METHODS: Final = ("__eq__", "__ne__", "__lt__", "__le__", "__gt__", "__ge__", "__hash__")
 
 
 class VisibleFields(set[str]):
@@ -61,7 +69,7 @@ def mark_hidden_fields(value: Any, hint: Any) -> None:
 
 def mark_other_release(value: Any, plain: Any) -> None:
     """Mark the records in a decoded value whose parsed JSON has other fields than their classes."""
-    cls: Any = type(value)
+    cls: Any = declared_class(type(value))
     if not isinstance(plain, dict | list):
         return
     if getattr(cls, "__pydantic_root_model__", False):
@@ -110,18 +118,73 @@ def _compare_fields(record: Any, members: dict[str, Any]) -> None:
 
 
 def _record_loss(record: Any, loss: str) -> None:
-    """Mark a record, or its whole class if the record has no place for a mark that survives copying."""
-    target = mark_of(record) if is_model(type(record)) else record
-    if hasattr(target, "__dict__") and not isinstance(target, msgspec.Struct):
-        vars(target).setdefault(_LOSS_ATTR, loss)
-    elif not hasattr(target, _LOSS_ATTR):
-        setattr(type(target), _LOSS_ATTR, loss)
+    if is_model(type(record)):
+        vars(mark_of(record)).setdefault(_LOSS_ATTR, loss)
+    else:
+        _mark_record(record, loss)
+
+
+def _mark_record(record: Any, loss: str) -> Any:
+    """Mark a record in place, and return it. If a subclass would run the application's hook, mark its whole class."""
+    cls: Any = type(record)
+    if hasattr(cls, _LOSS_ATTR):
+        return record
+    if any("__init_subclass__" in vars(base) for base in cls.__mro__ if base not in (object, Generic, Protocol)):
+        setattr(cls, _LOSS_ATTR, loss)
+    else:
+        _set_class(record, _marked_subclass(cls, loss))
+    return record
+
+
+@cache
+def _marked_subclass(cls: Any, loss: str) -> Any:
+    namespace = {
+        _LOSS_ATTR: loss,
+        DECLARED_CLASS_ATTR: cls,
+        "__module__": cls.__module__,
+        "__qualname__": cls.__qualname__,
+        "__reduce_ex__": lambda self, protocol: (_mark_record, (_unmarked(self), loss)),
+    }
+    config = getattr(cls, "__struct_config__", None)
+    if config is None:
+        namespace["__slots__"] = ()
+    if cls.__eq__ is not object.__eq__ and (config is None or config.eq):
+        for name in _VALUE_METHODS:  # The inherited methods depend on the exact class.
+            method = getattr(cls, name)
+            namespace[name] = method if method in (None, object.__hash__) else _on_unmarked(method)
+    return type(cls)(cls.__name__, (cls,), namespace)
+
+
+def _on_unmarked(method: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda *values: method(*map(_unmarked, values))
+
+
+def _unmarked(value: Any) -> Any:
+    """Return a shallow copy of a marked record with its declared class, and any other value unchanged."""
+    if (cls := declared_class(type(value))) is type(value):
+        return value
+    copy: Any
+    if isinstance(value, msgspec.Struct):
+        _set_class(copy := shallow_copy(value), cls)
+        return copy
+    copy = object.__new__(cls)
+    names = [field.name for field in dataclasses.fields(value) if hasattr(value, field.name)]
+    for name in [*names, *getattr(value, "__dict__", ())]:
+        object.__setattr__(copy, name, getattr(value, name))
+    return copy
+
+
+def _set_class(record: Any, cls: type) -> None:
+    """Change the class of a record, even of a frozen one."""
+    assign: Any = msgspec.structs.force_setattr if isinstance(record, msgspec.Struct) else object.__setattr__
+    assign(record, "__class__", cls)
 
 
 def move_marks_to_classes(value: Any) -> None:
-    """Mark the classes of the marked dataclasses in a value, for a caller that does not keep the instances."""
+    """Mark the declared classes of the marked records in a value, for a caller that does not keep the instances."""
     for part in walk(value):
-        if loss := getattr(part, "__dict__", {}).pop(_LOSS_ATTR, None):
+        if loss := getattr(type(part), _LOSS_ATTR, None):
+            _set_class(part, declared_class(type(part)))
             setattr(type(part), _LOSS_ATTR, loss)
 
 
@@ -130,7 +193,7 @@ def check_sendable(value: Any) -> None:
     cls: Any = type(value)
     mark = getattr(value, "__pydantic_fields_set__", value)
     if loss := getattr(mark, _LOSS_ATTR, None):
-        if hasattr(cls, _LOSS_ATTR):
+        if hasattr(declared_class(cls), _LOSS_ATTR):
             raise ValueError(
                 f"a {cls.__name__} was read from the server, and {loss}; this one may be that copy, which would "
                 "overwrite the real value: upgrade this program, or pass only the fields that change"

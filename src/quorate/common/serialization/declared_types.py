@@ -17,6 +17,7 @@ import msgspec
 
 from quorate.common.serialization.models import Delegated, annotate, derives_from, is_json_alias, is_model, stored_type
 from quorate.common.serialization.schema import field_hints
+from quorate.common.serialization.type_codecs import declared_subclasses
 
 SECRETS: Final = ("Secret", "SecretStr", "SecretBytes")
 
@@ -124,7 +125,7 @@ class DeclaredType:
                 expanded.append(declared.hint)
                 stack += [*declared.args, *declared.fields.values()]
                 if into_subclasses and declared.is_record:
-                    stack += map(DeclaredType, declared.cls.__subclasses__())
+                    stack += map(DeclaredType, declared_subclasses(declared.cls))
 
     @cached_property
     def is_excluded(self) -> bool:
@@ -160,8 +161,7 @@ def has_non_finite_decimal(value: Any) -> bool:
 
 
 def has_subclasses(cls: type) -> bool:
-    subclasses: list[type] = cls.__subclasses__()
-    return any(subclass.__name__ != "_Blank" for subclass in subclasses)  # `blank_struct` creates that one
+    return bool(declared_subclasses(cls))
 
 
 def changed_class_error(sent: type, received: type) -> ValueError:

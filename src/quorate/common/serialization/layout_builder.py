@@ -39,7 +39,7 @@ from quorate.common.serialization.models import (
 from quorate.common.serialization.object_codecs import ObjectCodecBuilder
 from quorate.common.serialization.schema import CONSTRAINT_NAMES, field_hints
 from quorate.common.serialization.struct_codecs import RecordCodec, fields_of
-from quorate.common.serialization.type_codecs import literal_value
+from quorate.common.serialization.type_codecs import declared_subclasses, literal_value
 
 _VARYING_CALLS: Final = frozenset(
     {
@@ -240,11 +240,10 @@ class LayoutBuilder:
     def _describe_subclasses(self, cls: type) -> tuple[str, ...]:
         """Describe the subclasses that a field of this type can store."""
         # `dataclass(slots=True)` and module reloads leave older classes with the same name behind.
-        direct: list[type] = cls.__subclasses__()
-        subclasses = {subclass.__qualname__: subclass for subclass in direct}
+        subclasses = {subclass.__qualname__: subclass for subclass in declared_subclasses(cls)}
         names = []
         for name, subclass in sorted(subclasses.items()):
-            if name == "_Blank" or "[" in name:  # created by `struct_codecs`, or by pydantic for a generic model
+            if "[" in name:  # created by pydantic for a generic model
                 continue
             try:
                 self._codecs.codec_for(subclass)

@@ -212,7 +212,8 @@ class UserCodeExecutor:
         self._last_cache_tag = environment.random_bits(62)
         """Starts at a random value, so that the tags of different worker processes do not collide."""
         self._running: dict[int, asyncio.Task[None]] = {}
-        self._pending_reads: dict[tuple[int, ObjectName], asyncio.Future[ObjectState]] = {}
+        self._pending_reads: dict[tuple[int, ObjectName], list[asyncio.Future[ObjectState]]] = {}
+        """Each asyncio task that waits for a read has its own future, so that it can be cancelled alone."""
         self.had_memory_error = False
         """Whether user code has raised `MemoryError`. It may still hold the memory that it allocated."""
 
@@ -243,9 +244,9 @@ class UserCodeExecutor:
                 ),
             )
         elif isinstance(message, ObjectState):
-            future = self._pending_reads.pop((message.work_id, message.target), None)
-            if future is not None and not future.done():
-                future.set_result(message)
+            for future in self._pending_reads.pop((message.work_id, message.target), ()):
+                if not future.done():
+                    future.set_result(message)
         elif isinstance(message, RunActivity):
             self._start_task(message.work_id, self._run_work(self._run_activity, message))
         elif isinstance(message, OutboundRequest):
@@ -692,13 +693,17 @@ class UserCodeExecutor:
         if target in prefetched:
             return prefetched[target]
         read_key = (work_id, target)
-        if read_key not in self._pending_reads:
-            self._pending_reads[read_key] = asyncio.get_running_loop().create_future()
+        waiters = self._pending_reads.setdefault(read_key, [])
+        future: asyncio.Future[ObjectState] = asyncio.get_running_loop().create_future()
+        waiters.append(future)
+        if len(waiters) == 1:
             self._send_to_node(ReadObject(work_id, target))
         try:
-            return await self._pending_reads[read_key]
+            return await future
         finally:
-            self._pending_reads.pop(read_key, None)
+            waiters.remove(future)
+            if not waiters and self._pending_reads.get(read_key) is waiters:
+                del self._pending_reads[read_key]
 
     def _report_error(self, error: BaseException, label: str) -> None:
         """Log an exception from user code, unless it is expected, and record whether memory ran out."""

@@ -21,6 +21,7 @@ from quorate.objects.model.transaction import Transaction
 R = TypeVar("R")
 
 _WARNING_PATTERN: Final = "coroutine '(.*)' was never awaited"
+_FILTER: Final = ("always", re.compile(_WARNING_PATTERN, re.IGNORECASE), RuntimeWarning, None, 0)
 
 
 @dataclass(slots=True)
@@ -47,6 +48,8 @@ async def await_completely(function_call: Awaitable[R]) -> R:
     finally:
         _ATTEMPT.set(None)
         del attempt.tasks[own_task]
+    if cancelled := [task for task in attempt.tasks if task.cancelling() and not task.done()]:
+        await asyncio.wait(cancelled)  # They have yet to cancel the tasks that they started.
     unfinished = [name for task, name in attempt.tasks.items() if not task.done() and not task.cancelling()]
     for name in attempt.discarded + unfinished:
         if name != Transaction.get.__qualname__:  # It changes nothing, and `gather` leaves reads behind if one fails.
@@ -58,6 +61,7 @@ def _install_hooks() -> None:
     """Install the missing hooks. A test runner restores the settings of `warnings` after each test."""
     if not isinstance(warnings.showwarning, _WarningHook):
         warnings.showwarning = _WarningHook(warnings.showwarning)
+    if not warnings.filters or warnings.filters[0] != _FILTER:  # A library may have added a filter that precedes it.
         warnings.filterwarnings("always", _WARNING_PATTERN, RuntimeWarning)  # The default is once for each line.
     if _on_collection not in gc.callbacks:
         gc.callbacks.append(_on_collection)

@@ -127,6 +127,8 @@ class JsonEncoder:
     def _records_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
         """Convert one or more records of the same class, field by field."""
         cls: Any = type(values[0])
+        for value in values if self._form == "input" and not is_model(cls) else ():
+            check_sendable(value)
         is_subclass = declared.is_subclass_instance(values[0])
         if is_subclass and self._form != "state":
             raise changed_class_error(cls, declared.cls)
@@ -134,8 +136,6 @@ class JsonEncoder:
         if is_pydantic_class(cls):
             encoded = [*map(self._encode_pydantic, values)]
             return [plain | json.loads(bytes(each)) for each in encoded] if is_subclass else encoded
-        for value in values if self._form == "input" else ():
-            check_sendable(value)
         config = getattr(cls, "__struct_config__", None)
         if config is not None and config.tag is not None:
             plain[config.tag_field] = config.tag
@@ -175,6 +175,7 @@ class JsonEncoder:
             if not is_exact and (self._form == "input" or not part_type.is_excluded):
                 resolved = part_type.resolve(part)
                 if resolved.is_subclass_instance(part):
+                    check_sendable(part)  # The subclass may be a mark, which has a better explanation.
                     raise changed_class_error(type(part), resolved.cls)
                 _check_scalar(part, resolved)
                 if part_type.is_union and self._form == "result":
