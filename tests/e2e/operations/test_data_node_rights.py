@@ -7,7 +7,7 @@ import json
 import ssl
 import subprocess
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
@@ -16,13 +16,14 @@ import msgspec
 import pytest
 
 import quorate
+from quorate.common.runtime.format_version import NEWEST
 from quorate.common.runtime.framing import FrameEncoder
 from quorate.common.security.ca import CertificateAuthority
 from quorate.common.security.certificate_identity import IdentityKind
 from quorate.consensus.raft.messages import AppendEntries, RequestVote, TimeoutNow
 from quorate.net.peer.connection import read_frame
 from quorate.net.peer.handshake import LocalIdentity, make_hello
-from quorate.net.peer.handshake_messages import ConnectionPurpose
+from quorate.net.peer.handshake_messages import ConnectionPurpose, HelloAck
 from quorate.net.peer.snapshot_transfer import SnapshotOffer
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication import messages
@@ -36,17 +37,17 @@ pytestmark = pytest.mark.processes
 
 
 class TlsCluster(Cluster):
-    """One core node with two shards, to which tests add data nodes."""
+    """Core nodes with two shards, to which tests add data nodes."""
 
-    def __init__(self, directory: Path, protocol: str) -> None:
+    def __init__(self, directory: Path, protocol: str, core_count: int = 1) -> None:
         self.authority = CertificateAuthority.create(directory, "tested", 1)
         self.authority.issue("operator", "ann", [], 1)
         tokens = directory / "operators"
         tokens.touch(0o600)
         tokens.write_text("tests " + "0123456789abcdef" * 2)
         settings = {"objects": {"code": bank.__file__}, "admin": {"operator_token_file": str(tokens)}}
-        super().__init__(directory, 1, settings, services=["etcd", "objects"], protocol=protocol)
-        self.core = self.secure(self.nodes[0], "node")
+        super().__init__(directory, core_count, settings, services=["etcd", "objects"], protocol=protocol)
+        self.core, *_ = [self.secure(node, "node") for node in self.nodes]
 
     def secure(self, node: Node, kind: IdentityKind) -> Node:
         cert = self.authority.issue(kind, str(node.node), ["127.0.0.1"], 1)
@@ -133,19 +134,23 @@ def test_admin_api_denies_everything_else(cluster: TlsCluster) -> None:
         assert cluster.request("data-node-2", "/members", removal | {"node": node})[0] == 403
 
 
-def send_as(cluster: TlsCluster, holder: str, frame: object = None, **claims: Any) -> Any:
-    """Connect to the core node's peer port, send a frame, and return the last reply. `claims` change the `Hello`."""
+def identity_of(cluster: TlsCluster, node: int) -> LocalIdentity:
     status = cluster.core.require_status().raw
-    member = status["members"][1]
-    identity = LocalIdentity(
+    member = status["members"][node]
+    return LocalIdentity(
         cluster.name,
         "raft",
-        1,
+        node,
         member["incarnation"],
         member["peer"],
         cluster_id=status["cluster_id"],
         is_data_node=True,
     )
+
+
+def send_as(cluster: TlsCluster, holder: str, frame: object = None, **claims: Any) -> Any:
+    """Connect to the core node's peer port, send a frame, and return the last reply. `claims` change the `Hello`."""
+    identity = identity_of(cluster, 1)
     is_snapshot = isinstance(frame, SnapshotOffer)
     hello = make_hello(identity, 0, ConnectionPurpose.SNAPSHOT if is_snapshot else ConnectionPurpose.MESSAGES)
 
@@ -177,6 +182,7 @@ def test_peer_port_denies_commands_backups_and_leadership(cluster: TlsCluster) -
     before = cluster.core.require_status().raw
     groups = {group["service"]: group for group in before["groups"]}
     term, etcd = groups["cluster"]["term"], groups["etcd"]["group"]
+    applied_index = groups["etcd"]["applied_index"]
 
     def forward(command: commands.AnyCommand) -> messages.Forward:
         return messages.Forward(term, messages.Batch(1, 1, 1, [commands.encode(command)]))
@@ -190,6 +196,10 @@ def test_peer_port_denies_commands_backups_and_leadership(cluster: TlsCluster) -
         set_zone(0, "forged"),
         messages.BackupRequest(1, etcd, messages.BackupStep.RESERVE),
         messages.TransferRequest(0),
+        *(  # The node would stop if it tried to compute the checksum of this part.
+            messages.AppliedIndexes({etcd: 0}, {etcd: messages.ChecksumRequest(applied_index, b"invalid", format)})
+            for format in range(NEWEST + 1)
+        ),
         AppendEntries(term + 5, 0, 0, 0, 0),
         RequestVote(term + 5, 0, 0, pre_vote=False, transfer=True),
         TimeoutNow(term + 5),
@@ -207,3 +217,35 @@ def test_peer_port_denies_commands_backups_and_leadership(cluster: TlsCluster) -
         assert terms[service] == groups[service]["term"]
         offer = SnapshotOffer(groups[service]["group"], term + 5, 1000, term + 5, 100, service)
         assert "is not a shard" in send_as(cluster, "data-node-1", offer)["error_message"]
+
+
+def test_data_node_receives_no_checksums_of_other_services(tmp_path: Path) -> None:
+    """A request names keys or sessions, and a checksum lets its reader test guesses of the values."""
+
+    async def read_reports(ack: HelloAck) -> list[Any]:
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        context.load_cert_chain(tmp_path / "data-node-2.pem", tmp_path / "data-node-2.key")
+        reports: asyncio.Queue[Any] = asyncio.Queue()
+
+        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with closing(writer), suppress(EOFError, OSError):
+                await read_frame(reader, 1 << 16)
+                writer.write(FrameEncoder().encode(ack))
+                while True:
+                    for _, message in msgspec.msgpack.decode(await read_frame(reader, 1 << 20)):
+                        if message[0] == "AppliedIndexes" and etcd in message[1]:
+                            reports.put_nowait(msgspec.convert(message, messages.AppliedIndexes))
+
+        with closing(await asyncio.start_server(serve, *node.config.listen.peer, ssl=context)):
+            return [await asyncio.wait_for(reports.get(), READY_TIMEOUT_S) for _ in range(6)]
+
+    with closing(TlsCluster(tmp_path, "raft", core_count=2)) as cluster:
+        cluster.start()
+        node = cluster.secure(cluster.new_node(2, role="data"), "data-node")
+        cluster.start_node(node)
+        node.wait_for_log("admitted to cluster")
+        eventually(lambda: len(cluster.core.require_status().raw["members"]) == 3, "the core node knows the data node")
+        node.kill()
+        [etcd] = [each["group"] for each in cluster.core.require_status().raw["groups"] if each["service"] == "etcd"]
+        for report in asyncio.run(read_reports(HelloAck(**identity_of(cluster, 2).fields_for(HelloAck)))):
+            assert etcd not in {*report.checksum_requests, *report.checksums}

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 
+from msgspec.structs import replace
+
 from quorate.common.runtime.format_version import OLDEST
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.listener import PeerListener
@@ -162,7 +164,7 @@ class PeerTracker:
             group = self._groups.get(group_id)
             if group is None:
                 continue
-            if group_id in report.checksum_requests:
+            if group_id in report.checksum_requests and _shares_checksums(group, peer):
                 group.on_checksum_request(report.checksum_requests[group_id])
             if group_id in report.checksums:
                 replica_id = 0 if group.replica_set is None else group.replica_set.replica_ids.get(peer, 0)
@@ -223,8 +225,17 @@ class PeerTracker:
             skipped = () if concerns_all else self.unrelated_peers()
             for peer, link in self._links.links.items():
                 if peer not in skipped:
-                    link.enqueue((CLUSTER_GROUP, message))
+                    link.enqueue((CLUSTER_GROUP, self._report_for(peer, message)))
             self._driver.schedule()
+
+    def _report_for(self, peer: NodeId, report: AppliedIndexes) -> AppliedIndexes:
+        """Return the report without the checksums and requests that the peer must not see."""
+        requests, checksums, groups = report.checksum_requests, report.checksums, self._groups
+        return replace(
+            report,
+            checksum_requests={each: requests[each] for each in requests if _shares_checksums(groups[each], peer)},
+            checksums={each: checksums[each] for each in checksums if _shares_checksums(groups[each], peer)},
+        )
 
     def _start_corruption_checks(self, now_ms: int) -> dict[int, ChecksumRequest]:
         """Start the corruption checks that are due on this node, and return the requests to send to the peers."""
@@ -263,6 +274,14 @@ def find_unrelated_peers(node_id: NodeId, store: ClusterStore, groups: Mapping[i
         if group.replica_set is not None:
             unrelated.difference_update(group.replica_set.replica_ids, group.replica.configuration().members)
     return unrelated
+
+
+def _shares_checksums(group: ReplicatedGroup, peer: NodeId) -> bool:
+    """Return whether a peer may take part in a group's corruption checks. A data node may do so only for shards.
+
+    A request names keys or sessions, and the checksum of a chosen key reveals a value that is short or can be guessed.
+    """
+    return group.replica_set is not None or group.replica.configuration().is_voter(peer)
 
 
 def _applied_indexes(groups: Mapping[int, ReplicatedGroup]) -> dict[int, int]:
