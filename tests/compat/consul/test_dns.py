@@ -57,6 +57,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory, ports: PortReservation) -> I
             "members": {"0": f"localhost:{port}"},
             "consul": {
                 "dns_domain": "example",
+                "dns_max_udp_bytes": 8192,
                 "dns_service_ttl_s": {"cons*": 7},
                 "dns_recursors": [f"127.0.0.1:{recursor.dns_port}"],
             },

@@ -9,7 +9,15 @@ from pathlib import Path
 
 from quorate.common.security.outbound_policy import NETWORK_RULE, AllowList
 from quorate.services.config import ServiceConfig
-from quorate.services.consul.dns_settings import MAX_RECORD_LIMIT, MAX_TTL_S, DnsSettings, parse_recursor
+from quorate.services.consul.dns_settings import (
+    DEFAULT_UDP_BYTES,
+    MAX_RECORD_LIMIT,
+    MAX_TTL_S,
+    MAX_UDP_BYTES,
+    PLAIN_UDP_BYTES,
+    DnsSettings,
+    parse_recursor,
+)
 from quorate.services.consul.uuids import UUID
 from quorate.services.settings import (
     host_names_setting,
@@ -72,6 +80,10 @@ class ConsulConfig(ServiceConfig):
     """The maximum number of addresses in a DNS answer for a service, or 0 for no limit. SRV records are not limited."""
     dns_enable_truncate: bool = False
     """Whether a UDP response that omits answers has the TC flag, which makes clients repeat the query over TCP."""
+    dns_max_udp_bytes: int = int_setting(DEFAULT_UDP_BYTES, PLAIN_UDP_BYTES, MAX_UDP_BYTES)
+    """The maximum size of a DNS response over UDP, in bytes, which limits amplification attacks. A response that this
+    limit shortens has the TC flag. HAProxy does not repeat such a query over TCP, so set 8192 for it.
+    """
     acl_enabled: bool = False
     """Whether requests are checked against ACL tokens. All nodes enforce ACLs as long as one of them enables them."""
     acl_default_policy: str = "deny"
@@ -102,6 +114,7 @@ class ConsulConfig(ServiceConfig):
             enable_truncate=self.dns_enable_truncate,
             only_passing=self.dns_only_passing,
             a_record_limit=self.dns_a_record_limit,
+            max_udp_bytes=self.dns_max_udp_bytes,
         )
 
     def recursor_addresses(self) -> list[tuple[str, int]]:

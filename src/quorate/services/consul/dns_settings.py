@@ -14,6 +14,11 @@ MAX_TTL_S: Final = (1 << 31) - 1
 MAX_TTL_PATTERNS: Final = 1_000
 MAX_PATTERN_LENGTH: Final = 256
 MAX_RECORD_LIMIT: Final = 65_535
+PLAIN_UDP_BYTES: Final = 512
+DEFAULT_UDP_BYTES: Final = 1232
+"""The default of BIND and Unbound, which limits amplification and avoids IP fragmentation."""
+MAX_UDP_BYTES: Final = 8192
+"""Also bounds the memory of pending queries, because a lookup holds about 100 times the size of its response."""
 MAX_DOMAIN_LENGTH: Final = 128
 """Leaves room for the names below the domain, which have at most 255 bytes."""
 _DOMAIN: Final = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
@@ -31,6 +36,7 @@ class DnsSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     only_passing: bool = False
     a_record_limit: int = 0
     """The maximum number of addresses in the answer for a service, or 0 for no limit."""
+    max_udp_bytes: int = DEFAULT_UDP_BYTES
 
     def __post_init__(self) -> None:
         for domain in self.domains:
@@ -48,6 +54,8 @@ class DnsSettings(msgspec.Struct, frozen=True, omit_defaults=True):
                 raise ValueError(f"a TTL must be 0 to {MAX_TTL_S} whole seconds, not {ttl_s}")
         if not 0 <= self.a_record_limit <= MAX_RECORD_LIMIT:
             raise ValueError(f"a_record_limit must be 0 to {MAX_RECORD_LIMIT}, not {self.a_record_limit}")
+        if not PLAIN_UDP_BYTES <= self.max_udp_bytes <= MAX_UDP_BYTES:
+            raise ValueError(f"max_udp_bytes must be {PLAIN_UDP_BYTES} to {MAX_UDP_BYTES}, not {self.max_udp_bytes}")
 
     @property
     def domains(self) -> tuple[str, ...]:

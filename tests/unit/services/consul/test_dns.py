@@ -14,7 +14,6 @@ from typing import Any
 import dns.asyncquery
 import dns.flags
 import dns.message
-import dns.name
 import dns.rcode
 import dns.rdatatype
 import dns.rrset
@@ -29,9 +28,8 @@ from quorate.services.consul.authorizer import ALLOW_ALL
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.dns import rate_limit, recursion
-from quorate.services.consul.dns.messages import Query
 from quorate.services.consul.dns.server import MAX_CONNECTIONS, MAX_PENDING_DATAGRAMS, Route
-from quorate.services.consul.dns.service import MAX_LARGE_LOOKUPS, DnsListener, DnsService
+from quorate.services.consul.dns.service import DnsListener, DnsService
 from quorate.services.consul.dns_settings import DnsSettings
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store.catalog import Register
@@ -225,25 +223,26 @@ def test_udp_response_comes_from_the_address_that_was_asked(service: DnsService)
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("size", [1232, 8192, 23_500])
+@pytest.mark.parametrize("size", [1232, 8192])
 def test_response_fills_the_edns_size_with_compressed_names(service: DnsService, size: int) -> None:
-    response = ask(service, "many.service.consul", "SRV", use_edns=0, payload=size)
+    response = ask(
+        service, "many.service.consul", "SRV", settings=DnsSettings(max_udp_bytes=8192), use_edns=0, payload=size
+    )
     assert [each[0].target for each in response.answer] == [each.name for each in response.additional]
-    # An instance takes 60 bytes, or 69 if its target is beyond the reach of a pointer.
-    assert len(response.answer) >= (size - 48) // 60 - 5 * (size > 16_384)
+    # An instance takes 60 bytes.
+    assert len(response.answer) >= (size - 48) // 60
 
 
 @pytest.mark.integration
-def test_memory_of_concurrent_large_lookups_is_bounded(service: DnsService) -> None:
-    def count() -> int:
-        return len(ask(service, "many.service.consul", "SRV", use_edns=0, payload=65_535).answer)
+@pytest.mark.parametrize(("name", "type_"), [("many.service.consul", "SRV"), ("example.com", "TXT")])
+def test_large_edns_size_gets_a_small_truncated_response(service: DnsService, name: str, type_: str) -> None:
+    async def run() -> bytes:
+        listener, query = make_listener(service), dns.message.make_query(name, type_, use_edns=0, payload=65_535)
+        async with recursors(Rcode.NOERROR) as listener.recursors:
+            return await listener.respond(query.to_wire(), False, "10.0.0.1") or b""
 
-    query = dns.message.make_query("many.service.consul", "SRV").to_wire()
-    lookups = [service.answer(query, True, DnsSettings(), ALLOW_ALL) for _ in range(MAX_LARGE_LOOKUPS)]
-    assert all(next(each) for each in lookups)
-    assert 80 < count() < MANY
-    lookups.clear()  # As when their jobs are cancelled.
-    assert count() == MANY
+    response = asyncio.run(run())
+    assert len(response) <= 1232 and dns.message.from_wire(response).flags & dns.flags.TC
 
 
 @pytest.mark.parametrize(
@@ -302,6 +301,8 @@ class Recursor(asyncio.DatagramProtocol):
             self.transport.sendto(bytes([data[0] ^ 1]) + response.to_wire()[1:], sender)
             question = response.question[0]
             text = "10.7.7.7" if question.rdtype == dns.rdatatype.A else "example.com."
+            if question.rdtype == dns.rdatatype.TXT:
+                text = "long " * 400
             response.answer.append(dns.rrset.from_text(question.name, 5, "IN", question.rdtype, text))
             response.set_rcode(self.code)
             self.transport.sendto(response.to_wire(), sender)
@@ -365,27 +366,30 @@ def test_silent_recursor_holds_a_limited_number_of_queries(
     asyncio.run(run())
 
 
-def test_forged_queries_cannot_direct_many_large_responses_at_a_host(service: DnsService) -> None:
+def test_forged_queries_cannot_direct_many_large_responses_at_a_host(
+    service: DnsService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rate_limit, "NETWORK_BYTES_PER_S", 2500)
+
     async def run() -> None:
         listener = make_listener(service)  # Its clock is simulated, and stands still.
         query = dns.message.make_query("many.service.consul", "SRV", use_edns=0, payload=65_535).to_wire()
         responses = [await listener.respond(query, False, "10.0.0.1") or b"" for _ in range(7)]
-        assert sum(map(len, responses)) <= rate_limit.BURST_S * rate_limit.NAME_BYTES_PER_S
+        assert sum(len(each) > len(query) for each in responses) == 4
         assert len(responses[-1]) <= len(query) and dns.message.from_wire(responses[-1]).flags & dns.flags.TC
-        for is_tcp, host in (True, "10.0.0.1"), (False, "10.0.0.2"):
-            assert len(await listener.respond(query, is_tcp, host) or b"") > 50 * MANY
+        for is_tcp, host in (True, "10.0.0.1"), (False, "10.0.1.1"):
+            assert len(await listener.respond(query, is_tcp, host) or b"") > 1000
         assert len(await resolve(listener, "many.service.consul")) == 1, "small responses are not limited"
 
     asyncio.run(run())
 
 
 @pytest.mark.parametrize("network", ["10.0.0.", "fd00::"])
-def test_rate_limit_covers_varied_names_and_addresses_but_allows_polling(network: str) -> None:
+def test_rate_limit_covers_varied_addresses_but_allows_polling(network: str) -> None:
     limiter, size_bytes = rate_limit.ResponseRateLimiter(), 64 << 10
-    queries = [Query(0, 0, name=dns.name.from_text(f"n{number}.example")) for number in range(100)]
-    count = sum(limiter.admit(f"{network}{number}", query, size_bytes, 0) for number, query in enumerate(queries))
+    count = sum(limiter.admit(f"{network}{number}", size_bytes, 0) for number in range(100))
     assert count * size_bytes == rate_limit.BURST_S * rate_limit.NETWORK_BYTES_PER_S
-    assert all(limiter.admit(f"{network}1", queries[0], size_bytes, now_s) for now_s in range(1, 60))
+    assert all(limiter.admit(f"{network}1", size_bytes, now_s) for now_s in range(1, 60))
 
 
 def test_only_an_unreachable_catalog_is_a_server_fault(service: DnsService) -> None:

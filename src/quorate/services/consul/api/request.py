@@ -122,8 +122,8 @@ class Request:
         self.audit_details: object = None
         """For the audit log: the keys or names that the request affects, if they are not in its path."""
         self.has_synced = False
-        self._was_enforced = bool(access_control.mode)
         """Whether the check of the ACL token has waited for a read index, so that `read` needs no second one."""
+        self._was_enforced = bool(access_control.mode)
         self.is_denied = False
         """Whether the audit log has recorded a denial of this request."""
         self._queries = queries

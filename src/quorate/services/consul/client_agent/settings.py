@@ -26,7 +26,7 @@ from quorate.services.consul.api.discovery.definitions import (
 )
 from quorate.services.consul.api.process import LOG_LEVELS
 from quorate.services.consul.config import NODE_NAME
-from quorate.services.consul.dns_settings import DnsSettings, parse_recursor
+from quorate.services.consul.dns_settings import DEFAULT_UDP_BYTES, DnsSettings, parse_recursor
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.uuids import UUID
@@ -187,6 +187,7 @@ class DnsConfig(msgspec.Struct, frozen=True):
     enable_truncate: bool = False
     only_passing: bool = False
     a_record_limit: int = 0
+    max_udp_bytes: int = DEFAULT_UDP_BYTES
 
 
 class OutboundSettings(msgspec.Struct, frozen=True):
@@ -281,6 +282,7 @@ class AgentSettings(TlsFiles, frozen=True):
             enable_truncate=dns.enable_truncate,
             only_passing=dns.only_passing,
             a_record_limit=dns.a_record_limit,
+            max_udp_bytes=dns.max_udp_bytes,
         )
 
     def recursor_addresses(self) -> list[tuple[str, int]]:

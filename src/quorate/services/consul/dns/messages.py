@@ -2,7 +2,8 @@
 
 A response that is too large loses whole answers, each with its additional records. A subset of a service's instances is
 still useful, and the answers are shuffled, so Consul does not set the TC flag by default. The flag is set here if
-`DnsSettings.enable_truncate` asks for it, or if not even one answer fits.
+`DnsSettings.enable_truncate` asks for it, if the client accepts more than this server sends over UDP,
+or if not even one answer fits.
 
 Names are compressed. RFC 2782 forbids that for the target of an SRV record, but the target's address record can point
 to it, as in Consul.
@@ -25,15 +26,13 @@ from dns.renderer import ADDITIONAL, ANSWER, AUTHORITY, Renderer
 from dns.rrset import RRset
 
 from quorate.common.runtime.steps import Steps
+from quorate.services.consul.dns_settings import PLAIN_UDP_BYTES
 
 HEADER: Final = struct.Struct(">6H")
 MAX_QUERY_BYTES: Final = 1024
 """A question has at most 259 bytes. The limit bounds the time that parsing a hostile message takes."""
-PLAIN_UDP_BYTES: Final = 512
 PLAIN_UDP_ANSWERS: Final = 3
 """Consul's limit for clients without EDNS."""
-MAX_UDP_BYTES: Final = 65_467
-"""The largest datagram, after the longest IPv4 header and the UDP header."""
 MAX_TCP_BYTES: Final = 65_535
 MIN_RECORD_BYTES: Final = 16
 RECORD_WORK: Final = 50
@@ -59,9 +58,11 @@ class Query(NamedTuple):
     is_tcp: bool = False
     has_edns: bool = False
     max_bytes: int = PLAIN_UDP_BYTES
-    """The size of the largest response that the client accepts."""
+    """The size of the largest response that both the client and this server allow."""
     error: Rcode = Rcode.NOERROR
     """The response code, if the query is malformed or unsupported."""
+    is_capped: bool = False
+    """Whether the client accepts a larger UDP response than `max_bytes`."""
 
     @property
     def max_answers(self) -> int:
@@ -84,7 +85,7 @@ class Resolution(NamedTuple):
     """The record that accompanies an empty answer."""
 
 
-def decode_query(wire: bytes, is_tcp: bool) -> Query | None:
+def decode_query(wire: bytes, is_tcp: bool, max_udp_bytes: int) -> Query | None:
     """Decode a query, or return None if the bytes must be ignored. EDNS options are skipped."""
     if not HEADER.size <= len(wire) <= MAX_QUERY_BYTES:
         return None
@@ -120,9 +121,20 @@ def decode_query(wire: bytes, is_tcp: bool) -> Query | None:
         error = Rcode.REFUSED
     elif type_ in (RdataType.AXFR, RdataType.IXFR):
         error = Rcode.NOTIMP
-    max_bytes = MAX_TCP_BYTES if is_tcp else min(max(udp_bytes, PLAIN_UDP_BYTES), MAX_UDP_BYTES)
+    max_bytes = MAX_TCP_BYTES if is_tcp else min(max(udp_bytes, PLAIN_UDP_BYTES), max_udp_bytes)
     question = wire[HEADER.size : end]
-    return Query(id_, flags, question, name, RdataType.make(type_), is_tcp, bool(additionals), max_bytes, error)
+    return Query(
+        id_,
+        flags,
+        question,
+        name,
+        RdataType.make(type_),
+        is_tcp,
+        bool(additionals),
+        max_bytes,
+        error,
+        udp_bytes > max_bytes,
+    )
 
 
 def code_of(response: bytes) -> Rcode:
@@ -144,7 +156,7 @@ def encode_response(query: Query, resolution: Resolution, flags_truncation: bool
     renderer = Renderer(query.id, flags, query.max_bytes - len(opt))
     renderer.add_question(query.name, *_TYPE_AND_CLASS.unpack(query.question[-_TYPE_AND_CLASS.size :]))
     is_complete = yield from _render(renderer, resolution, query.max_answers)
-    if not is_complete and not query.is_tcp and (flags_truncation or not renderer.counts[ANSWER]):
+    if not is_complete and not query.is_tcp and (flags_truncation or query.is_capped or not renderer.counts[ANSWER]):
         renderer.flags |= TC
     renderer.counts[ADDITIONAL] += query.has_edns
     renderer.write_header()

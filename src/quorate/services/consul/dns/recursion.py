@@ -72,7 +72,7 @@ class Forwarder:
         """Return the recursors' response to a question, or None. A truncated one is requested again over TCP."""
         wire = dns.message.make_query(name, type_, use_edns=0, payload=MAX_DECODED_BYTES, id=0).to_wire()
         for is_tcp in (False, True):
-            query = decode_query(wire, is_tcp)
+            query = decode_query(wire, is_tcp, MAX_DECODED_BYTES)
             assert query is not None
             response = await self.forward(recursors, query, wire, host)
             if response is None or not HEADER.unpack_from(response)[1] & TC:

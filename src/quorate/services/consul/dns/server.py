@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
 from quorate.net.listener import Listener
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.services.consul.dns.messages import MAX_QUERY_BYTES, MAX_UDP_BYTES
+from quorate.services.consul.dns.messages import MAX_QUERY_BYTES
 
 MAX_PENDING_DATAGRAMS: Final = 256
 MAX_CONNECTIONS: Final = 64
@@ -60,8 +60,6 @@ class UdpSocket:
         self._socket = socket.socket(family, socket.SOCK_DGRAM)
         try:
             self._socket.setblocking(False)
-            if self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < MAX_UDP_BYTES:  # 9216 on macOS
-                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_UDP_BYTES)
             if address[0] == "::":
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # As asyncio does for TCP.
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)

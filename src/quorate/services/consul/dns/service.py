@@ -42,11 +42,6 @@ T = TypeVar("T")
 
 MAX_AGENT_LOOKUPS: Final = 32
 MAX_LOOKUPS_PER_AGENT: Final = 4
-LARGE_RESPONSE_BYTES: Final = 8192
-MAX_LARGE_LOOKUPS: Final = 32
-"""A lookup holds about 100 times the size of its response in memory. While this many are in progress for larger
-responses, further UDP responses are limited to `LARGE_RESPONSE_BYTES`.
-"""
 
 
 class DnsService(Component):
@@ -56,7 +51,6 @@ class DnsService(Component):
         super().__init__(backend)
         self.settings: Final = backend.settings.dns_settings()
         self._default_authorizer = default_authorizer
-        self._large_lookups = 0
         self._agent_slots = asyncio.Semaphore(MAX_AGENT_LOOKUPS)
         self._slots_by_host: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
@@ -79,19 +73,12 @@ class DnsService(Component):
 
     def answer(self, query: bytes, is_tcp: bool, settings: DnsSettings, authorizer: Authorizer) -> Steps[bytes | None]:
         """Return the response to a query, or None if the bytes must be ignored."""
-        if (decoded := decode_query(query, is_tcp)) is None:
+        if (decoded := decode_query(query, is_tcp, settings.max_udp_bytes)) is None:
             return None
         if decoded.error:
             return encode_empty(decoded, decoded.error)
-        if not is_tcp and self._large_lookups >= MAX_LARGE_LOOKUPS:
-            decoded = decoded._replace(max_bytes=min(decoded.max_bytes, LARGE_RESPONSE_BYTES))
-        is_large = decoded.max_bytes > LARGE_RESPONSE_BYTES
-        self._large_lookups += is_large
-        try:
-            resolution = yield from self._resolve(decoded, settings, authorizer)
-            return (yield from encode_response(decoded, resolution, settings.enable_truncate))
-        finally:
-            self._large_lookups -= is_large
+        resolution = yield from self._resolve(decoded, settings, authorizer)
+        return (yield from encode_response(decoded, resolution, settings.enable_truncate))
 
     def _resolve(self, query: Query, settings: DnsSettings, authorizer: Authorizer) -> Steps[Resolution]:
         """Advance a lookup, but only while no command is partly applied."""
@@ -156,7 +143,7 @@ class DnsListener(Component):
         received_s, is_server_fault = perf_counter(), False
         if not self.backend.config.scheduler.has_time():
             await self.backend.config.scheduler.turn(Priority.FOREGROUND, self, RECORD_WORK)
-        if (query := decode_query(wire, is_tcp)) is None:
+        if (query := decode_query(wire, is_tcp, self.settings.max_udp_bytes)) is None:
             return None
         try:
             response = await self._resolve(query, wire, host)
@@ -164,7 +151,7 @@ class DnsListener(Component):
             # A recursor's failure is not a server fault, because any client can ask for a broken domain.
             response, is_server_fault = None, True
         response = response or encode_empty(query, Rcode.SERVFAIL)
-        if not self._rate_limiter.admit(host, query, len(response), self.backend.group.now_ms() / 1000):
+        if not is_tcp and not self._rate_limiter.admit(host, len(response), self.backend.group.now_ms() / 1000):
             self._limited_count += 1
             response = encode_empty(query, Rcode.NOERROR, TC)
         self._operation.record(received_s)
