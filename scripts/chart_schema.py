@@ -162,6 +162,8 @@ def combinations() -> list[Schema]:
         (at("settings", {"required": ["backup"]}), [enabled("backup")]),
         # The nodes whose volumes are emptied must join the restored node.
         (enabled("maintenance"), [at("bootstrap", {"const": False})]),
+        # A value that is left from an earlier maintenance must not skip the check of the claims.
+        (enabled("maintenance"), [at("maintenance.cancel", {"const": False})]),
         (at("service.type", choice("NodePort", "LoadBalancer")), [enabled("tls")]),
     ]
     return [{"if": condition, "then": {"allOf": requirements}} for condition, requirements in rules]
@@ -231,7 +233,7 @@ def values_schema() -> Schema:
             existingClaim=OPTIONAL_NAME,
             s3=section(url=text("|s3://[A-Za-z0-9._-]+(/.*)?"), endpoint=text("|https?://[^@]+"), secret=OPTIONAL_NAME),
         ),
-        maintenance=section(enabled=BOOLEAN, node=integer(0, MAX_CORE_NODES - 1)),
+        maintenance=section(enabled=BOOLEAN, node=integer(0, MAX_CORE_NODES - 1), cancel=BOOLEAN),
         monitoring=section(
             podMonitor=section(enabled=BOOLEAN, labels=LABELS, interval=DURATION, secret=OPTIONAL_NAME),
             rules=section(enabled=BOOLEAN, labels=LABELS),

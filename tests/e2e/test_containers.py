@@ -99,6 +99,7 @@ def test_api_server_accepts_the_chart(
         shutil.copy(tmp_path / "api" / "apiserver.crt", tmp_path / "ca.crt")
         check_hooks(api, tmp_path / "hooks.py", upgrade)
         api.call("GET", "/api/v1/namespaces/quorate/pods/quorate-maintenance")
+        check_end_of_maintenance(api, claim, upgrade)
     finally:
         api.close()
 
@@ -114,9 +115,29 @@ def check_unsafe_upgrades(upgrade: Callable[[str], None]) -> None:
     ]:
         with pytest.raises(HelmError, match=message):
             upgrade(assignments)
-    upgrade("bootstrap=false,core.replicas=1,removedMembers={1,2},maintenance.enabled=true,core.updateStrategy=OnDelete")
+    upgrade(
+        "bootstrap=false,core.replicas=1,removedMembers={1,2},maintenance.enabled=true,core.updateStrategy=OnDelete"
+    )
     with pytest.raises(HelmError, match="cannot return to true"):
         upgrade("core.replicas=1")
+
+
+def check_end_of_maintenance(api: ApiServer, claim: dict[str, Any], upgrade: Callable[[str], None]) -> None:
+    """Check that the nodes start only if the restored claim is the last one, or if the operator cancels."""
+    claims, values = "/api/v1/namespaces/quorate/persistentvolumeclaims", "bootstrap=false,core.replicas=1"
+    for pod in ("quorate-0", "quorate-1", "quorate-data-100", "quorate-other-0"):
+        api.call("POST", claims, claim | {"metadata": {"name": f"data-{pod}"}})
+    with pytest.raises(HelmError, match=r"old data first: data-quorate-1 data-quorate-data-100\."):
+        upgrade(values)
+    for pod in ("quorate-1", "quorate-data-100"):
+        api.call("DELETE", f"{claims}/data-{pod}")
+    upgrade(values)
+
+    upgrade(f"{values},maintenance.enabled=true")
+    api.call("DELETE", f"{claims}/data-quorate-0")
+    with pytest.raises(HelmError, match="data-quorate-0 was deleted"):
+        upgrade(values)
+    upgrade(f"{values},maintenance.cancel=true")
 
 
 def issue_token(api: ApiServer, account: str, pod: str = "") -> str:

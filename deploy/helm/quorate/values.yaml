@@ -31,7 +31,7 @@ imagePullSecrets: []
 services: [etcd, zookeeper]
 
 # Further settings of all nodes, with the sections and keys of the configuration file. Pass secret settings through
-# core.extraEnv instead. The storage quotas follow the memory limit unless you set them.
+# extraEnv instead. The storage quotas follow the memory limit unless you set them.
 settings:
   log:
     format: json
@@ -183,6 +183,9 @@ backup:
 maintenance:
   enabled: false
   node: 0
+  # Maintenance ends only after the claims of all other nodes were deleted. If you have restored or recovered nothing,
+  # set this for the upgrade that disables maintenance, and keep the claims.
+  cancel: false
 
 monitoring:
   # This and the rules need the Prometheus Operator.

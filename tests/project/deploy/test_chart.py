@@ -75,6 +75,9 @@ def test_chart_passes_strict_lint(values: dict[str, Any]) -> None:
         ("backup.s3.url=s3://backups", "/backup/enabled"),
         ("backup.enabled=true,backup.existingClaim=backups,backup.s3.url=s3://backups", "/backup/s3/url"),
         ("maintenance.enabled=true", "/bootstrap"),
+        ("bootstrap=false,maintenance.enabled=true,maintenance.cancel=true", "/maintenance/cancel"),
+        (f"{OBJECTS},dataNodes.enabled=true,core.extraEnv[0].name=QUORATE_OBJECTS_TOKEN_FILE", "in both"),
+        (f"{OBJECTS},dataNodes.enabled=true,dataNodes.extraEnv[0].name=QUORATE_TLS_OBJECTS_CLIENT_CA", "in both"),
         ("service.type=LoadBalancer,tls.enabled=false", "/tls/enabled"),
         ("removedMembers={2}", "lists node 2"),
     ],
@@ -105,6 +108,13 @@ def test_values_reach_the_configuration(objects: list[Any]) -> None:
         assert {"lb.example.com", "quorate.quorate.svc:2379", "quorate-objects.quorate.svc:8000"} < {
             *config.outbound.deny
         }
+
+
+def test_both_roles_can_require_tokens() -> None:
+    pod = {"extraEnv": [{"name": "QUORATE_OBJECTS_TOKEN_FILE", "value": "/tokens"}]}
+    objects = render({"core": pod, "dataNodes": pod}, f"--set={OBJECTS},dataNodes.enabled=true")
+    for config in (load_config(objects), load_config(objects, "quorate-data", 100)):
+        assert config.service_configs["objects"].caller_token_file() == Path("/tokens")
 
 
 def test_single_ipv6_node_without_tls_has_a_valid_configuration() -> None:

@@ -22,6 +22,22 @@
 {{- if eq (include "quorate.secret" (list . $tls.coreSecret "tls")) (include "quorate.secret" (list . $tls.dataSecret "data-tls")) }}
 {{- fail "tls.dataSecret must differ from tls.coreSecret, so that data pods cannot read the keys of the core nodes" }}
 {{- end }}
+{{- if $dataNodes }}
+{{- /* One Service routes to both roles, so a token file or a client CA that only one of them has protects nothing. */}}
+{{- $variables := dict }}
+{{- range $role := list "core" "dataNodes" }}
+{{- range (get $.Values $role).extraEnv }}
+{{- if regexMatch "^QUORATE_(OBJECTS_TOKEN_FILE|TLS_OBJECTS_.*)$" .name }}
+{{- $_ := append (dig .name list $variables) $role | uniq | set $variables .name }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- range $variable, $roles := $variables }}
+{{- if eq (len $roles) 1 }}
+{{- fail (printf "set %s in both core.extraEnv and dataNodes.extraEnv, because every node serves all objects" $variable) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- range concat (until $coreNodes) (untilStep 100 (add 100 $dataNodes | int) 1) }}
 {{- if has (toString .) $removed }}
 {{- fail (printf "removedMembers lists node %d, which these values would run" .) }}
@@ -53,6 +69,23 @@
 {{- range $stopped }}
 {{- if not (has (toString .) $removed) }}
 {{- fail (printf "this upgrade would stop node %d for good: run `quorate member remove %d` first, and add the ID to removedMembers" . .) }}
+{{- end }}
+{{- end }}
+
+{{- /* After a restore, a majority with old volumes would serve the old cluster behind the same Service as the new one. */}}
+{{- if and .data.maintenanceNode (not $.Values.maintenance.enabled) (not $.Values.maintenance.cancel) }}
+{{- $restored := printf "data-%s-%s" $name .data.maintenanceNode }}
+{{- $claims := list }}
+{{- range (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace "").items }}
+{{- if and (regexMatch (printf "^data-%s-([0-9]|data-[0-9]{3})$" $name) .metadata.name) (not .metadata.deletionTimestamp) }}
+{{- $claims = append $claims .metadata.name }}
+{{- end }}
+{{- end }}
+{{- if not (has $restored $claims) }}
+{{- fail (printf "the claim %s was deleted, and its data lasts only as long as the maintenance pod: copy the data out, and then set maintenance.cancel" $restored) }}
+{{- end }}
+{{- with without $claims $restored }}
+{{- fail (printf "if you have restored or recovered %s, delete the claims with the old data first: %s. If you have changed nothing, keep them, and set maintenance.cancel" $restored (join " " .)) }}
 {{- end }}
 {{- end }}
 

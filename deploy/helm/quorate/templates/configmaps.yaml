@@ -9,6 +9,7 @@ data:
   tls: {{ quote .Values.tls.enabled }}
   coreNodes: {{ quote .Values.core.replicas }}
   dataNodes: {{ .Values.dataNodes.enabled | ternary .Values.dataNodes.replicas 0 | quote }}
+  maintenanceNode: {{ .Values.maintenance.enabled | ternary .Values.maintenance.node "" | quote }}
 {{- with .Values.objects.files }}
 ---
 apiVersion: v1
