@@ -99,11 +99,20 @@ jobs:
           sudo systemctl stop etcd prometheus || true
       - run: make integration PYTHON=python
 
+  # GitHub ends a job after six hours, so the parts of `make soak` run in parallel.
   soak:
-    name: Soak
+    name: Soak (${{ matrix.part }})
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag'
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        part:
+          - soak-tests crash leader-stability
+          - campaigns SEED=0 SEEDS=50
+          - campaigns SEED=1000 SEEDS=50
+          - mutants ARGS=--minutes=330  # An unfinished search fails, and a new runner cannot resume it.
     steps:
       - uses: actions/checkout@v5
         with:
@@ -118,4 +127,4 @@ jobs:
         run: |
           make peers
           sudo systemctl stop etcd prometheus || true
-      - run: make soak PYTHON=python
+      - run: make --keep-going ${{ matrix.part }} PYTHON=python

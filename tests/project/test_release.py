@@ -52,6 +52,15 @@ def test_nothing_is_published_before_a_pushed_tag_is_built_and_tested() -> None:
         assert {JOBS[each].get("if") for each in required_jobs(name)} == {None, "github.event_name == 'push'"}
 
 
+def test_soak_jobs_together_run_all_of_make_soak() -> None:
+    job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["soak"]
+    parts, makefile = " ".join(job["strategy"]["matrix"]["part"]), (ROOT / "Makefile").read_text()
+    (targets,) = re.findall(r"(?m)^soak:\n.* --keep-going (.*) SEEDS=", makefile)
+    assert set(targets.split()) - set(parts.split()) <= {"deployment"}  # GitHub's runners lack cgroup v1.
+    seeds = sum(map(int, re.findall(r"SEEDS=(\d+)", parts)))
+    assert f"SOAK_SEEDS ?= {seeds}\n" in makefile
+
+
 def test_tag_must_match_the_version() -> None:
     RELEASE.check(f"v{__version__}")
     with pytest.raises(ReleaseError, match=f"requires v{__version__}"):

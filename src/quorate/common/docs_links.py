@@ -1,7 +1,9 @@
 """Links to the documentation for error messages, logs and help texts, whose readers may have no clone.
 
 A release links to its version of the site. Any other build names the command that prints the installed copy of the
-page. A link is never a local path, because messages reach remote clients and must be equal on all replicas.
+page. A link is never a local path, because messages reach remote clients.
+
+Links differ between builds and versions, so replicated state and the results of commands must not contain them.
 """
 
 from __future__ import annotations
