@@ -17,8 +17,8 @@ import msgspec
 from quorate._version import __version__
 from quorate.common.docs_links import docs_link
 
-OLDEST: Final = 21
-NEWEST: Final = 21
+OLDEST: Final = 22
+NEWEST: Final = 22
 """Until the first release, raise `OLDEST` and `NEWEST` together. Never reuse a number: development data may have it."""
 
 
