@@ -27,6 +27,7 @@ def public_parameters() -> Iterator[tuple[str, str, object]]:
     names = [name for page in REFERENCE.glob("*.md") for name in re.findall(r"^::: (\S+)", page.read_text(), re.M)]
     items: list[Any] = [*map(pkgutil.resolve_name, names), ConsulKVClient, ZooKeeperKVClient]
     items += [getattr(quorate, name) for name in quorate.__all__]
+    items = [item for item in items if hasattr(item, "__name__")]  # A type alias has no parameters.
     items += [twin for item in items if (twin := getattr(inspect.getmodule(item), f"Async{item.__name__}", None))]
     for item in items:
         members = inspect.getmembers(item) if isinstance(item, type) and not is_typeddict(item) else [("", item)]

@@ -11,6 +11,7 @@ import pytest
 
 import quorate
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions_sync
+from tests.support.e2e.cluster import eventually
 
 PARTICIPANT_SCRIPT = """
 import sys, quorate
@@ -58,7 +59,8 @@ def test_enter_times_out_with_too_few_participants(client: quorate.Client) -> No
         # The next round cannot begin until this one has ended.
         with pytest.raises(quorate.NotAcquired):
             client.double_barrier("alone", count=1).enter(timeout=0)
-        assert len(alone.holders()) == 1 and alone.waiters() == []
+        assert len(alone.holders()) == 1
+        eventually(lambda: not alone.waiters(), "the claim is withdrawn in the background")
     with pytest.raises(ValueError, match="at least 1"):
         client.double_barrier("few", count=0)
 
