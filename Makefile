@@ -41,7 +41,8 @@ help:
 	@echo
 	@echo "make test         run the linters and the tests that need only Python (ARGS='-k lock' passes options to pytest)"
 	@echo "make integration  test the compiled build with real peers and a browser"
-	@echo "make soak         run everything that is long by nature, including the next three targets"
+	@echo "make soak         run everything that is long by nature, including the next four targets"
+	@echo "make deployment   test the systemd units and the Helm chart for real; needs root and make deployment-programs"
 	@echo "make campaigns    simulate every protocol and service under all faults (SEED=1000 SEEDS=300 for other seeds)"
 	@echo "make mutants      inject bugs one at a time and check that the simulator finds each (ARGS='--only NAME')"
 	@echo "make crash        kill -9 nodes under load for two minutes (QUORATE_CRASH_SECONDS=600 for longer)"
@@ -143,11 +144,22 @@ campaigns: compile-simulator
 # A failure in one part does not stop the others.
 .PHONY: soak
 soak:
-	@$(MAKE) --no-print-directory --jobs=1 --keep-going soak-tests campaigns mutants crash leader-stability SEEDS=$(SOAK_SEEDS)
+	@$(MAKE) --no-print-directory --jobs=1 --keep-going soak-tests deployment campaigns mutants crash leader-stability SEEDS=$(SOAK_SEEDS)
 
 .PHONY: soak-tests
 soak-tests: $(VENV)/.stamp-integration compile compile-simulator $(if $(CI),wine)
-	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak $(ARGS)
+	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak \
+		--ignore=tests/deployment $(ARGS)
+
+.PHONY: deployment
+deployment: $(VENV)/.stamp-dev $(if $(CI),deployment-programs)
+	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -n 0 tests/deployment $(ARGS)
+
+# Docker's packages provide containerd and runc too, and Debian's would remove them.
+.PHONY: deployment-programs
+deployment-programs: peers
+	scripts/install-peers.sh busybox-static containernetworking-plugins iptables $$(command -v containerd >/dev/null || echo containerd)
+	scripts/install-from-conda.sh coredns 1 coredns
 
 .PHONY: leader-stability
 leader-stability: $(VENV)/.stamp-dev compile

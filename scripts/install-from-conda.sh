@@ -34,6 +34,12 @@ install_package() {
   micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$package=$version"
 }
 
+# Arguments name one package to install instead of the list. `make deployment-programs` uses that.
+if (($#)); then
+  install_package "$@"
+  exit
+fi
+
 status=0
 install_package kubernetes-server 1.34 kube-apiserver || status=$?
 install_package kubernetes-client 1.34 kubectl || status=$?

@@ -37,7 +37,7 @@ packages=(
 command -v npm >/dev/null || packages+=(npm)
 # Ubuntu has no headless shell, so the tests use the full browser there.
 if grep -qsx ID=debian /etc/os-release; then packages+=(chromium-headless-shell); fi
-# Arguments replace the list. `make wine` uses that.
+# Arguments replace the list. `make wine` and `make deployment-programs` use that.
 if (($#)); then packages=("$@"); fi
 
 if ! command -v apt-get >/dev/null; then

@@ -18,7 +18,9 @@ from tests.support.doc_pages import can_isolate
 from tests.support.paths import ROOT
 
 MISSING_PREFIX: Final = "not installed: "
-INSTALL_HINT: Final = "`make peers` installs the programs that the tests need"
+INSTALL_HINT: Final = (
+    "`make peers` installs the programs that the tests need (for tests/deployment: `make deployment-programs`)"
+)
 
 
 def report_missing(name: str) -> NoReturn:
