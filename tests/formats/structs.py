@@ -542,7 +542,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     directory.GroupRecord(group=1, service="s2", protocol="s3", replica_set=directory.ReplicaSet((4,), {5: 6})),
     directory.GroupDirectory(version=1, next_group=2, groups={}),
     cluster_commands.NodeLabels(host="s1", zone="s2"),
-    session_token.SessionToken(version=1, indexes=((2, 3),)),
+    session_token.SessionToken(version=1, indexes=((2, 3),), era=4),
     group_metadata.SavedRecord(group=1, service="s2", protocol="s3", shard=4),
     topology.Topology(
         directory_version=1,
@@ -559,8 +559,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     cluster_commands.FinishRecovery(map_version=1, move=shard_map.SlotMove(2, 3, 4, 5, 6), lost_slots=((7, 8),)),
     sharding.ShardRecovery(1, nodes=(2,), revision_bump=3, shards=(4,), lost_slots=((5, 6),), is_finished=True),
     replication_messages.ReplicaReport(1, "s2", membership.Configuration(3, {4: "s5"}), True, 6, 7, 8, 9, 10),
-    objects_commands.Reconcile(version=1, slots=((2, 3),), map_version=4, min_revision=5),
-    objects_ownership.RecoveryState(1, 2, 3, ((4, 5),), shard_map.SlotMove(6, 7, 8, 9, 10), ((11, 12),)),
+    objects_commands.Reconcile(version=1, slots=((2, 3),), map_version=4, min_revision=5, era=6),
+    objects_ownership.RecoveryState(1, 2, 3, ((4, 5),), shard_map.SlotMove(6, 7, 8, 9, 10), ((11, 12),), 13, 14),
     routing_messages.PollWrites(7),
     routing_messages.PolledWrites(9, (b"order\0a",)),
     routing_messages.ReconcileSlots(objects_commands.Reconcile(1)),
@@ -763,7 +763,9 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_commands.Forget(attempt_ids=(b"b1",)),
     objects_commands.Drain(move=shard_map.SlotMove(1, 2, 3, 4, 5)),
     objects_commands.Release(move=shard_map.SlotMove(1, 2, 3, 4, 5)),
-    objects_commands.SourceState(revision=1, clock_ms=2, evicted=((3, 4),), outbound_paused=True, fence=_FENCE),
+    objects_commands.SourceState(
+        revision=1, clock_ms=2, evicted=((3, 4),), outbound_paused=True, fence=_FENCE, era=6, min_session_era=5
+    ),
     objects_commands.Adopt(
         move=shard_map.SlotMove(1, 2, 3, 4, 5),
         objects=[(b"b6", 7, b"b8")],

@@ -226,7 +226,7 @@ MUTANTS: Final = (
     _mutant(
         "recovered_shard_accepts_old_tokens",
         "Session reads: a recovered shard serves a session that may have seen lost writes",
-        Change(_READS, "elif store.recovery.first_index and (lost", "elif False and (lost"),
+        Change(_READS, "elif store.recovery.min_session_era and (lost", "elif False and (lost"),
         check="shard recovery",
     ),
     _mutant(

@@ -157,6 +157,34 @@ def test_transaction_may_cancel_its_tasks() -> None:
         assert objects.get(Depot, "restocked").total == 1
 
 
+@quorate.transaction
+async def start_failing_task(t: quorate.Transaction, handling: str) -> None:
+    async def fail() -> None:
+        raise ValueError
+
+    (await t.get(Depot, handling)).total += 1
+    task = asyncio.create_task(fail())
+    await asyncio.sleep(0)
+    with suppress(ValueError):
+        if handling == "await":
+            await task
+        elif handling == "gather":
+            await asyncio.gather(task, fail(), return_exceptions=True)
+        elif handling == "wait_for":
+            await asyncio.wait_for(task, 3600)
+        else:
+            getattr(task, handling)()
+
+
+def test_failure_of_a_task_must_be_noticed() -> None:
+    with quorate.Server(objects=[Depot, start_failing_task]) as server, quorate.Objects(server.objects) as objects:
+        with pytest.raises(quorate.CallFailed, match="was not awaited"):
+            objects.run(start_failing_task, "done")
+        assert objects.get(Depot, "done").total == 0
+        for handling in ("await", "gather", "wait_for", "result", "exception", "cancel"):
+            objects.run(start_failing_task, handling)
+
+
 def test_transaction_is_not_blamed_for_the_garbage_of_others(client: quorate.Objects) -> None:
     GARBAGE.append([asyncio.sleep(0)])
     GARBAGE[0].append(GARBAGE[0])

@@ -168,7 +168,7 @@ class RequestSender:
         self._eventual_level = eventual_level
         if self._eventual_level not in get_args(EventualConsistency):
             raise ValueError(f"eventual_consistency={self._eventual_level!r}: expected one, session, quorum or all")
-        self._causal_session = CausalSession()
+        self._causal_session: Final = CausalSession()
         self._clock_offset_ms = 0
         self._wall_clock = wall_clock
         if (server_clock := SERVER_CLOCKS.get(nodes.failover.nodes[0].client.url)) is not None:
@@ -246,7 +246,7 @@ class RequestSender:
                     own = self._request_headers(request, deadline_s - DEBUGGER_CLOCK.loop_time_s(), attempts)
                     exchange = node.client.request(method, path, own, body, None)
                     response = await self._wait(node, exchange, deadline_s, needs_leader)
-                self._learn(node, response, None)
+                self._learn(node, response)
             except OSError as error:  # includes TimeoutError
                 rotation.on_error(node, error)
                 retries.on_no_response(was_sent=was_sent(error))
@@ -339,10 +339,10 @@ class RequestSender:
             raise ClientClosed("the client is closed")
         loop = asyncio.get_running_loop()
         deadline_s = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s
-        level, slot, session = level or self._eventual_level, key_slot(key) if key else None, self._causal_session
+        level, slot = level or self._eventual_level, key_slot(key) if key else None
         headers = {**self._nodes.auth_headers, "content-type": "application/json", "quorate-consistency": level}
         if level == "session" or (self._eventual_level == "session" and level in ("quorum", "all")):
-            headers["quorate-token"] = str(session.token(slot))
+            headers["quorate-token"] = str(self._causal_session.token(slot))
         needs_majority = level in MAJORITY_LEVELS
         rotation = NodeRotation(self._nodes.failover, needs_leader=needs_majority)
         attempts = 0
@@ -362,7 +362,7 @@ class RequestSender:
                 response = await self._wait(node, exchange, deadline_s, needs_majority, can_repeat=method == "GET")
                 if method == "GET" and self._eventual_level == "session":
                     _check_fits_session(path, response)
-                self._learn(node, response, session)
+                self._learn(node, response)
             except OSError as error:  # includes TimeoutError
                 rotation.on_error(node, error)
                 if method != "GET" and was_sent(error):
@@ -375,8 +375,6 @@ class RequestSender:
                     return response
                 problem = parse_problem(response)
                 outage = error_from_problem(problem)
-                if problem.code == "session_lost" and self._causal_session is session:
-                    self._causal_session = CausalSession()
                 if problem.code not in ("unavailable", "unknown"):
                     raise outage
                 if problem.code == "unknown" and method != "GET":
@@ -419,18 +417,14 @@ class RequestSender:
         finally:
             self._in_flight -= 1
 
-    def _learn(self, node: ObjectsNode, response: ClientResponse, session: CausalSession | None) -> None:
-        """Learn from a response's headers.
-
-        A request for an eventually consistent class passes the session in which it began. Its response repeats that
-        session's token, which must not enter a newer session.
-        """
+    def _learn(self, node: ObjectsNode, response: ClientResponse) -> None:
+        """Learn from a response's headers."""
         # An error such as "out of stock" also reveals a state that later session reads must not precede.
-        if (text := response.headers.get("quorate-token")) and (text != self._last_token_text or session is not None):
+        if (text := response.headers.get("quorate-token")) and text != self._last_token_text:
             self._last_token_text = text
             token = parse_client_token(text)
             self._session_token = self._nodes.slots.without_dropped_shards(self._session_token.merge(token.strong))
-            (session or self._causal_session).observe(token.contexts)
+            self._causal_session.observe(token.contexts)
         if (shard := response.headers.get("quorate-shard")) and not self._nodes.is_closed:
             self._nodes.slots.on_response(node, shard)
 

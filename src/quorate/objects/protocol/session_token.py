@@ -3,9 +3,13 @@
     17                  shard 0 at log index 17; a cluster that was never resharded has only such tokens
     v3.0-17.5-204       slot map version 3, shard 0 at index 17, and shard 5 at index 204
     v3_Y2Bg...          the same for many shards, compressed by `pack_numbers` so that it fits in a proxy's buffer
+    e900.v3.0-917       any of these forms, for a session that began in era 900
 
 The indexes alone are not enough. If a slot has moved, a lagging replica of its former shard may satisfy them and still
 believe that it owns the slot. The version tells that replica that it has missed a move.
+
+Each restore or shard recovery starts a new *era* on all shards. A token keeps the oldest era that its session has seen,
+so no later response can hide that the session may have lost writes. See `RecoveryState.min_session_era`.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ MAX_SHARDS_PER_TOKEN: Final = 2_048
 MAX_PLAIN_SHARDS: Final = 32
 """A token with more shards is compressed."""
 
+_ERA: Final = re.compile(r"e([0-9]{1,18})\.([v0-9].*)")
 _PACKED: Final = re.compile(r"v([0-9]{1,18})_(.+)")
 _SHARDED: Final = re.compile(rf"v[0-9]{{1,18}}(\.[0-9]{{1,9}}-[0-9]{{1,18}}){{0,{MAX_SHARDS_PER_TOKEN}}}")
 
@@ -34,6 +39,8 @@ class SessionToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int = 0
     indexes: tuple[tuple[int, int], ...] = ()
     """Pairs of shard ID and log index, sorted by shard."""
+    era: int = 0
+    """The oldest era that the session has seen. It has no meaning in `NO_TOKEN`."""
 
     def index_of(self, shard: int) -> int:
         """Return the log index that a replica of the shard must have applied, which is 0 for an unused shard."""
@@ -47,7 +54,8 @@ class SessionToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
         indexes = dict(self.indexes)
         for shard, index in other.indexes:
             indexes[shard] = max(index, indexes.get(shard, 0))
-        return SessionToken(max(self.version, other.version), tuple(sorted(indexes.items())))
+        era = other.era if self == NO_TOKEN else self.era if other == NO_TOKEN else min(self.era, other.era)
+        return SessionToken(max(self.version, other.version), tuple(sorted(indexes.items())), era)
 
     def without_dropped(self, map_version: int, shards: Container[int]) -> SessionToken:
         """Return a token that omits the dropped shards, so that tokens do not grow with every reshard.
@@ -59,9 +67,11 @@ class SessionToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
         indexes = tuple([pair for pair in self.indexes if pair[0] in shards])
         if self.version > map_version or len(indexes) == len(self.indexes):
             return self
-        return SessionToken(map_version, indexes)
+        return SessionToken(map_version, indexes, self.era)
 
     def __str__(self) -> str:
+        if self.era:
+            return f"e{self.era}.{SessionToken(self.version, self.indexes)}"
         if not self.version and (not self.indexes or self.indexes[-1][0] == 0):
             return str(self.index_of(0))
         if len(self.indexes) > MAX_PLAIN_SHARDS:
@@ -78,6 +88,8 @@ def parse_token(text: str) -> SessionToken:
     """Return the token that `text` represents. Raises `ValueError` if it is not a token."""
     if text.isascii() and text.isdigit() and len(text) <= 18:
         return SessionToken(0, ((0, int(text)),)) if int(text) else NO_TOKEN
+    if (prefixed := _ERA.fullmatch(text)) is not None:
+        return msgspec.structs.replace(parse_token(prefixed[2]), era=int(prefixed[1]))
     if (packed := _PACKED.fullmatch(text)) is not None:
         gaps, indexes = (unpack_numbers(part, MAX_SHARDS_PER_TOKEN) for part in packed[2].split(".", 1))
         if sum(gaps) < 10**9 and max(indexes) < 10**18 and all(gaps[1:]):

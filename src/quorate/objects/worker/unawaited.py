@@ -10,7 +10,7 @@ import asyncio
 import gc
 import re
 import warnings
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
@@ -22,6 +22,34 @@ R = TypeVar("R")
 
 _WARNING_PATTERN: Final = "coroutine '(.*)' was never awaited"
 _FILTER: Final = ("always", re.compile(_WARNING_PATTERN, re.IGNORECASE), RuntimeWarning, None, 0)
+
+
+class _ObservedTask(asyncio.Task[Any]):
+    """A task that records whether any code has asked for its outcome, which asyncio does not expose."""
+
+    was_observed = False
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self.was_observed = True
+        return super().__await__()
+
+    def result(self) -> Any:
+        self.was_observed = True
+        return super().result()
+
+    def exception(self) -> BaseException | None:
+        self.was_observed = True
+        return super().exception()
+
+    def cancel(self, msg: Any = None) -> bool:
+        self.was_observed = True  # The caller does not need the outcome, even if the task has already failed.
+        return super().cancel(msg)
+
+    def is_forgotten(self) -> bool:
+        """Return whether the task is still running or has failed unnoticed, and was not cancelled."""
+        if not self.done():
+            return not self.cancelling()
+        return not self.was_observed and not self.cancelled() and self.exception() is not None
 
 
 @dataclass(slots=True)
@@ -50,7 +78,7 @@ async def await_completely(function_call: Awaitable[R]) -> R:
         del attempt.tasks[own_task]
     if cancelled := [task for task in attempt.tasks if task.cancelling() and not task.done()]:
         await asyncio.wait(cancelled)  # They have yet to cancel the tasks that they started.
-    unfinished = [name for task, name in attempt.tasks.items() if not task.done() and not task.cancelling()]
+    unfinished = [name for task, name in attempt.tasks.items() if task.is_forgotten()]
     for name in attempt.discarded + unfinished:
         if name != Transaction.get.__qualname__:  # It changes nothing, and `gather` leaves reads behind if one fails.
             raise UnsupportedOperation(f"{name}() was not awaited, so nothing was committed: add `await`")
@@ -96,13 +124,13 @@ class _TaskFactory:
     previous: Callable[..., Any] | None
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
-        if self.previous is None:
-            task = asyncio.Task(coroutine, loop=loop, **options)
-        else:
-            task = self.previous(loop, coroutine, **options)
         # A node in the same process inherits the context when it serves a read, but uses none of these tasks.
         if (attempt := _ATTEMPT.get()) is not None and asyncio.current_task(loop) in attempt.tasks:
             name = getattr(coroutine, "__qualname__", "")
             if name:  # The event loop closes an abandoned async generator with a task that has no such name.
+                task = _ObservedTask(coroutine, loop=loop, **options)
                 attempt.tasks[task] = name
-        return task
+                return task
+        if self.previous is None:
+            return asyncio.Task(coroutine, loop=loop, **options)
+        return self.previous(loop, coroutine, **options)

@@ -18,6 +18,7 @@ from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.sharding.recovery import RecoveryPlan, Reports, plan_recovery
 from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.session_token import SessionToken, parse_token
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.api import ClusterChangeError, ConsistencyLevel
 from quorate.services.membership.commands import Add, BindIncarnation, FenceNodes, InvalidChangeError, Remove, Swap
@@ -110,6 +111,12 @@ def read(cluster: Cluster, cell: ObjectName, options: ObjectReadOptions = STRONG
     return cluster.run(node, cluster.frontend(node).call(cell, "", b"{}", read_options=options))
 
 
+def is_lost(cluster: Cluster, cell: ObjectName, token: SessionToken) -> bool:
+    problem = read(cluster, cell, ObjectReadOptions(ConsistencyLevel.SESSION, token=parse_token(str(token)))).problem
+    assert problem is None or problem.code == "session_lost"
+    return problem is not None
+
+
 def counts(cluster: Cluster, cells: Sequence[ObjectName] = CELLS) -> list[int]:
     return [json.loads(read(cluster, cell).value)["n"] or 0 for cell in cells]
 
@@ -137,14 +144,27 @@ def test_writes_that_the_survivor_missed_are_lost_and_clients_can_tell() -> None
     ]
     for result in (read(cluster, cell, session), *listings):
         assert result.problem is not None and result.problem.code == "session_lost"
-        renewed = ObjectReadOptions(ConsistencyLevel.SESSION, token=token.merge(result.token))
-        assert read(cluster, cell, renewed).problem is None
+    # No response renews the session. A new one can begin on any shard, and the other shards still serve the old one.
+    for shard in range(5):
+        other = cells_of(cluster, shard)[0]
+        fresh = read(cluster, other).token
+        assert is_lost(cluster, cell, token.merge(fresh)) and is_lost(cluster, cell, fresh.merge(token))
+        assert not is_lost(cluster, cell, fresh)
+        assert is_lost(cluster, other, token) == (shard in recovery.shards)
     # A strong count whose first scan preceded the recovery has no session to lose, and is retried.
     lister, scan = cluster.frontend(survivor).lister, ScanKeys(b"cell", b"celm", 10, STRONG_READ, None)
     with pytest.raises(ScanFailed, match="recovered during the request"):
         cluster.run(survivor, lister._scan_after([RequestResult(token=token)], scan, 1e9))
     for shard in range(5):
         assert {r.store.outbound_paused for r in cluster.replicas(shard).values()} == {shard in recovery.shards}
+    # The loss follows the slots to other shards.
+    affected = cells_of(cluster, 0)
+    cluster.reshard(9)
+    wait_until_placed(cluster)
+    assert cells_of(cluster, 0) != affected
+    for each in affected:
+        fresh = read(cluster, each).token
+        assert is_lost(cluster, each, token.merge(fresh)) and not is_lost(cluster, cell, fresh)
 
 
 def test_most_up_to_date_survivor_is_chosen_and_every_survivor_must_respond() -> None:

@@ -82,19 +82,20 @@ class RequestResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def session_token(store: ObjectsStore, group: Group) -> SessionToken:
     """Return the session token for a replica's current state."""
-    return SessionToken(store.ownership.version, ((store.shard, group.session_token()),))
+    if not (store.ownership.version or store.ownership.owns_all or store.held_slots()):
+        return NO_TOKEN  # A new shard has no state to observe, and learns the era with its first slots.
+    return SessionToken(store.ownership.version, ((store.shard, group.session_token()),), store.recovery.era)
 
 
-def check_session(store: ObjectsStore, group: Group, options: ObjectReadOptions) -> RequestResult | None:
-    """Return the error for a session read whose token dates from before the recovery of this shard, or None."""
-    if not options.is_session or not 0 < options.token.index_of(store.shard) < store.recovery.first_index:
+def check_session(store: ObjectsStore, options: ObjectReadOptions) -> RequestResult | None:
+    """Return the error for a session read if the session may have seen writes that this shard has lost, or None."""
+    if not options.is_session or options.token == NO_TOKEN or options.token.era >= store.recovery.min_session_era:
         return None
     message = (
-        f"shard {store.shard} was recovered after it had lost its quorum, so writes that this session has seen may be "
-        "lost: continue with the token of this response"
+        f"objects of shard {store.shard} were recovered or restored, so writes that this session has seen may be "
+        "lost: start a new session without the token (in Python, a new client)"
     )
-    problem = _error_result("session_lost", "SessionLost", message, shard=store.shard).problem
-    return RequestResult(problem=problem, token=session_token(store, group))
+    return _error_result("session_lost", "SessionLost", message, shard=store.shard)
 
 
 def is_retryable(problem: Problem) -> bool:

@@ -670,7 +670,7 @@ class HttpListener:
                 query.selection, query.after_position, read_options, step_timeout_s(deadline_s)
             )
         except ScanFailed as failure:
-            return _to_response(failure.result, contexts)
+            return _list_error(failure.result)
         token = self._extend_token(read_options.token, result.token)
         body = query.encode_count(count, last)
         return _to_response(replace(result, value=body, token=token, class_version=query.class_version), contexts)
@@ -682,7 +682,7 @@ class HttpListener:
             query.selection, query.after_position, query.key_limit, read_options, step_timeout_s(deadline_s)
         )
         if page.result.problem is not None:
-            return _to_response(page.result, contexts)
+            return _list_error(page.result)
         token = self._extend_token(read_options.token, page.result.token)
         if read_options.level is not ConsistencyLevel.EVENTUAL:
             # Read states that are at least as recent as the list of keys.
@@ -695,7 +695,7 @@ class HttpListener:
             )
             for state in results:
                 if state.problem is not None and state.problem.code != "not_found":
-                    return _to_response(later_step_error(state), contexts)  # never return an incomplete list
+                    return _list_error(later_step_error(state))  # never return an incomplete list
             # The client's token may be long, so it is merged only once for each batch.
             token = token.merge(reduce(SessionToken.merge, dict.fromkeys([state.token for state in results])))
             states += results
@@ -817,6 +817,11 @@ def _parse_consistency(text: str) -> tuple[ConsistencyLevel, int]:
     elif option:
         raise RequestError("invalid", f"quorate-consistency: {name} takes no options; only bounded has a max-age")
     return level, max_age_ms
+
+
+def _list_error(result: RequestResult) -> Response:
+    """Return the response for a failed listing. It reveals no state, so the client keeps its own token."""
+    return _to_response(replace(result, token=NO_TOKEN))
 
 
 def _to_response(result: RequestResult, contexts: str = "") -> Response:

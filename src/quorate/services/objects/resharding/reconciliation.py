@@ -34,6 +34,9 @@ async def reconcile_shards(
 
     # Every shard is sealed, because any of them may later receive paused outbound requests from a recovered one.
     sealed = await log(dict.fromkeys(shard_map.groups, Reconcile(version)))
+    # All shards enter the new era before a recovered one serves, because it refuses sessions that saw an earlier era.
+    era = max(outcome.first_index for outcome in sealed.values())
+    await log(dict.fromkeys(shard_map.groups, Reconcile(version, era=era)))
     move = shard_map.next_move()
     adopted = None if move is None else _adopted_part(move, sealed[move.target])
     ranges = (shard_map if adopted is None else shard_map.with_move(adopted)).ranges

@@ -487,7 +487,7 @@ class LeaderForwarder:
 
     def _respond(self, sender: NodeId, request: ForwardRequest, result: RequestResult) -> None:
         token = result.token
-        if token.version or (token.indexes and token.indexes[-1][0] != FIRST_SHARD):
+        if token.version or token.era or (token.indexes and token.indexes[-1][0] != FIRST_SHARD):
             response = ForwardResponse(
                 request.call_id, result.value, result.problem, 0, request.attempt, token, result.key_parameter
             )

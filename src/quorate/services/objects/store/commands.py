@@ -369,6 +369,8 @@ class SourceState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     evicted: tuple[tuple[_Counter, _Counter], ...]
     outbound_paused: bool
     fence: SchemaFence = SchemaFence()
+    era: _Counter = 0
+    min_session_era: _Counter = 0
 
 
 class Adopt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
@@ -412,6 +414,8 @@ class Reconcile(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     """The version of the slot map from which `slots` were derived."""
     min_revision: _Counter = 0
     """The shard's revision advances to this one, because it may take back slots that had later revisions elsewhere."""
+    era: _Counter = 0
+    """See `RecoveryState.era`."""
 
 
 MoveCommand: TypeAlias = Drain | Release | Adopt | Purge

@@ -112,6 +112,16 @@ class RecoveryState(msgspec.Struct, frozen=True, array_like=True):
     """Likewise, its `Ownership.released`."""
     lost_slots: SlotSpans = ()
     """The slots that the store was given in its latest recovery although it did not have their rows."""
+    era: int = 0
+    """The revision to which the cluster's latest restore or shard recovery jumped. Session tokens carry it."""
+    min_session_era: int = 0
+    """Sessions of earlier eras may have seen writes to this store's slots that are lost. It follows moving slots."""
+
+    def with_eras(self, era: int, min_session_era: int) -> RecoveryState:
+        """Return a state whose eras are at least these."""
+        return msgspec.structs.replace(
+            self, era=max(self.era, era), min_session_era=max(self.min_session_era, min_session_era)
+        )
 
 
 def subtract_slots(slots: Iterable[tuple[int, int]], excluded: Iterable[tuple[int, int]] = ()) -> SlotSpans:

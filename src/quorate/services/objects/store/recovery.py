@@ -29,7 +29,7 @@ from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResu
 
 
 def prepare_restore(store: State, revision_bump: int) -> None:
-    """Pause outbound requests and, unless `revision_bump` is 0, give every object a new revision.
+    """Pause outbound requests and, unless `revision_bump` is 0, give every object a new revision and end all sessions.
 
     Any object may have been rolled back. The original cluster may have sent or cancelled a pending request since
     the backup, and it may still be running.
@@ -47,6 +47,8 @@ def prepare_restore(store: State, revision_bump: int) -> None:
             store.objects.put(key, store.revision, row[1])
     for key in store.tasks.rows.keys(b"", None, len(store.tasks)):
         store.tasks.mark_possibly_started(key, store.revision)
+    era = store.revision if revision_bump else 0  # A bump takes all shards to the same revision.
+    store.recovery = msgspec.structs.replace(store.recovery, era=era, min_session_era=era)
 
 
 def start_epoch(store: State, first_index: int, map_version: int, *, has_data: bool) -> None:
@@ -56,6 +58,8 @@ def start_epoch(store: State, first_index: int, map_version: int, *, has_data: b
     store.recovery = msgspec.structs.replace(
         store.recovery,
         first_index=first_index,
+        era=first_index,
+        min_session_era=first_index,
         sealed_version=map_version,
         suspended_slots=store.held_slots() if has_data else (),
         suspended_release=released,
@@ -73,6 +77,7 @@ def reconcile(store: State, command: Reconcile) -> ApplyResult:
         return Aborted(AbortReason.WRONG_SHARD)
     if version > state.sealed_version:
         store.outbound_resumed = False  # The operator has yet to review the tasks of the recovered shards.
+    state = state.with_eras(command.era, command.min_revision)
     if slots is None or version == state.reconciled_version:
         store.recovery = msgspec.structs.replace(state, sealed_version=version)
         return store.revision
@@ -82,7 +87,9 @@ def reconcile(store: State, command: Reconcile) -> ApplyResult:
     # The map's version reaches that of a `Reconcile` when its recovery finishes, and has reported the lost slots.
     unreported = state.lost_slots if state.reconciled_version > command.map_version else ()
     lost = subtract_slots([*unreported, *subtract_slots(slots, [*held, *frozen])])
-    store.recovery = RecoveryState(state.first_index, version, version, lost_slots=lost)
+    store.recovery = RecoveryState(
+        state.first_index, version, version, lost_slots=lost, era=state.era, min_session_era=state.min_session_era
+    )
     owned = [(start, end, SlotState.OWNED) for start, end in slots]
     # The mover purges a completed move once the map has recorded it. Until then, the target may still be lost.
     to_purge = released if subtract_slots(frozen, slots) else None

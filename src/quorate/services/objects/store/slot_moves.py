@@ -109,6 +109,7 @@ def _adopt(store: State, part: Adopt) -> int:
         store.time_ms = store.results.evicted.next_free_ms(store.time_ms)
         store.inherit_outbound_pause(source.outbound_paused)
         store.advance_fence(source.fence)
+        store.recovery = store.recovery.with_eras(source.era, source.min_session_era)
         store.ownership.adopt(part.move)
     store.revision += 1
     return store.revision

@@ -285,7 +285,8 @@ class State:
     def source_state(self) -> SourceState:
         """Return the state for the last `Adopt`. It must not be older than any part, because results are evicted."""
         evicted = tuple(self.results.evicted.ranges)
-        return SourceState(self.revision, self.clock_ms, evicted, self.outbound_paused, self.fence)
+        era, min_era = self.recovery.era, self.recovery.min_session_era
+        return SourceState(self.revision, self.clock_ms, evicted, self.outbound_paused, self.fence, era, min_era)
 
 
 def with_placed_tasks(commit: Commit) -> Commit:

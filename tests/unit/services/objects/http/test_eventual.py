@@ -217,17 +217,19 @@ def test_one_token_covers_both_models(healthy: Site) -> None:
         assert later.contexts and later.strong.index_of(0) >= token.strong.index_of(0)
 
 
-def test_lost_session_returns_a_token_for_a_new_one(healthy: Site) -> None:
+def test_lost_session_lasts_until_the_token_is_discarded(healthy: Site) -> None:
     lost = "1~wiped~0-16384.0-5"
     assert healthy.send(0, "GET /cart/lost", token=lost, consistency="one").status == 200
     response = healthy.send(0, "POST /cart/lost/view", token=lost)
-    assert (response.status, body_of(response)["code"], response.headers["quorate-token"]) == (410, "session_lost", "1")
+    assert (response.status, body_of(response)["code"]) == (410, "session_lost")
+    assert "wiped" in response.headers["quorate-token"]
     assert body_of(healthy.send(0, "POST /cart/lost/view", token="1")) == 1
 
 
 def test_list_reports_a_lost_session(healthy: Site) -> None:
     response = healthy.send(0, "GET /cart", token="1~wiped~0-16384.0-5")
-    assert (response.status, body_of(response)["code"], response.headers["quorate-token"]) == (410, "session_lost", "1")
+    assert (response.status, body_of(response)["code"]) == (410, "session_lost")
+    assert "wiped" in response.headers["quorate-token"]
 
 
 @pytest.mark.integration
@@ -338,14 +340,32 @@ def test_client_does_not_resend_after_a_gateway_timeout(healthy: Site, monkeypat
     assert healthy.receivers() == [0]
 
 
-def test_client_reports_a_lost_session_once(healthy: Site) -> None:
+def test_client_reports_a_lost_session_to_every_caller(healthy: Site) -> None:
     client = quorate.AsyncObjects(healthy.urls[0], eventual_consistency="session")
     client._sender._causal_session.observe(parse_client_token("0~wiped~0-16384.0-5").contexts)
-    with pytest.raises(quorate.SessionLost):
-        healthy.run(client.call(Cart.view, "again"))
+    for _ in range(2):
+        with pytest.raises(quorate.SessionLost):
+            healthy.run(client.call(Cart.view, "again"))
+        healthy.run(client.call_with("one", Cart.view, "elsewhere"))
+    client = quorate.AsyncObjects(healthy.urls[0], eventual_consistency="session")
     assert healthy.run(client.call(Cart.view, "again")) == 1
     assert healthy.run(client.get(Cart, "again", consistency="quorum")).views.value == 1
     assert "~" in healthy.requests[-1][1].headers["quorate-token"]
+
+
+def test_restore_ends_the_sessions_of_strong_objects() -> None:
+    site = Site()
+    token = site.send(0, "GET /cell/a").headers["quorate-token"]
+    site.cluster.sleep(1)
+    for node in site.urls:
+        site.cluster.shard(node, 0).store.prepare_restore(1000)
+    for node in site.urls:
+        fresh = site.send(node, "DELETE /cell/b").headers["quorate-token"]
+        token = site.send(node, "DELETE /cell/b", token=token).headers["quorate-token"]
+        for line in ("GET /cell", "GET /cell/a"):
+            response = site.send(node, line, token=token, consistency="session")
+            token = response.headers.get("quorate-token", token)
+            assert (response.status, site.send(node, line, token=fresh, consistency="session").status) == (410, 200)
 
 
 @pytest.fixture

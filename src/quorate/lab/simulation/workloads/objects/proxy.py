@@ -103,7 +103,8 @@ class UnreliableProxy(Proxy):
     def on_response(self, request: HttpRequest, response: ClientResponse) -> None:
         super().on_response(request, response)
         token = _token_in(response.headers)
-        self._first_token = SessionToken(0, tuple(sorted(dict([*token.indexes, *self._first_token.indexes]).items())))
+        first_indexes = tuple(sorted(dict([*token.indexes, *self._first_token.indexes]).items()))
+        self._first_token = SessionToken(0, first_indexes, self._first_token.merge(token).era)
         if response.status != HTTPStatus.OK:
             self._check_problem(request, response)
         elif request.headers.get("quorate-consistency") == "session":
