@@ -194,11 +194,11 @@ class SessionLost(QuorateError):
     """Writes that this client has made or seen may no longer exist on any replica.
 
     The only replica of an eventually consistent write was wiped, the cluster was restored from a backup, or a shard was
-    recovered. The request was not executed. The session stays lost, so every task or thread that shares the client gets
-    this error. Requests that need no session still work.
+    recovered. The request was not executed. The client has started a new session, so later requests succeed without
+    those writes.
 
-    This is deliberately not a `Refused`, because a retry would fail again. Create a new client, which starts a new
-    session, and check or repeat the earlier writes.
+    This is deliberately not a `Refused`. A retry would succeed, so a handler that retries after `Refused` would discard
+    the only report of the loss. Check or repeat the earlier writes first.
     """
 
 

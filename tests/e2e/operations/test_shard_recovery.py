@@ -58,13 +58,10 @@ def test_shards_are_recovered_from_two_lost_disks_of_five(make_cluster: MakeClus
         change(cluster, "shard", "recover", *lost, "--yes", "--no-wait")
         assert "recovered" in change(cluster, "shard", "recover", *lost, "--yes")
         assert all(len(shard["replicas"]) == 3 for shard in shard_list(cluster)["shards"])
-        for _ in range(2):
-            assert objects.get(bank.Account, key).revision > revision + 10**8
-            with pytest.raises(quorate.SessionLost):
-                objects.get(bank.Account, key, consistency="session")
-        with quorate.Objects(urls, timeout=READY_TIMEOUT_S) as renewed:
-            for _ in range(2):
-                assert renewed.get(bank.Account, key, consistency="session").revision > revision + 10**8
+        assert objects.get(bank.Account, key).revision > revision + 10**8  # This must not hide the loss.
+        with pytest.raises(quorate.SessionLost):
+            objects.get(bank.Account, key, consistency="session")
+        assert objects.get(bank.Account, key, consistency="session").revision > revision + 10**8
         assert {account.key: account.money for account in objects.list(bank.Account)} == dict.fromkeys(KEYS, 1)
         assert next(watch).revision > revision + 10**8
         objects.run(bank.transfer, key, KEYS[-1], 1)

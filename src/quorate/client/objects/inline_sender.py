@@ -146,6 +146,6 @@ class InlineSender(RequestSender):
             self._inline_token = slots.without_dropped_shards(self._inline_token.merge(parse_client_token(text).strong))
             self._last_inline_token_text = text
         if (shard := response.headers.get("quorate-shard")) and slots.record(shard, now_s):
-            self._portal.call_soon(partial(self._learn, node, response))
+            self._portal.call_soon(partial(self._learn, node, response, None))
         if request.is_transaction:
             self._learn_key_parameter(request.path, response)

@@ -26,6 +26,7 @@ import msgspec
 from quorate.client.objects.batcher import MAX_BATCHED_BYTES, Batch, Batcher
 from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
 from quorate.client.objects.node_pool import (
+    LOG,
     MAJORITY_LEVELS,
     REQUIRE_LEADER,
     EventualConsistency,
@@ -162,13 +163,15 @@ class RequestSender:
         self._timeout_s = validate_timeout(timeout_s)
         self._margin_s = min(self._timeout_s / 2, max(MIN_DEADLINE_MARGIN_S, DEADLINE_MARGIN_RATIO * self._timeout_s))
         self._session_token = NO_TOKEN
+        self._renewed_era = 0
+        """The era of the latest reported loss. It is kept outside the token, where a late response would lower it."""
         self._last_token_text = ""
         """Calls that were committed together have the same token, which is merged only once."""
         self._batcher: Final = Batcher(self._send_batch)
         self._eventual_level = eventual_level
         if self._eventual_level not in get_args(EventualConsistency):
             raise ValueError(f"eventual_consistency={self._eventual_level!r}: expected one, session, quorum or all")
-        self._causal_session: Final = CausalSession()
+        self._causal_session = CausalSession()
         self._clock_offset_ms = 0
         self._wall_clock = wall_clock
         if (server_clock := SERVER_CLOCKS.get(nodes.failover.nodes[0].client.url)) is not None:
@@ -191,9 +194,8 @@ class RequestSender:
         if level == "strong":
             return self.request("GET", path, key, headers, b"")
         self._read_count += 1
-        return self.request(
-            "GET", path, key, {**headers, "quorate-token": str(self.session_token())}, b"", self._read_count
-        )
+        headers["quorate-token"] = str(self.session_token().renewed(self._renewed_era))
+        return self.request("GET", path, key, headers, b"", self._read_count)
 
     @traced
     def request(
@@ -246,7 +248,7 @@ class RequestSender:
                     own = self._request_headers(request, deadline_s - DEBUGGER_CLOCK.loop_time_s(), attempts)
                     exchange = node.client.request(method, path, own, body, None)
                     response = await self._wait(node, exchange, deadline_s, needs_leader)
-                self._learn(node, response)
+                self._learn(node, response, None)
             except OSError as error:  # includes TimeoutError
                 rotation.on_error(node, error)
                 retries.on_no_response(was_sent=was_sent(error))
@@ -260,6 +262,8 @@ class RequestSender:
                 if problem.failure and request.retry_failed and not request.failure:
                     request.failure = problem.failure  # All further attempts name it, so they record one result.
                     continue
+                if problem.code == "session_lost":
+                    self._renew_strong_session(response)
                 outage = error_from_problem(problem)
                 if self._prepare_retry(request, problem, outage) is not NextStep.CORRECT_CLOCK:
                     rotation.on_refusal(node, problem.code)
@@ -325,6 +329,13 @@ class RequestSender:
             request.id = self._new_request_id(request)
         return step
 
+    def _renew_strong_session(self, response: ClientResponse) -> None:
+        """Enter the era of a `session_lost` response, unless another request has already reported that loss."""
+        era = parse_client_token(response.headers.get("quorate-token", "0")).strong.era
+        if era > self._renewed_era:
+            self._renewed_era = era
+            LOG.warning("writes to strongly consistent objects may be lost; continuing in a new session")
+
     def _learn_key_parameter(self, path: str, response: ClientResponse) -> None:
         _, has_key, parameter = response.headers.get("quorate-shard", "").partition("; key=")
         if has_key:
@@ -339,10 +350,10 @@ class RequestSender:
             raise ClientClosed("the client is closed")
         loop = asyncio.get_running_loop()
         deadline_s = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s
-        level, slot = level or self._eventual_level, key_slot(key) if key else None
+        level, slot, session = level or self._eventual_level, key_slot(key) if key else None, self._causal_session
         headers = {**self._nodes.auth_headers, "content-type": "application/json", "quorate-consistency": level}
         if level == "session" or (self._eventual_level == "session" and level in ("quorum", "all")):
-            headers["quorate-token"] = str(self._causal_session.token(slot))
+            headers["quorate-token"] = str(session.token(slot))
         needs_majority = level in MAJORITY_LEVELS
         rotation = NodeRotation(self._nodes.failover, needs_leader=needs_majority)
         attempts = 0
@@ -362,7 +373,7 @@ class RequestSender:
                 response = await self._wait(node, exchange, deadline_s, needs_majority, can_repeat=method == "GET")
                 if method == "GET" and self._eventual_level == "session":
                     _check_fits_session(path, response)
-                self._learn(node, response)
+                self._learn(node, response, session)
             except OSError as error:  # includes TimeoutError
                 rotation.on_error(node, error)
                 if method != "GET" and was_sent(error):
@@ -375,6 +386,9 @@ class RequestSender:
                     return response
                 problem = parse_problem(response)
                 outage = error_from_problem(problem)
+                if problem.code == "session_lost" and self._causal_session is session:
+                    self._causal_session = CausalSession()
+                    LOG.warning("writes to eventually consistent objects were lost; continuing in a new session")
                 if problem.code not in ("unavailable", "unknown"):
                     raise outage
                 if problem.code == "unknown" and method != "GET":
@@ -417,14 +431,18 @@ class RequestSender:
         finally:
             self._in_flight -= 1
 
-    def _learn(self, node: ObjectsNode, response: ClientResponse) -> None:
-        """Learn from a response's headers."""
+    def _learn(self, node: ObjectsNode, response: ClientResponse, session: CausalSession | None) -> None:
+        """Learn from a response's headers.
+
+        A request for an eventually consistent class passes the session in which it began. Its response repeats that
+        session's token, which must not enter a newer session.
+        """
         # An error such as "out of stock" also reveals a state that later session reads must not precede.
-        if (text := response.headers.get("quorate-token")) and text != self._last_token_text:
+        if (text := response.headers.get("quorate-token")) and (text != self._last_token_text or session is not None):
             self._last_token_text = text
             token = parse_client_token(text)
             self._session_token = self._nodes.slots.without_dropped_shards(self._session_token.merge(token.strong))
-            self._causal_session.observe(token.contexts)
+            (session or self._causal_session).observe(token.contexts)
         if (shard := response.headers.get("quorate-shard")) and not self._nodes.is_closed:
             self._nodes.slots.on_response(node, shard)
 

@@ -12,7 +12,7 @@ from quorate.objects.protocol.slots import SLOT_COUNT
 
 
 class CausalSession:
-    """The eventual part of a client's session token."""
+    """The eventual part of a client's session token. A lost session is replaced with a new instance."""
 
     def __init__(self) -> None:
         self._contexts = SlotContexts()

@@ -79,7 +79,7 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     - "unknown": The deadline passed, and the request may have taken effect. A retry with the same request id is safe,
       except for an eventually consistent object.
     - "session_lost": No replica has the writes that the session token names, because of a wipe, a restore or a
-      shard recovery. The client must discard the token.
+      shard recovery. The response's token starts a new session.
     - "unauthorized": The bearer token is missing or invalid, or the certificate is an observer's.
     - "forbidden": The class does not allow callers to read, list or delete its objects.
     - "unsupported": The content type of a POST is not `application/json`.

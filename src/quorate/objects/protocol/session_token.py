@@ -9,7 +9,8 @@ The indexes alone are not enough. If a slot has moved, a lagging replica of its 
 believe that it owns the slot. The version tells that replica that it has missed a move.
 
 Each restore or shard recovery starts a new *era* on all shards. A token keeps the oldest era that its session has seen,
-so no later response can hide that the session may have lost writes. See `RecoveryState.min_session_era`.
+so no later response can hide that the session may have lost writes. Only the `session_lost` error, which reports the
+loss, advances the era. See `RecoveryState.min_session_era`.
 """
 
 from __future__ import annotations
@@ -56,6 +57,13 @@ class SessionToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
             indexes[shard] = max(index, indexes.get(shard, 0))
         era = other.era if self == NO_TOKEN else self.era if other == NO_TOKEN else min(self.era, other.era)
         return SessionToken(max(self.version, other.version), tuple(sorted(indexes.items())), era)
+
+    def renewed(self, era: int) -> SessionToken:
+        """Return the token of a session that knows of the losses up to this era.
+
+        It keeps the indexes, so that session reads still see the writes that were not lost.
+        """
+        return self if era <= self.era else SessionToken(self.version, self.indexes, era)
 
     def without_dropped(self, map_version: int, shards: Container[int]) -> SessionToken:
         """Return a token that omits the dropped shards, so that tokens do not grow with every reshard.

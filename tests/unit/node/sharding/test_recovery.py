@@ -144,7 +144,8 @@ def test_writes_that_the_survivor_missed_are_lost_and_clients_can_tell() -> None
     ]
     for result in (read(cluster, cell, session), *listings):
         assert result.problem is not None and result.problem.code == "session_lost"
-    # No response renews the session. A new one can begin on any shard, and the other shards still serve the old one.
+        assert not is_lost(cluster, cell, token.renewed(result.token.era))
+    # No other response renews the session. A new one can begin on any shard, and the other shards serve the old one.
     for shard in range(5):
         other = cells_of(cluster, shard)[0]
         fresh = read(cluster, other).token

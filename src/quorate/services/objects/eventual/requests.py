@@ -87,7 +87,6 @@ def outcome_unknown(reason: str) -> Problem:
 def session_lost() -> Problem:
     message = (
         "not executed: no member has all the updates that the session token names; they were lost with a data "
-        "directory, or the cluster was restored from a backup; start a new session without the token "
-        "(in Python, a new client)"
+        "directory, or the cluster was restored from a backup; start a new session without the token"
     )
     return Problem("session_lost", "SessionLost", message)

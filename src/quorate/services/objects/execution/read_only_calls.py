@@ -150,7 +150,7 @@ class ReadOnlyCalls:
         read.on_release = None
         if read_info is None:
             self._respond(read, refused())
-        elif store.recovery.min_session_era and (lost := check_session(store, read.read_options)) is not None:
+        elif store.recovery.min_session_era and (lost := check_session(store, self._group, read.read_options)):
             self._respond(read, lost)
         elif not store.ownership.owns_all and not store.ownership.owns(key_slot(target.key)):
             if read_info.level is ConsistencyLevel.STRONG:

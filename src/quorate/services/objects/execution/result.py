@@ -87,15 +87,16 @@ def session_token(store: ObjectsStore, group: Group) -> SessionToken:
     return SessionToken(store.ownership.version, ((store.shard, group.session_token()),), store.recovery.era)
 
 
-def check_session(store: ObjectsStore, options: ObjectReadOptions) -> RequestResult | None:
+def check_session(store: ObjectsStore, group: Group, options: ObjectReadOptions) -> RequestResult | None:
     """Return the error for a session read if the session may have seen writes that this shard has lost, or None."""
     if not options.is_session or options.token == NO_TOKEN or options.token.era >= store.recovery.min_session_era:
         return None
     message = (
         f"objects of shard {store.shard} were recovered or restored, so writes that this session has seen may be "
-        "lost: start a new session without the token (in Python, a new client)"
+        "lost: continue with the token of this response"
     )
-    return _error_result("session_lost", "SessionLost", message, shard=store.shard)
+    problem = _error_result("session_lost", "SessionLost", message, shard=store.shard).problem
+    return RequestResult(problem=problem, token=session_token(store, group).renewed(store.recovery.era))
 
 
 def is_retryable(problem: Problem) -> bool:

@@ -165,6 +165,9 @@ class EventualRoutes:
     def _to_response(self, result: EventualResult, level: str, token: ClientToken) -> Steps[Response]:
         """Return the response for a result, with a token that includes that of the request."""
         problem = result.problem
+        if problem is not None and problem.code == "session_lost":
+            # This token starts a new session, so a client that sends its last token gets the error only once.
+            return replace(problem_response(problem), headers=(("quorate-token", str(token.strong)),))
         if problem is not None:
             return problem_response(problem, (yield from _extend_token(token, result)))
         if token is not self._last_token[0] or result.observed is not self._last_token[1]:

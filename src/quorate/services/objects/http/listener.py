@@ -490,15 +490,17 @@ class HttpListener:
         slot = primary_slot(request.body, request_id)
         return slot if request_id or slot != key_slot("") else None
 
-    def _extend_token(self, token: SessionToken, observed: SessionToken) -> SessionToken:
-        """Return the session token for a response, given that of the request and the state that it has observed."""
+    def _extend_token(self, token: SessionToken, result: RequestResult) -> SessionToken:
+        """Return the session token for a response, given that of the request. Only reporting a loss renews it."""
         shard_map = self._locator.map
-        return observed.merge(token.without_dropped(shard_map.version, shard_map.groups))
+        token = result.token.merge(token.without_dropped(shard_map.version, shard_map.groups))
+        is_lost = result.problem is not None and result.problem.code == "session_lost"
+        return token.renewed(result.token.era) if is_lost else token
 
     def _respond(self, result: RequestResult, token: RequestToken, slot: int | None) -> Response:
         """Return the response for a result, given the request's session token and its `_slot_of`."""
         if token is not NO_REQUEST_TOKEN:
-            result = replace(result, token=self._extend_token(token.strong, result.token))
+            result = replace(result, token=self._extend_token(token.strong, result))
         response = _to_response(result, token.contexts_text)
         if slot is None:
             return response
@@ -670,8 +672,8 @@ class HttpListener:
                 query.selection, query.after_position, read_options, step_timeout_s(deadline_s)
             )
         except ScanFailed as failure:
-            return _list_error(failure.result)
-        token = self._extend_token(read_options.token, result.token)
+            return self._list_error(failure.result, read_options.token, contexts)
+        token = self._extend_token(read_options.token, result)
         body = query.encode_count(count, last)
         return _to_response(replace(result, value=body, token=token, class_version=query.class_version), contexts)
 
@@ -682,8 +684,8 @@ class HttpListener:
             query.selection, query.after_position, query.key_limit, read_options, step_timeout_s(deadline_s)
         )
         if page.result.problem is not None:
-            return _list_error(page.result)
-        token = self._extend_token(read_options.token, page.result.token)
+            return self._list_error(page.result, read_options.token, contexts)
+        token = self._extend_token(read_options.token, page.result)
         if read_options.level is not ConsistencyLevel.EVENTUAL:
             # Read states that are at least as recent as the list of keys.
             read_options = ObjectReadOptions(ConsistencyLevel.SESSION, token=page.result.token, is_client=True)
@@ -695,7 +697,7 @@ class HttpListener:
             )
             for state in results:
                 if state.problem is not None and state.problem.code != "not_found":
-                    return _list_error(later_step_error(state))  # never return an incomplete list
+                    return self._list_error(later_step_error(state), token, contexts)  # never return an incomplete list
             # The client's token may be long, so it is merged only once for each batch.
             token = token.merge(reduce(SessionToken.merge, dict.fromkeys([state.token for state in results])))
             states += results
@@ -704,6 +706,10 @@ class HttpListener:
             # The states may come from other replicas than the keys did.
             result = replace(result, age_ms=weakest_consistency([result, *states]).age_ms)
         return _to_response(replace(result, value=query.encode_page(page, states)), contexts)
+
+    def _list_error(self, result: RequestResult, token: SessionToken, contexts: str) -> Response:
+        """Return the response for a failed listing, with a token that includes that of the request."""
+        return _to_response(replace(result, token=self._extend_token(token, result)), contexts)
 
     def _require_catalogue(self, found: Catalogue | None, name: str = "") -> Catalogue:
         """Return the catalogue for a request that names this class or transaction, or raise `_NeedsOtherCatalogue`."""
@@ -817,11 +823,6 @@ def _parse_consistency(text: str) -> tuple[ConsistencyLevel, int]:
     elif option:
         raise RequestError("invalid", f"quorate-consistency: {name} takes no options; only bounded has a max-age")
     return level, max_age_ms
-
-
-def _list_error(result: RequestResult) -> Response:
-    """Return the response for a failed listing. It reveals no state, so the client keeps its own token."""
-    return _to_response(replace(result, token=NO_TOKEN))
 
 
 def _to_response(result: RequestResult, contexts: str = "") -> Response:

@@ -213,7 +213,7 @@ class KeyLister:
         if info is None:
             return None
         store, start, end, limit = shard.store, request.start, request.end, request.limit
-        if (lost := check_session(store, request.options)) is not None:
+        if (lost := check_session(store, shard.group, request.options)) is not None:
             return ScannedKeys({}, None, store.held_slots(), lost)
         query = request.query
         if store.locks and request.options.level is not ConsistencyLevel.EVENTUAL:

@@ -44,8 +44,7 @@ async function request(method, path, body) {
   }
   try {
     const response = await fetch(path, { method, headers, body });
-    // The page shows that the session is lost, and starts a new one.
-    sessionToken = response.status === 410 ? "0" : (response.headers.get("quorate-token") ?? sessionToken);
+    sessionToken = response.headers.get("quorate-token") ?? sessionToken;
     return {
       curlCommand,
       ok: response.ok,

@@ -217,19 +217,17 @@ def test_one_token_covers_both_models(healthy: Site) -> None:
         assert later.contexts and later.strong.index_of(0) >= token.strong.index_of(0)
 
 
-def test_lost_session_lasts_until_the_token_is_discarded(healthy: Site) -> None:
+def test_lost_session_returns_a_token_for_a_new_one(healthy: Site) -> None:
     lost = "1~wiped~0-16384.0-5"
     assert healthy.send(0, "GET /cart/lost", token=lost, consistency="one").status == 200
     response = healthy.send(0, "POST /cart/lost/view", token=lost)
-    assert (response.status, body_of(response)["code"]) == (410, "session_lost")
-    assert "wiped" in response.headers["quorate-token"]
+    assert (response.status, body_of(response)["code"], response.headers["quorate-token"]) == (410, "session_lost", "1")
     assert body_of(healthy.send(0, "POST /cart/lost/view", token="1")) == 1
 
 
 def test_list_reports_a_lost_session(healthy: Site) -> None:
     response = healthy.send(0, "GET /cart", token="1~wiped~0-16384.0-5")
-    assert (response.status, body_of(response)["code"]) == (410, "session_lost")
-    assert "wiped" in response.headers["quorate-token"]
+    assert (response.status, body_of(response)["code"], response.headers["quorate-token"]) == (410, "session_lost", "1")
 
 
 @pytest.mark.integration
@@ -340,32 +338,63 @@ def test_client_does_not_resend_after_a_gateway_timeout(healthy: Site, monkeypat
     assert healthy.receivers() == [0]
 
 
-def test_client_reports_a_lost_session_to_every_caller(healthy: Site) -> None:
+def test_client_reports_a_lost_session_once(healthy: Site, caplog: pytest.LogCaptureFixture) -> None:
     client = quorate.AsyncObjects(healthy.urls[0], eventual_consistency="session")
     client._sender._causal_session.observe(parse_client_token("0~wiped~0-16384.0-5").contexts)
-    for _ in range(2):
-        with pytest.raises(quorate.SessionLost):
-            healthy.run(client.call(Cart.view, "again"))
-        healthy.run(client.call_with("one", Cart.view, "elsewhere"))
-    client = quorate.AsyncObjects(healthy.urls[0], eventual_consistency="session")
+    with pytest.raises(quorate.SessionLost):
+        healthy.run(client.call(Cart.view, "again"))
+    assert caplog.text.count("continuing in a new session") == 1
     assert healthy.run(client.call(Cart.view, "again")) == 1
     assert healthy.run(client.get(Cart, "again", consistency="quorum")).views.value == 1
     assert "~" in healthy.requests[-1][1].headers["quorate-token"]
 
 
-def test_restore_ends_the_sessions_of_strong_objects() -> None:
-    site = Site()
-    token = site.send(0, "GET /cell/a").headers["quorate-token"]
+def restore(site: Site) -> None:
     site.cluster.sleep(1)
     for node in site.urls:
         site.cluster.shard(node, 0).store.prepare_restore(1000)
+
+
+def test_only_the_report_of_a_loss_renews_a_strong_session() -> None:
+    site = Site()
+    site.send(0, "POST /cart/a/view")
+    token = site.send(0, "GET /cart/a", token="1").headers["quorate-token"]
+    restore(site)
     for node in site.urls:
-        fresh = site.send(node, "DELETE /cell/b").headers["quorate-token"]
         token = site.send(node, "DELETE /cell/b", token=token).headers["quorate-token"]
         for line in ("GET /cell", "GET /cell/a"):
             response = site.send(node, line, token=token, consistency="session")
-            token = response.headers.get("quorate-token", token)
-            assert (response.status, site.send(node, line, token=fresh, consistency="session").status) == (410, 200)
+            renewed = response.headers["quorate-token"]
+            assert (response.status, site.send(node, line, token=renewed, consistency="session").status) == (410, 200)
+            assert parse_client_token(renewed).contexts == parse_client_token(token).contexts != ()
+
+
+def test_client_continues_after_each_loss_of_a_strong_session(caplog: pytest.LogCaptureFixture) -> None:
+    site = Site()
+    client = quorate.AsyncObjects(site.urls[0])
+    sender = client._sender
+
+    async def read_concurrently() -> list[bool]:
+        reads = [client.get(Cell, key, consistency="session") for key in "abcd"]
+        return [isinstance(each, quorate.SessionLost) for each in await asyncio.gather(*reads, return_exceptions=True)]
+
+    for loss_count in (1, 2):
+        site.run(client.get(Cell, "a"))
+        late_response = site.send(0, "GET /cell/a")
+        restore(site)
+        site.run(client.get(Cell, "a"))
+        assert all(site.run(read_concurrently()))
+        sender._learn(
+            sender._nodes.failover.nodes[0],
+            ClientResponse(200, {"quorate-token": late_response.headers["quorate-token"]}, b""),
+            None,
+        )
+        site.run(client.get(Cell, "a", consistency="session"))
+        assert caplog.text.count("continuing in a new session") == loss_count
+
+
+def test_renewed_token_still_covers_the_other_shards() -> None:
+    assert str(parse_client_token("v3.0-17.5-204").strong.renewed(900)) == "e900.v3.0-17.5-204"
 
 
 @pytest.fixture

@@ -68,9 +68,11 @@ class EventualClient:
             world, _SessionProxy(world, history), timeout=TIMEOUT_S, eventual_consistency=self._default_level
         )
         self._last_key = history.current_key(KEY_PREFIXES[0])
-        history.session_count += 1
-        self._session: Final = history.session_count
-        self.is_session_lost = False
+        self._start_session()
+
+    def _start_session(self) -> None:
+        self._history.session_count += 1
+        self._session = self._history.session_count
 
     async def step(self) -> None:
         """Send one request, or several at once for the same place of a board."""
@@ -144,6 +146,7 @@ class EventualClient:
     async def _list(self) -> None:
         record, limit = self._new_record(""), self._world.random.choice([15, 1000])
         if (keys := await self._send(record, self.objects.keys(Board, {"limit": limit}, _level(record)))) is not None:
+            record.has_token &= record.session == self._session  # Otherwise, the later pages had a new session's token.
             self._history.listings.append((record, [*keys]))
             self._world.coverage["boards listed"] += len(keys)
 
@@ -168,7 +171,8 @@ class EventualClient:
             result = await request
         except (Unavailable, SessionLost, ObjectError) as error:
             record.outcome, record.ended_s = Outcome.NOT_EXECUTED, world.now_s()
-            self.is_session_lost |= isinstance(error, SessionLost)
+            if isinstance(error, SessionLost):
+                self._start_session()
             return None
         except QuorateError:
             world.coverage["unknown outcomes"] += 1
@@ -188,7 +192,7 @@ async def run_client(history: EventualHistory, pause_s: float, world: ClientWorl
     while not world.stopping:
         client = EventualClient(history, world)
         async with client.objects, asyncio.TaskGroup() as steps:
-            while not (world.stopping or client.is_session_lost) and world.random.random() >= SESSION_END_PROBABILITY:
+            while not world.stopping and world.random.random() >= SESSION_END_PROBABILITY:
                 await asyncio.wait([steps.create_task(client.step())], timeout=pause_s / 4)
                 if world.random.random() < 0.5:  # Otherwise, the next request races the delta of this one.
                     await asyncio.sleep(world.random.uniform(0, 4 * pause_s))

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.errors import InvalidCommand, ObjectError, OutcomeUnknown, QuorateError, Refused, SessionLost
+from quorate.errors import InvalidCommand, ObjectError, OutcomeUnknown, QuorateError, Refused
 from quorate.lab.simulation.harness.workload import ClientWorld
 from quorate.lab.simulation.workloads.objects.checker import (
     CELL,
@@ -67,7 +67,6 @@ class WorkloadClient:
         self._seen_versions: dict[str, int] = {}
         """The newest version of each `ObjectsHistory.lineage` that this session has read or written."""
         self._workflows: Final = WorkflowClient(history.workflows, world.random, objects, self._write_unrecorded)
-        self.is_session_lost = False
         self._last_key = self.cells[0]
         """The cell in the latest recorded response to a method call or transaction."""
 
@@ -307,8 +306,7 @@ class WorkloadClient:
         try:
             max_age_s = max_age_ms / 1000 if level is ConsistencyLevel.BOUNDED else None
             response = await self._objects.get_response(Cell, key, level.value, max_age_s)
-        except QuorateError as error:
-            self.is_session_lost |= isinstance(error, SessionLost)
+        except QuorateError:
             return
         version = len(_decode_log(response))
         if history.losses.is_affected_after(CELL, key, started_s):
@@ -344,15 +342,14 @@ class WorkloadClient:
 async def run_client(client_type: type[WorkloadClient], pause_s: float, world: ClientWorld) -> None:
     """Run random activities until the workload stops. `pause_s` is the average delay between them."""
     history = get_history(world)
-    while not world.stopping:
-        async with connect(world, UnreliableProxy(world, history), timeout=world.random.choice(TIMEOUTS_S)) as objects:
-            client = client_type(history, world, objects)
-            while not (world.stopping or client.is_session_lost):
-                await world.random.choice(client.activities())()
-                if world.random.random() < 0.5:
-                    # Pause only half of the time, so that the next request can reach a node that has not applied this
-                    # client's last write yet.
-                    await asyncio.sleep(world.random.uniform(0, 4 * pause_s))
+    async with connect(world, UnreliableProxy(world, history), timeout=world.random.choice(TIMEOUTS_S)) as objects:
+        client = client_type(history, world, objects)
+        while not world.stopping:
+            await world.random.choice(client.activities())()
+            if world.random.random() < 0.5:
+                # Pause only half of the time, so that the next request can reach a node that has not applied this
+                # client's last write yet.
+                await asyncio.sleep(world.random.uniform(0, 4 * pause_s))
 
 
 async def check_final_state(cells: Sequence[str], world: ClientWorld) -> None:

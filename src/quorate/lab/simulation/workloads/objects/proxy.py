@@ -110,7 +110,9 @@ class UnreliableProxy(Proxy):
         elif request.headers.get("quorate-consistency") == "session":
             sent = _token_in(request.headers)
             for shard, epoch_starts in self._history.losses.first_indexes.items():
-                if any(0 < sent.index_of(shard) < index <= token.index_of(shard) for index in epoch_starts):
+                # A renewed token keeps its old indexes, but has the era of the loss that was reported.
+                unreported = [index for index in epoch_starts if index > sent.era]
+                if any(0 < sent.index_of(shard) < index <= token.index_of(shard) for index in unreported):
                     self._world.fail("shard recovery", f"shard {shard} accepted the old session token {sent}")
 
     def _check_problem(self, request: HttpRequest, response: ClientResponse) -> None:
