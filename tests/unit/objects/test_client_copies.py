@@ -134,6 +134,21 @@ def test_incomplete_record_can_be_compared_hashed_and_pickled(cls: Any) -> None:
         send(pickle.loads(pickle.dumps(record)))
 
 
+def test_incomplete_record_keeps_its_identity() -> None:
+    methods = {"__hash__": lambda self: id(self), "__eq__": lambda self, other: self is other}
+    cls: Any = make_dataclass("Node", [("x", int)], namespace=methods)
+    first, second = read(list[cls], [{"x": 1, "y": 2}] * 2)
+    assert hash(first) == id(first)
+    assert [first == other for other in (first, second)] == [True, False]
+
+
+def test_incomplete_record_keeps_slots_that_are_not_fields() -> None:
+    members = {"__slots__": ("x", "cache"), "__hash__": lambda self: self.cache}
+    record = read(make_dataclass("Node", [("x", int)], namespace=members), {"x": 1, "y": 2})
+    record.cache = 5
+    assert copy.copy(record).cache == hash(record) == 5
+
+
 def test_incomplete_record_is_refused_inside_a_new_model() -> None:
     box = create_model("Box", size=(Size, ...))(size=read(Size, {"x": 1, "y": 2}))
     assert box.model_dump() == {"size": {"x": 1}}

@@ -22,7 +22,7 @@ from quorate.common.serialization.type_codecs import DECLARED_CLASS_ATTR, declar
 
 _LOSS_ATTR: Final = "__quorate_loss__"
 """Describes a loss of data that no assignment repairs."""
-_VALUE_METHODS: Final = ("__eq__", "__ne__", "__lt__", "__le__", "__gt__", "__ge__", "__hash__")
+_COMPARISONS: Final = ("__eq__", "__ne__", "__lt__", "__le__", "__gt__", "__ge__")
 
 
 class VisibleFields(set[str]):
@@ -149,14 +149,24 @@ def _marked_subclass(cls: Any, loss: str) -> Any:
     if config is None:
         namespace["__slots__"] = ()
     if cls.__eq__ is not object.__eq__ and (config is None or config.eq):
-        for name in _VALUE_METHODS:  # The inherited methods depend on the exact class.
-            method = getattr(cls, name)
-            namespace[name] = method if method in (None, object.__hash__) else _on_unmarked(method)
+        for name in _COMPARISONS:  # The inherited methods depend on the exact class.
+            namespace[name] = _compare_unmarked(getattr(cls, name))
+        namespace["__hash__"] = None if cls.__hash__ is None else _hash_unmarked
     return type(cls)(cls.__name__, (cls,), namespace)
 
 
-def _on_unmarked(method: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda *values: method(*map(_unmarked, values))
+def _compare_unmarked(method: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    def compare(record: Any, other: Any) -> Any:
+        copy = _unmarked(record)
+        return method(copy, copy if other is record else _unmarked(other))
+
+    return compare
+
+
+def _hash_unmarked(record: Any) -> Any:
+    """Hash a marked record like an unmarked one. If two copies disagree, the class hashes by identity."""
+    first, second = _unmarked(record), _unmarked(record)
+    return result if (result := hash(first)) == hash(second) else first.__class__.__hash__(record)
 
 
 def _unmarked(value: Any) -> Any:
@@ -168,9 +178,10 @@ def _unmarked(value: Any) -> Any:
         _set_class(copy := shallow_copy(value), cls)
         return copy
     copy = object.__new__(cls)
-    names = [field.name for field in dataclasses.fields(value) if hasattr(value, field.name)]
-    for name in [*names, *getattr(value, "__dict__", ())]:
-        object.__setattr__(copy, name, getattr(value, name))
+    state: Any = object.__getstate__(value)  # With slots, this is a pair of `__dict__` and their values.
+    for attributes in state if isinstance(state, tuple) else [state]:
+        for name, attribute in (attributes or {}).items():
+            object.__setattr__(copy, name, attribute)
     return copy
 
 
