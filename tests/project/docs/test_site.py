@@ -15,12 +15,14 @@ from playwright.sync_api import Browser, Page, expect
 
 from quorate.services.web import LOGO
 from tests.support.accessibility import assert_accessible
+from tests.support.deadlines import scaled
 from tests.support.e2e.browser import chromium
 from tests.support.paths import ROOT
 
 SEARCH_RESULTS = ".md-search-result__item > a:first-child"
 
-pytestmark = pytest.mark.integration  # The build is slow. `test_links.py` checks links and navigation without it.
+# The build is slow. `test_links.py` checks links and navigation without it.
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(scaled(900))]
 
 
 @pytest.fixture(scope="module")
