@@ -41,6 +41,7 @@ def test_fast_unit_tests_pass_on_the_newest_python(tmp_path: Path) -> None:
 def test_smoke_check_passes_with_the_oldest_wheels_for_the_newest_python(tmp_path: Path) -> None:
     """A wheel for the stable ABI can be installed on a Python that it does not support."""
     options = ["--resolution", "lowest-direct", "--only-binary", ":all:", "--editable", "."]
+    options += ["--no-binary", "quorate-cluster"]  # Reading its version takes a build.
     python = create_venv(tmp_path, require_program(NEWEST_PYTHON), *options)
     result = subprocess.run([python, smoke_check.__file__], cwd=ROOT, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
