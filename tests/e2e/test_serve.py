@@ -153,7 +153,7 @@ def test_shop_demo_totals_are_consistent_only_with_transactions(request: pytest.
     [page] = ports.take(1)
     request.addfinalizer(ports.release)
     command = [sys.executable, str(SHOP.with_name("demo.py")), "--seconds", "15", "--kill-every", "5"]
-    options = ["--objects-port", str(ports.take_block(NODES, (0, 1000, 2000))), "--page", str(page)]
+    options = ["--port", str(ports.take_block(NODES, (0, 1000, 2000))), "--page", str(page)]
     output = subprocess.run(
         [*command, *options], capture_output=True, text=True, timeout=scaled(300), check=True
     ).stdout
