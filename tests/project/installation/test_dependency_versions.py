@@ -48,10 +48,11 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Provide an interpreter with the oldest allowed dependencies."""
     if sys.version_info >= (3, 12):
         pytest.skip("the oldest versions have no wheels for newer Pythons")
-    options = ["--resolution", "lowest-direct", "--editable", ".[celery]"]
-    python = create_venv(tmp_path_factory.mktemp("oldest"), sys.executable, *options)
-    uv_pip("install", "--constraint", LOCK_FILE, "kazoo", "pytest", "pytest-timeout", python=python)
-    return python
+    # The whole lock file would also upgrade the dependencies that these tools share with Quorate.
+    locked = (ROOT / LOCK_FILE).read_text().splitlines()
+    tools = [line for line in locked if line.partition("==")[0] in ("kazoo", "pytest", "pytest-timeout")]
+    options = ["--resolution", "lowest-direct", "--editable", ".[celery]", *tools]
+    return create_venv(tmp_path_factory.mktemp("oldest"), sys.executable, *options)
 
 
 def test_lower_bounds_can_be_installed_together(python: Path) -> None:
