@@ -21,7 +21,6 @@ BIN := $(VENV)/bin
 ARGS ?=
 SEED ?= 0
 SEEDS ?= 20
-SOAK_SEEDS ?= 100
 SOAK_MINUTES ?= 30
 
 # Container images and CI often set this. Every node process would then recompile the source: a third of its startup time.
@@ -41,7 +40,7 @@ help:
 	@echo
 	@echo "make test         run the linters and the tests that need only Python (ARGS='-k lock' passes options to pytest)"
 	@echo "make integration  test the compiled build with real peers and a browser"
-	@echo "make soak         run everything that is long by nature, including the next four targets"
+	@echo "make soak         run or resume all long checks, including the next four targets, and record their results"
 	@echo "make deployment   test the systemd units and the Helm chart for real; needs root and make deployment-programs"
 	@echo "make campaigns    simulate every protocol and service under all faults (SEED=1000 SEEDS=300 for other seeds)"
 	@echo "make mutants      inject bugs one at a time and check that the simulator finds each (ARGS='--only NAME')"
@@ -121,30 +120,14 @@ mutants: $(VENV)/.stamp-dev
 	$(BIN)/python -m tests.mutation $(ARGS)
 
 # Any code change alters the behavior of every seed, so a campaign's result is valid only for the commit it ran on.
-# The simulator enforces its coverage goals from 1,200 simulated seconds, so campaigns of shorter runs get more seeds.
-SIMULATE = $(BIN)/quorate simulate --seed $(SEED) --seeds $(SEEDS) --keep-going $(ARGS)
-
 .PHONY: campaigns
-campaigns: compile-simulator
-	$(SIMULATE) --service all --clients 18 --rate 180 --nodes 3-5
-	for protocol in raft paxos zab; do for service in zookeeper etcd; do \
-		$(SIMULATE) --protocol $$protocol --service $$service --nodes 3-5; \
-	done; done
-	$(SIMULATE) --service consul
-	$(SIMULATE) --service recipes
-	$(SIMULATE) --service objects
-	$(SIMULATE) --service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40 --seeds $$(( $(SEEDS) * 3 / 2 ))
-	$(SIMULATE) --service objects --nodes 30 --shards 10-16 --rate 50 --duration 20 --seeds $$(( ($(SEEDS) + 9) / 10 ))
-	$(SIMULATE) --service eventual --nodes 3-5 --shards 1-4 --rate 50 --duration 20 --seeds $$(( $(SEEDS) * 3 ))
-	$(SIMULATE) --service releases --nodes 3-5 --shards 1-3 --clients 4 --rate 20 --duration 25 --no-liveness --seeds $$(( $(SEEDS) * 2 ))
-	for protocol in raft paxos zab; do \
-		$(SIMULATE) --protocol $$protocol --service small-disks --nodes 3-5 --shards 1-4 --duration 20 --faults none --no-liveness; \
-	done
+campaigns: $(VENV)/.stamp-dev compile-simulator
+	$(BIN)/python -m scripts.soak campaigns $(SEED) $(SEEDS) $(ARGS)
 
-# A failure in one part does not stop the others.
+# Runs the steps of scripts/soak/catalog.py. A failure in one does not stop the others. See docs/internals/releasing.md.
 .PHONY: soak
-soak:
-	@$(MAKE) --no-print-directory --jobs=1 --keep-going soak-tests deployment campaigns mutants crash leader-stability SEEDS=$(SOAK_SEEDS)
+soak: $(VENV)/.stamp-integration compile compile-simulator
+	$(BIN)/python -m scripts.soak run $(ARGS)
 
 .PHONY: soak-tests
 soak-tests: $(VENV)/.stamp-integration compile compile-simulator $(if $(CI),wine)

@@ -237,6 +237,7 @@ nav:
       - internals/http2.md
       - internals/simulator.md
       - internals/bugs.md
+      - internals/evidence.md
       - internals/add-a-service.md
       - internals/dependencies.md
       - internals/releasing.md

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, settings
 from quorate.common.compilation.finder import BuildState, use_compiled
 
 pytest.register_assert_rewrite("tests.support")
-pytest_plugins = ["tests.support.durations", "tests.support.targets"]
+pytest_plugins = ["tests.support.durations", "tests.support.resume", "tests.support.targets"]
 
 YOUNG_GC_THRESHOLD = 25_000
 """The threshold that nodes use. With Python's default of 700, tests that allocate much spend their time collecting."""

@@ -110,8 +110,8 @@ jobs:
       matrix:
         part:
           - soak-tests crash leader-stability
-          - campaigns SEED=0 SEEDS=50
-          - campaigns SEED=1000 SEEDS=50
+          - campaigns SEED=0 SEEDS=52
+          - campaigns SEED=1000 SEEDS=52
           - mutants ARGS=--minutes=330  # An unfinished search fails, and a new runner cannot resume it.
     steps:
       - uses: actions/checkout@v5

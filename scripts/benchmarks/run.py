@@ -36,12 +36,18 @@ def output_of(*command: str) -> str:
     return process.stdout.strip()
 
 
-def current_setup(is_trial: bool) -> Setup:
-    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+def describe_machine() -> str:
+    is_linux = platform.system() == "Linux"
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text()) if is_linux else None
+    cores = output_of("nproc") if is_linux else os.cpu_count()
     memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    return f"{model[1] if model else platform.machine()}, {cores} cores, {memory_gib:.0f} GiB"
+
+
+def current_setup(is_trial: bool) -> Setup:
     return Setup(
         commit=output_of("git", "rev-parse", "HEAD"),
-        machine=f"{model[1] if model else platform.machine()}, {output_of('nproc')} cores, {memory_gib:.0f} GiB",
+        machine=describe_machine(),
         host_digest=hashlib.sha256(platform.node().encode()).hexdigest()[:8],
         versions=json.loads(output_of(sys.executable, "bench/versions.py")),
         is_trial=is_trial,

@@ -37,11 +37,11 @@ def log(line: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {line}", file=sys.stderr, flush=True)
 
 
-def journal_path(duration_s: float | None) -> Path:
+def journal_path(directory: Path, duration_s: float | None) -> Path:
     """Name the journal after everything that determines a seed's result, so that no outdated result is reused."""
     libraries = sorted({(each.name, each.version) for each in distributions()})
     identity = (source_digest(ROOT, SOURCE_PATHS), sys.version, libraries, duration_s)
-    return JOURNAL_DIR / f"{hashlib.sha256(repr(identity).encode()).hexdigest()[:16]}.jsonl"
+    return directory / f"{hashlib.sha256(repr(identity).encode()).hexdigest()[:16]}.jsonl"
 
 
 def worker_command(duration_s: float | None, job: Job) -> list[str]:
@@ -77,17 +77,16 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--only", nargs="+", metavar="NAME", choices=list(MUTANTS), help="run only these mutants")
     parser.add_argument("--duration", type=float, metavar="S", help="simulated seconds per run; records no seeds")
     parser.add_argument("--markdown", action="store_true", help="print the table as Markdown")
+    parser.add_argument("--output", type=Path, default=JOURNAL_DIR, help="directory for the journal and report.json")
     return parser.parse_args(arguments)
 
 
 def main(arguments: Sequence[str]) -> int:
     options = parse(arguments)
-    path = journal_path(options.duration)
+    path = journal_path(options.output, options.duration)
     journal = Journal(path)
     if journal.results:
-        print(
-            f"Reusing the results for the same code in {path.relative_to(ROOT)}; delete it to start over.", flush=True
-        )
+        print(f"Reusing the results for the same code in {os.path.relpath(path)}; delete it to start over.", flush=True)
     # With another duration, a seed has other faults, so it must not replace the recorded one.
     seeds_file = SEEDS_FILE if options.duration is None else shutil.copyfile(SEEDS_FILE, path.with_suffix(".json"))
     mutants = [MUTANTS[name] for name in dict.fromkeys(options.only or MUTANTS)]
@@ -96,10 +95,11 @@ def main(arguments: Sequence[str]) -> int:
     outcomes = [search.outcome(mutant) for mutant in mutants]
     print(report.markdown_table(outcomes) if options.markdown else report.text_table(outcomes))
     print(f"\n{report.summary(search)}")
-    if journal_path(options.duration) != path:
+    if journal_path(options.output, options.duration) != path:
         path.unlink()
         print("The code changed during the search, so these results are unreliable. Run the command again.")
         return 1
+    report.write_json(search, options.output / "report.json")
     status = exit_status(search)
     if status == EXIT_NOT_FINISHED:
         print("The time limit or a signal ended the search. Run the same command again to resume.")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
+from pathlib import Path
 
 from tests.mutation.runner import MAX_REPORTED_CHARS, MutantSearch, Outcome, Status
 from tests.mutation.worker import CONTROL_PREFIX
@@ -55,6 +57,19 @@ def errors(search: MutantSearch) -> list[str]:
         for campaign in _campaigns(search)
         for seed, finding in search.failed_controls(campaign).items()
     ]
+
+
+def write_json(search: MutantSearch, path: Path) -> None:
+    """Write the report that `make soak` records. It omits error messages, which may contain local paths."""
+    statuses = {mutant.name: search.outcome(mutant).status.value for mutant in search.mutants}
+    failures = dict.fromkeys(search.worker_errors, "the worker failed") | {
+        f"unmutated {campaign}, seed {seed}": finding.check
+        for campaign in _campaigns(search)
+        for seed, finding in search.failed_controls(campaign).items()
+    }
+    temporary = path.with_suffix(".tmp")
+    temporary.write_text(json.dumps({"statuses": statuses, "errors": failures}), encoding="utf-8")
+    temporary.replace(path)
 
 
 def _campaigns(search: MutantSearch) -> list[str]:

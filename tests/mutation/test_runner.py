@@ -138,10 +138,10 @@ def test_journal_discards_torn_line(tmp_path: Path) -> None:
 def test_journal_is_not_reused_for_other_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.mutation.__main__.ROOT", tmp_path)
     (tmp_path / "src/quorate").mkdir(parents=True)
-    before = journal_path(None)
-    assert before == journal_path(None) != journal_path(5.0)
+    before = journal_path(tmp_path, None)
+    assert before == journal_path(tmp_path, None) != journal_path(tmp_path, 5.0)
     (tmp_path / "src/quorate/new.py").touch()
-    assert journal_path(None) != before
+    assert journal_path(tmp_path, None) != before
 
 
 def test_seed_that_fails_without_the_mutant_is_skipped_and_reported(tmp_path: Path) -> None:

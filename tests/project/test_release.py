@@ -17,6 +17,7 @@ from mkdocs.structure.files import File
 
 from quorate import __version__
 from scripts.release.prepare import CHART, CITATION, Release, ReleaseError, release_notes, write_links, write_settings
+from scripts.soak.catalog import SOAK_SEEDS, STEPS
 from tests.support.paths import DOCS, ROOT
 from tests.support.programs import require_program
 
@@ -54,11 +55,11 @@ def test_nothing_is_published_before_a_pushed_tag_is_built_and_tested() -> None:
 
 def test_soak_jobs_together_run_all_of_make_soak() -> None:
     job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["soak"]
-    parts, makefile = " ".join(job["strategy"]["matrix"]["part"]), (ROOT / "Makefile").read_text()
-    (targets,) = re.findall(r"(?m)^soak:\n.* --keep-going (.*) SEEDS=", makefile)
-    assert set(targets.split()) - set(parts.split()) <= {"deployment"}  # GitHub's runners lack cgroup v1.
-    seeds = sum(map(int, re.findall(r"SEEDS=(\d+)", parts)))
-    assert f"SOAK_SEEDS ?= {seeds}\n" in makefile
+    parts = " ".join(job["strategy"]["matrix"]["part"])
+    targets = {"campaigns" if step.kind == "campaign" else step.command.split()[1] for step in STEPS}
+    # GitHub's runners lack cgroup v1, and the integration tests have their own job.
+    assert targets - set(parts.split()) <= {"deployment", "integration"}
+    assert sum(map(int, re.findall(r"SEEDS=(\d+)", parts))) == SOAK_SEEDS
 
 
 def test_tag_must_match_the_version() -> None:

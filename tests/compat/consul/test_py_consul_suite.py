@@ -9,6 +9,7 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -67,7 +68,7 @@ def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return suite
 
 
-def test_every_test_in_scope_passes(suite: Path, tmp_path: Path) -> None:
+def test_every_test_in_scope_passes(suite: Path, tmp_path: Path, record_property: Callable[[str, int], None]) -> None:
     require_modules("aiohttp", "requests")
     report = tmp_path / "report.xml"
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--show-capture=no", f"--junit-xml={report}"]
@@ -80,3 +81,5 @@ def test_every_test_in_scope_passes(suite: Path, tmp_path: Path) -> None:
     assert result.returncode == pytest.ExitCode.TESTS_FAILED, "the suite did not run to its end"
     outcomes = parse_outcomes(report.read_text())
     assert {name for name, outcome in outcomes.items() if outcome != "passed"} == OUT_OF_SCOPE.keys()
+    record_property("upstream passed", len(outcomes) - len(OUT_OF_SCOPE))
+    record_property("upstream failed for unsupported features", len(OUT_OF_SCOPE))

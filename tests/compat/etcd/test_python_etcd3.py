@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -52,9 +53,12 @@ def test_document_states_the_result_for_the_tested_release() -> None:
 @pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.timeout(SUITE_TIMEOUT_S + 60)
-def test_all_tests_documented_as_passing_still_pass(tmp_path: Path) -> None:
+def test_all_tests_documented_as_passing_still_pass(
+    tmp_path: Path, record_property: Callable[[str, int], None]
+) -> None:
     require_etcd("etcdctl")
     with make_quorate_cluster(tmp_path) as quorate:
         outcomes = run_suite(quorate)
     assert [name for name, outcome in outcomes.items() if outcome != "passed"] == []
     assert len(outcomes) == documented_test_count()
+    record_property("upstream passed", len(outcomes))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -23,7 +24,7 @@ pytestmark = [
 ]
 
 
-def test_kazoo_suite_passes(tmp_path: Path) -> None:
+def test_kazoo_suite_passes(tmp_path: Path, record_property: Callable[[str, int], None]) -> None:
     require_modules("eventlet", "objgraph", "puresasl")
     report = tmp_path / "report.xml"
     # An empty configuration file keeps this project's pytest settings away from kazoo's tests.
@@ -39,3 +40,6 @@ def test_kazoo_suite_passes(tmp_path: Path) -> None:
     print(result.stdout, result.stderr)
     assert result.returncode == 0
     assert {skip.get("message") for skip in ElementTree.parse(report).iter("skipped")} <= EXPECTED_SKIPS
+    skips = [case.find("skipped") is not None for case in ElementTree.parse(report).iter("testcase")]
+    record_property("upstream passed", skips.count(False))
+    record_property("upstream skipped", skips.count(True))
