@@ -53,9 +53,12 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, NamedTuple, final
 
+from quorate._stored_names import stored_as
+
 _NO_COUNTS: Final[Mapping[str, int]] = MappingProxyType({})
 
 
+@stored_as("CausalOrder", module="quorate.crdt.clocks")
 class CausalOrder(enum.Enum):
     """The happens-before relation between two events, as determined from their vector clocks."""
 

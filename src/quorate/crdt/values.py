@@ -22,6 +22,7 @@ from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get
 
 import msgspec
 
+from quorate._stored_names import stored_as
 from quorate.common.serialization.declared_types import has_non_finite_decimal
 from quorate.common.serialization.schema import CONSTRAINT_NAMES, CodecBuilder, describe_hint
 from quorate.common.serialization.type_codecs import MAX_INT, MIN_INT
@@ -32,6 +33,7 @@ _KEY_CLASS_NAMES: Final = frozenset({"builtins.str", "builtins.int", "uuid.UUID"
 _CODEC_ERRORS: Final = (TypeError, ValueError, LookupError, AttributeError, OverflowError, RecursionError)
 
 
+@stored_as("TypeMismatchError")
 class TypeMismatchError(Exception):
     """Raised when stored or merged data was written with a type other than the declared one."""
 

@@ -14,6 +14,7 @@ from typing import (
 
 import msgspec
 
+from quorate._stored_names import error_name
 from quorate.errors import (
     CallFailed,
     Conflict,
@@ -107,7 +108,7 @@ def error_from_problem(problem: ProblemBody) -> QuorateError:
 
 
 def _build_error(problem: ProblemBody) -> QuorateError:
-    if problem.code == "not_found" and problem.error == ObjectNotFound.__name__:
+    if problem.code == "not_found" and problem.error == error_name(ObjectNotFound):
         return ObjectNotFound(*problem.arguments)
     if problem.code == "not_found" and problem.error == TASK_NOT_FOUND:
         return TaskNotFound(problem.detail)
@@ -117,7 +118,7 @@ def _build_error(problem: ProblemBody) -> QuorateError:
             failure.__cause__ = original
         return failure
     for error_type in _all_subclasses(ObjectError):
-        if error_type.__name__ == problem.error:
+        if error_name(error_type) == problem.error:
             error = _rebuild_error(error_type, problem.arguments)
             _restore_attributes(error, problem.attributes)
             return error

@@ -37,6 +37,7 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 from uuid import UUID
 
+from quorate._stored_names import stored_as
 from quorate.client.concurrency.handoff import AcquisitionHandoff
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
@@ -80,10 +81,12 @@ DedupId: TypeAlias = str | int | UUID
 """Identifies a job, so that a queue does not add it twice."""
 
 
+@stored_as("QueueEmpty")
 class QueueEmpty(Refused, TimeoutError, Empty):
     """The cluster confirmed that no job was waiting when the timeout expired."""
 
 
+@stored_as("PartiallyEnqueued")
 class PartiallyEnqueued(OutcomeUnknown):
     """`put_many` failed after it had added some of its jobs.
 
@@ -97,6 +100,7 @@ class PartiallyEnqueued(OutcomeUnknown):
         self.ids: list[str] = [*ids]
 
 
+@stored_as("DeadLetter", module="quorate.client.recipes.queue")
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
     """A job that has used up its attempts and is no longer delivered.
@@ -116,6 +120,7 @@ class DeadLetter:
     """The stored key, which `retry` and `discard` use to detect concurrent changes."""
 
 
+@stored_as("QueueCounts", module="quorate.client.recipes.queue")
 class QueueCounts(NamedTuple):
     """The number of jobs in each state of a queue.
 

@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from math import ceil, inf
 from typing import Final
 
+from quorate._stored_names import stored_as
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.kv.expiry import commit_expiring, expiry_leases
 from quorate.client.recipes.wait_queue import recipe_prefix
@@ -42,6 +43,7 @@ CACHE_TTL_S: Final = 2.0
 """How long a client rejects hits from its cached state. It is limited because the key may have been deleted."""
 
 
+@stored_as("RateLimitResult", module="quorate.client.recipes.rate_limiter")
 @dataclass(frozen=True, slots=True)
 class RateLimitResult:
     """The result of a hit on a rate limiter. It is truthy if the hit was accepted.

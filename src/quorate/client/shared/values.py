@@ -6,6 +6,7 @@ import json
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypeVar, overload
 
+from quorate._stored_names import stored_as
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 
 T = TypeVar("T")
@@ -101,6 +102,7 @@ def prefix_range_end(prefix: bytes) -> bytes:
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else b"\0"
 
 
+@stored_as("Entry", module="quorate.client.shared.values")
 @dataclass(frozen=True, slots=True)
 class Entry:
     """A key with its value and metadata, as of one revision of the store.
@@ -161,6 +163,7 @@ class Entry:
         return value if as_type is None else from_json_value(value, as_type)
 
 
+@stored_as("Change", module="quorate.client.shared.values")
 @dataclass(frozen=True, slots=True)
 class Change:
     """A write or deletion of one key, as reported by a watch.

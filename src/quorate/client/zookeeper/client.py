@@ -23,6 +23,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Final
 
+from quorate._stored_names import stored_as
 from quorate.client.zookeeper.connection import PendingRequest, ZooKeeperConnection
 from quorate.client.zookeeper.errors import (
     ConnectionLoss,
@@ -76,6 +77,7 @@ MIN_CONNECT_TIMEOUT_S: Final = 0.2
 MAX_CONNECT_BACKOFF_S: Final = 5.0
 
 
+@stored_as("SessionState", module="quorate.client.zookeeper.client")
 class SessionState(enum.Enum):
     """The connection state of a ZooKeeper client's session. `EXPIRED` and `CLOSED` are final."""
 

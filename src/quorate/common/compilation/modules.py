@@ -127,6 +127,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
 """Maps the name of each shared library to its modules. There are several so that they can be built in parallel."""
 
 SOURCE_PATHS: Final = (
+    "_stored_names.py",
     "_version.py",
     "errors.py",
     "common",

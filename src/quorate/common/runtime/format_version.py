@@ -19,7 +19,7 @@ from quorate.common.docs_links import docs_link
 
 OLDEST: Final = 22
 NEWEST: Final = 22
-"""Until the first release, raise `OLDEST` and `NEWEST` together. Never reuse a number: development data may have it."""
+"""A released format never changes, and `OLDEST` is at most the previous release's `NEWEST`. Never reuse a number."""
 
 
 class UnknownFormatError(Exception):

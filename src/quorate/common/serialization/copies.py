@@ -15,6 +15,7 @@ from typing import Any, Final, Generic, Protocol
 
 import msgspec
 
+from quorate._stored_names import stored_name
 from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, is_record
 from quorate.common.serialization.models import derives_from, is_model
 from quorate.common.serialization.plain_values import CLASS_MEMBER
@@ -142,7 +143,7 @@ def _marked_subclass(cls: Any, loss: str) -> Any:
         _LOSS_ATTR: loss,
         DECLARED_CLASS_ATTR: cls,
         "__module__": cls.__module__,
-        "__qualname__": cls.__qualname__,
+        "__qualname__": stored_name(cls),
         "__reduce_ex__": lambda self, protocol: (_mark_record, (_unmarked(self), loss)),
     }
     config = getattr(cls, "__struct_config__", None)

@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final, Literal, NotRequired, Required, Union,
 import msgspec
 from msgspec.structs import replace
 
+from quorate._stored_names import stored_module, stored_name
 from quorate.common.serialization.layout import (
     LITERAL,
     ROOT,
@@ -216,13 +217,13 @@ class LayoutBuilder:
             return Type("None" if cls in (None, NoneType) else "..." if cls is ... else getattr(cls, "__name__", "?"))
         if cls in self._record_classes and hint in self.record_names:  # other annotations may be unhashable
             return Type(self.record_names[hint])
-        plain = Type(cls.__qualname__, tuple(map(self._describe, args)))
+        plain = Type(stored_name(cls), tuple(map(self._describe, args)))
         fields = [] if issubclass(cls, enum.Enum) else self._declared_fields(cls, hint)
         return plain if fields is None else Type(self._add_record(str(plain), cls, hint, fields))
 
     def _add_record(self, name: str, cls: type, hint: Any, fields: list[DeclaredField]) -> str:
         if name in self._records:
-            name = f"{cls.__module__}.{name}"
+            name = f"{stored_module(cls)}.{name}"
         self._record_classes.add(cls)
         self.record_names[hint] = name
         self._records[name] = Record()  # the fields may refer to this record
@@ -240,7 +241,7 @@ class LayoutBuilder:
     def _describe_subclasses(self, cls: type) -> tuple[str, ...]:
         """Describe the subclasses that a field of this type can store."""
         # `dataclass(slots=True)` and module reloads leave older classes with the same name behind.
-        subclasses = {subclass.__qualname__: subclass for subclass in declared_subclasses(cls)}
+        subclasses = {stored_name(subclass): subclass for subclass in declared_subclasses(cls)}
         names = []
         for name, subclass in sorted(subclasses.items()):
             if "[" in name:  # created by pydantic for a generic model

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec.msgpack import Ext
 
+from quorate._stored_names import stored_name
 from quorate.common.serialization.models import is_model
 from quorate.common.serialization.struct_codecs import fields_of
 from quorate.common.serialization.type_codecs import (
@@ -254,7 +255,7 @@ class PlainState:
         result = self._convert(value, markers, codec, decoded)
         self._converting.pop(object_id(value), None)
         if self._stored_classes:
-            self._decoded_classes[type(result).__qualname__] += 1
+            self._decoded_classes[stored_name(type(result))] += 1
             if type(value) in (dict, list) and not markers and object_id(value) not in self._stored_ids:
                 self._guessed_classes.append((type(result), codec))
         if group is not None:
@@ -330,7 +331,7 @@ def _as_plain(value: Any) -> tuple[Any, _Markers]:
 
     The items keep their identity, and therefore their markers.
     """
-    markers = (("class", type(value).__qualname__),)
+    markers = (("class", stored_name(type(value))),)
     if isinstance(value, dict):
         return dict(value), (
             (type(value).__name__, *([FACTORY_FALLBACK_PREFIX] if isinstance(value, defaultdict) else [])),

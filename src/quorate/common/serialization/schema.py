@@ -10,6 +10,7 @@ import collections
 import dataclasses
 import enum
 import inspect
+import re
 import types
 import typing
 from collections import abc
@@ -19,6 +20,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get
 
 import msgspec
 
+from quorate._stored_names import stored_module, stored_name
 from quorate.common.serialization import type_codecs
 from quorate.common.serialization.models import derives_from, is_model, model_fields, stored_type
 from quorate.common.serialization.struct_codecs import Additions, RecordCodec, fields_of
@@ -100,13 +102,24 @@ def describe_hint(hint: Any) -> str:
     text = repr(hint)
     for type_arg in filter(get_args, get_args(hint)):
         text = text.replace(repr(type_arg), describe_hint(type_arg), 1)
+    return _with_stored_names(text, hint)
+
+
+def _with_stored_names(text: str, hint: Any) -> str:
+    """Replace the Python names in the `repr` of an annotation, for the classes that are stored under other names."""
+    for part in (get_origin(hint) or hint, *get_args(hint)):
+        cls = part if isinstance(part, type) else type(part)  # A `Literal` can hold the members of an enum.
+        path = re.escape(f"{cls.__module__}.{cls.__qualname__}")
+        if (stored_module(cls), stored_name(cls)) != (cls.__module__, cls.__qualname__):
+            text = re.sub(rf"\b{path}\b", f"{stored_module(cls)}.{stored_name(cls)}", text)
+            text = re.sub(rf"(<enum '|<){cls.__name__}\b", rf"\g<1>{stored_name(cls)}", text)
     return text
 
 
 def _describe_member(hint: Any) -> str:
     if hint is types.NoneType:
         return "None"
-    return inspect.formatannotation(hint) if isinstance(hint, type) else describe_hint(hint)
+    return _with_stored_names(inspect.formatannotation(hint), hint) if isinstance(hint, type) else describe_hint(hint)
 
 
 class CodecBuilder:

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec.msgpack import Ext
 
+from quorate._stored_names import stored_as, stored_name
 from quorate.common.serialization.models import derives_from
 
 Plain: TypeAlias = Any
@@ -37,6 +38,7 @@ object_id: Final = id
 """Object IDs differ between processes, so they are compared only within one value and are never encoded."""
 
 
+@stored_as("SerializationError")
 class SerializationError(ValueError):
     """A value does not match its annotation, or bytes do not decode to the annotated type.
 
@@ -56,6 +58,7 @@ class SerializationError(ValueError):
         return f"{self.args[0]} - at `{self._path.lstrip('.')}`" if self._path else str(self.args[0])
 
 
+@stored_as("NotInLayout")
 class NotInLayout(Exception):
     """Raised when a value is encoded for an earlier layout, but uses a field, member or class that was added later."""
 
@@ -154,7 +157,7 @@ class TypeCodec:
         base = value.value if isinstance(value, enum.Enum) else (*value,) if isinstance(value, tuple) else value
         if codec.is_immutable and type(base) in self.classes:
             self._encode(base, None)
-        return encode_marker("class", value_type.__qualname__, codec._encode(value, seen))
+        return encode_marker("class", stored_name(value_type), codec._encode(value, seen))
 
     def decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         if type(plain) is Ext:
@@ -225,7 +228,7 @@ class TypeCodec:
         if value_type not in self._subclass_codecs:
             if not issubclass(value_type, self.classes):
                 raise self._type_error(value_type)
-            if find_subclass(self.classes, value_type.__qualname__) is not value_type:
+            if find_subclass(self.classes, stored_name(value_type)) is not value_type:
                 raise SerializationError(
                     f"a newer class is also named `{value_type.__qualname__}`, so decoding could not distinguish them"
                 )
@@ -265,7 +268,7 @@ def find_subclass(classes: Sequence[type], name: str) -> type | None:
     newest: type | None = None
     for value_type in classes:
         for subclass in _walk_subclasses(value_type):
-            if subclass.__qualname__ == name:
+            if stored_name(subclass) == name:
                 newest = subclass
     return newest
 
@@ -589,7 +592,7 @@ class DictCodec(ContainerCodec):
         if factory is None:
             return None
         if isinstance(factory, type) and factory in self._item_codec.classes:
-            return factory.__qualname__
+            return stored_name(factory)
         allowed = ", ".join(value_type.__qualname__ for value_type in self._item_codec.classes)
         raise SerializationError(f"the default factory {factory!r} cannot be serialized: use one of {allowed}")
 
@@ -637,7 +640,7 @@ class DictCodec(ContainerCodec):
         if name is None:
             return None
         for value_type in self._item_codec.classes:
-            if value_type.__qualname__ == name.removeprefix(FACTORY_FALLBACK_PREFIX):
+            if stored_name(value_type) == name.removeprefix(FACTORY_FALLBACK_PREFIX):
                 return value_type
         if name.startswith(FACTORY_FALLBACK_PREFIX):
             return self._item_codec.classes[0]
@@ -650,7 +653,7 @@ class UnionCodec(TypeCodec):
     def __init__(self, members: Sequence[TypeCodec], build_codec: Callable[[type], TypeCodec]) -> None:
         """Combine the members' codecs. Raises `TypeError` if two of them have a class with the same name."""
         classes = [value_type for member in members for value_type in member.classes]
-        names = [value_type.__qualname__ for value_type in classes]
+        names = [stored_name(value_type) for value_type in classes]
         if len({*names}) < len(names):
             duplicate = next(name for name in names if names.count(name) > 1)
             raise TypeError(f"the union contains `{duplicate}` twice, so decoding could not distinguish the two")
@@ -682,7 +685,7 @@ class UnionCodec(TypeCodec):
         plain = member._encode(value, seen)
         if member not in self._ambiguous_members if type(plain) is Ext else self._select_member(plain) is member:
             return plain
-        return encode_marker("class", type(value).__qualname__, plain)
+        return encode_marker("class", stored_name(type(value)), plain)
 
     def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         return self._select_member(plain)._decode(plain, decoded)

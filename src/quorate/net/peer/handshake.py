@@ -286,7 +286,7 @@ class Handshake:
 
 def _decode_hello(body: bytes, local: LocalIdentity) -> Hello:
     try:
-        if read_message_type(body) == AuthRequest.__name__:
+        if read_message_type(body) == AuthRequest.__struct_config__.tag:
             raise HandshakeError(
                 "the dialing node has a secret, but this node has none: give every node the same `secret_file`"
             )

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate._stored_names import error_name
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
@@ -53,7 +54,7 @@ def problem_from_exception(error: BaseException, label: str) -> Problem:
 
 
 def _describe_exception(error: BaseException, label: str) -> Problem:
-    name = type(error).__name__
+    name = error_name(type(error))
     if isinstance(error, ObjectError):
         codes = {ObjectNotFound: "not_found", ObjectExists: "exists"}
         return Problem(codes.get(type(error), "object_error"), name, _safe_str(error), _encode_details(error))
@@ -77,7 +78,9 @@ def _describe_exception(error: BaseException, label: str) -> Problem:
 def invalid_arguments(error: Exception, label: str, function: RemoteFunction) -> Problem:
     """Return the response for arguments that do not match the function's parameters."""
     return Problem(
-        "invalid", type(error).__name__, f"{label} takes a JSON object with {function.describe_parameters()}: {error}"
+        "invalid",
+        error_name(type(error)),
+        f"{label} takes a JSON object with {function.describe_parameters()}: {error}",
     )
 
 
@@ -91,7 +94,7 @@ def wrong_base_class(object_type: ObjectType[Any]) -> Problem:
     expected, actual = ("Object", "EventualObject") if object_type.is_eventual else ("EventualObject", "Object")
     return Problem(
         "failed",
-        SchemaMismatchError.__name__,
+        error_name(SchemaMismatchError),
         f"{object_type.cls.__name__} was called as a quorate.{expected}, but is a quorate.{actual} on this node: run "
         "the same code on all nodes",
     )

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from quorate._stored_names import error_name
 from quorate.crdt.datatypes import is_crdt
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.model.base import OWNER_ATTR
@@ -423,7 +424,7 @@ def _declared_errors(function: RemoteFunction) -> dict[type[ObjectError], str]:
 
 
 def _error_schema(error: type[ObjectError], schemas: _SchemaRegistry) -> dict[str, Any]:
-    name = {"type": "object", "properties": {"error": {"type": "string", "const": error.__name__}}}
+    name = {"type": "object", "properties": {"error": {"type": "string", "const": error_name(error)}}}
     schema: dict[str, Any] = {"allOf": [schemas.get(Problem), name]}
     if doc := vars(error).get("__doc__"):
         schema["description"] = doc.strip().partition("\n")[0]

@@ -26,6 +26,7 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, 
 
 import msgspec
 
+from quorate._stored_names import stored_as
 from quorate.common.serialization import copies
 from quorate.common.serialization.declared_types import SECRETS, UNDECLARED, DeclaredType
 from quorate.common.serialization.json_members import assign_defaults
@@ -72,6 +73,7 @@ UNCHECKED: Final = object()
 """The result of `check` for a model whose serializers decide what clients receive."""
 
 
+@stored_as("InvalidFields")
 class InvalidFields(ValueError):
     """The errors that pydantic found in a value, without the input, which may be secret."""
 
@@ -84,6 +86,7 @@ class InvalidFields(ValueError):
         return "; ".join(f"{text} - at `{root}{path}`" if root or path else text for path, text in self.errors)
 
 
+@stored_as("AmbiguousUnion")
 class AmbiguousUnion(TypeError):
     """Several members of a union have the same JSON. Unlike a `ValueError`, pydantic does not catch this exception."""
 

@@ -25,6 +25,7 @@ from uuid import UUID
 
 import msgspec
 
+from quorate._stored_names import stored_as
 from quorate.common.serialization.codec import AttributesCodec
 from quorate.common.serialization.constraints import (
     Constraints,
@@ -96,6 +97,7 @@ _VALUE_KINDS: Final[tuple[tuple[Any, ValueKind], ...]] = (
 _OBJECT_TYPE_ATTR: Final = "_quorate_kind"
 
 
+@stored_as("SchemaMismatchError")
 class SchemaMismatchError(Exception):
     """Raised when a stored state cannot be decoded by the current version of its class."""
 
@@ -105,6 +107,7 @@ class SchemaMismatchError(Exception):
         """The part that callers may see. The detail can contain exception text and stored values."""
 
 
+@stored_as("NewerSchema")
 class NewerSchema(BaseException):
     """Abandons work that meets data of a later schema, or that could only write data of a retired one."""
 
@@ -595,6 +598,7 @@ class ObjectType(Generic[O]):
         return self._instantiate(key, 0, msgspec.structs.asdict(fields))
 
 
+@stored_as("TooLarge")
 class TooLarge(Exception):
     """Raised when an object's encoded state exceeds `MAX_STATE_BYTES`. Clients see this class name in responses."""
 

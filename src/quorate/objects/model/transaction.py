@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import msgspec
 
+from quorate._stored_names import stored_as
 from quorate.common.duration import Duration
 from quorate.errors import ObjectExists, ObjectNotFound
 from quorate.objects.model.base import (
@@ -73,6 +74,7 @@ def transaction(
     return function
 
 
+@stored_as("Transaction")
 class Transaction:
     """Gives a transaction function access to objects, and records its changes for an atomic commit.
 

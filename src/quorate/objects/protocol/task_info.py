@@ -8,6 +8,8 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
+from quorate._stored_names import stored_as
+
 TaskState: TypeAlias = Literal["pending", "failed"]
 """Whether a task is still to be completed, or has failed permanently."""
 
@@ -17,6 +19,7 @@ TASK_GONE: Final = "TaskGone"
 """Replaces `TASK_NOT_FOUND` if an earlier attempt of the same request may have removed the task."""
 
 
+@stored_as("TaskInfo", module="quorate.objects.protocol.task_info")
 class TaskInfo(msgspec.Struct, frozen=True):
     """A scheduled call, transaction, activity or HTTP request that is pending or has failed permanently."""
 
@@ -48,6 +51,7 @@ class TaskInfo(msgspec.Struct, frozen=True):
     """The cron expression of a recurring task."""
 
 
+@stored_as("TaskFailure", module="quorate.objects.protocol.task_info")
 class TaskFailure(msgspec.Struct, frozen=True):
     """Tells an `on_error` callback why a task has failed permanently."""
 

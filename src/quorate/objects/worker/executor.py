@@ -29,6 +29,7 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate._stored_names import error_name
 from quorate.common.cron import CronSchedule
 from quorate.common.runtime.interpreter import is_tested_interpreter
 from quorate.common.serialization.type_codecs import SerializationError
@@ -488,7 +489,7 @@ class UserCodeExecutor:
                 store = store.freeze_and_copy()
             if result.problem is not None:
                 store.roll_back()
-                if result.problem.name == TypeMismatchError.__name__ and self._history.has_later_layout(
+                if result.problem.name == error_name(TypeMismatchError) and self._history.has_later_layout(
                     object_type.name
                 ):
                     error = NewerSchema(f"{object_type.cls.__name__} holds a value that only newer code can read")
@@ -546,7 +547,7 @@ class UserCodeExecutor:
             if isinstance(error, TypeMismatchError):
                 return CallResult(problem=problem_from_exception(error, name))
             message = f"{name} {instance._quorate_key} cannot be encoded as JSON; {SEE_LOG}"
-            return CallResult(problem=Problem("failed", type(error).__name__, message))
+            return CallResult(problem=Problem("failed", error_name(type(error)), message))
 
     def _decode_call(
         self, object_type: ObjectType[Any], call: Call

@@ -16,6 +16,7 @@ from uuid import UUID
 import msgspec
 from msgspec import UNSET
 
+from quorate._stored_names import stored_name
 from quorate.common.serialization.constraints import check_union_member
 from quorate.common.serialization.copies import check_sendable
 from quorate.common.serialization.declared_types import (
@@ -132,7 +133,7 @@ class JsonEncoder:
         is_subclass = declared.is_subclass_instance(values[0])
         if is_subclass and self._form != "state":
             raise changed_class_error(cls, declared.cls)
-        plain: dict[str, Any] = {CLASS_MEMBER: cls.__qualname__} if is_subclass else {}
+        plain: dict[str, Any] = {CLASS_MEMBER: stored_name(cls)} if is_subclass else {}
         if is_pydantic_class(cls):
             encoded = [*map(self._encode_pydantic, values)]
             return [plain | json.loads(bytes(each)) for each in encoded] if is_subclass else encoded

@@ -203,7 +203,8 @@ def _audit_details(operation: AnyOperation) -> dict[str, str]:
         return {"verb": operation.verb[:20], "key": operation.key}
     row = operation.row
     node = row.name if isinstance(row, Node) else row.node
-    return {"verb": operation.verb, "node": node, f"{type(row).__name__.lower()}_id": row.id}
+    id_field = {Node: "node_id", Service: "service_id", Check: "check_id"}[type(row)]
+    return {"verb": operation.verb, "node": node, id_field: row.id}
 
 
 def _check_quota(request: Request, operations: Sequence[AnyOperation]) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from quorate._stored_names import error_name
 from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.net.http1.messages import Request, Response
 from quorate.objects.protocol.causal_token import (
@@ -226,7 +227,9 @@ def parse_seconds(name: str, text: str, max_s: float) -> float:
 def encoding_failure_response(result: object, error: Exception) -> Response:
     """Log that a result could not be encoded, and return an error. The request may have taken effect."""
     _log.error("cannot build a response for %r", result, exc_info=error)
-    return problem_response(Problem("unknown", type(error).__name__, "cannot build the response; see the node's log"))
+    return problem_response(
+        Problem("unknown", error_name(type(error)), "cannot build the response; see the node's log")
+    )
 
 
 def problem_response(problem: Problem, token: str = "") -> Response:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
+from quorate._stored_names import error_name
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
 from quorate.errors import ObjectNotFound
@@ -64,7 +65,7 @@ BYTES_PER_WAKE: Final = 32 << 10
 
 def is_failure(result: RequestResult) -> bool:
     """Return whether a result ends a watch. The absence of an object is one of its states."""
-    return result.problem is not None and result.problem.name != ObjectNotFound.__name__
+    return result.problem is not None and result.problem.name != error_name(ObjectNotFound)
 
 
 class Watcher:
