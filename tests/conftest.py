@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, settings
 
 from quorate.common.compilation.finder import BuildState, use_compiled
 
-pytest.register_assert_rewrite("tests.support")
+pytest.register_assert_rewrite("tests.support", "tests.formats.frozen")
 pytest_plugins = ["tests.support.durations", "tests.support.resume", "tests.support.targets"]
 
 YOUNG_GC_THRESHOLD = 25_000

@@ -9,6 +9,7 @@ import sys
 
 from quorate.common.runtime.format_version import NEWEST
 from tests.formats.catalog import FORMATS, GOLDEN, SCHEMA, golden_file, schema
+from tests.formats.class_names import CLASS_NAMES, class_names
 from tests.formats.structs import GOLDEN_STRUCTS, encode_samples
 
 
@@ -26,6 +27,7 @@ def add_golden_file(name: str, data: bytes) -> None:
 
 def main() -> None:
     add_golden_file(SCHEMA, schema().encode())
+    add_golden_file(CLASS_NAMES, class_names().encode())
     if not GOLDEN_STRUCTS.exists():
         GOLDEN_STRUCTS.write_text("\n".join(encode_samples()) + "\n")
     for name, format_ in FORMATS.items():

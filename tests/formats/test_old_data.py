@@ -9,7 +9,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 from random import Random
 
@@ -23,6 +22,7 @@ from quorate.net.peer.handshake import parse_probe_reply
 from quorate.net.peer.handshake_messages import HandshakeError
 from quorate.net.peer.shared_secret_auth import ServerAuthenticator, SharedSecret
 from quorate.node.replication.messages import Payload, PayloadCodec
+from tests.formats.frozen.archive import extract_archive
 from tests.support.deadlines import scaled
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
 from tests.support.net.socket_peers import free_ports
@@ -44,11 +44,7 @@ class Counter(quorate.StateMachine):
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
     """Return a directory with the old data, and with the other files that the commands need."""
-    with tarfile.open(Path(__file__).with_name("format_9.tar.gz")) as archive:
-        for member in archive:
-            if (file := archive.extractfile(member)) is not None:
-                (tmp_path / member.name).parent.mkdir(0o700, parents=True, exist_ok=True)
-                (tmp_path / member.name).write_bytes(file.read())
+    extract_archive(Path(__file__).with_name("format_9.tar.gz"), tmp_path)
     peer, admin, etcd = (f'"127.0.0.1:{port}"' for port in free_ports(3))
     (tmp_path / "node.toml").write_text(
         f'cluster = "old"\nnode = 0\ndata = "{DATA}"\nservices = ["etcd"]\n[members]\n0 = {peer}\n'

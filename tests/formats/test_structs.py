@@ -1,4 +1,4 @@
-"""Tests that tags and serialized fields match their Python names, and that a renaming cannot go unnoticed."""
+"""Tests that tags do not depend on class names, and that a change of a tag or a field cannot go unnoticed."""
 
 from __future__ import annotations
 
@@ -72,13 +72,6 @@ def test_samples_encode_to_the_golden_bytes() -> None:
 
 def test_every_serialized_struct_has_a_sample() -> None:
     assert set(structs_that_need_a_sample()) - {type(sample) for sample in SAMPLES} == NEVER_SERIALIZED
-
-
-def test_text_tags_equal_class_names() -> None:
-    """A consensus message also has its protocol as a prefix, because all protocols share one connection."""
-    for struct in all_structs():
-        if isinstance(tag := struct.__struct_config__.tag, str):
-            assert re.sub(r"^(raft|paxos|zab)\.", "", tag) == struct.__name__, struct
 
 
 def test_serialized_field_names_equal_attribute_names() -> None:

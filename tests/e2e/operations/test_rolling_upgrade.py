@@ -1,13 +1,17 @@
 """Tests a rolling upgrade under load, and a rollback for as long as docs/operations/upgrade.md allows one.
 
-The next release is generated from the current source. `CHANGES` contains everything that is needed to change the
+One test generates the next release from the current source. `CHANGES` contains everything that is needed to change the
 behavior of `apply` and the snapshot format without letting nodes of different releases diverge.
+
+The other test starts from the wheel at the path in QUORATE_EARLIER_WHEEL, or else from a wheel of the checkout.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
+import sys
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -17,10 +21,14 @@ import pytest
 import quorate
 from quorate.common.runtime.format_version import NEWEST
 from quorate.node.main import EXIT_BAD_CONFIG
+from tests.formats.frozen import contents
+from tests.formats.frozen.load import Load
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, fail, running
 from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.e2e.rolling_restart import Writer
+from tests.support.e2e.shards import wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.installation.resolver import create_venv, uv
 
 pytestmark = pytest.mark.processes
 
@@ -123,3 +131,43 @@ def test_rolling_upgrade_under_load_allows_rollback_until_complete(
         assert "Traceback" not in node.log_text() and not any(
             word in node.log_text() for word in ("corrupt", "damaged")
         )
+
+
+@pytest.fixture
+def earlier_python(tmp_path: Path) -> Path:
+    """Provide an interpreter with only the earlier wheel and its dependencies."""
+    if path := os.environ.get("QUORATE_EARLIER_WHEEL"):
+        wheel = Path(path).resolve(strict=True)
+    else:
+        uv("build", "--wheel", "--python", sys.executable, "--out-dir", tmp_path, QUORATE_COMPILE_WHEEL="no")
+        [wheel] = tmp_path.glob("*.whl")
+    return create_venv(tmp_path / "earlier", sys.executable, str(wheel))
+
+
+@pytest.mark.soak
+def test_upgrade_from_an_earlier_wheel_loses_no_acknowledged_write(
+    make_cluster: MakeCluster, earlier_python: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PYTHONPATH", raising=False)  # It could hide the wheel.
+    cluster = make_cluster(3, contents.cluster_settings(tmp_path), services=contents.SERVICES)
+    first, second, third = cluster.nodes
+    first.python = second.python = third.python = earlier_python
+    contents.prepare(cluster.start())
+    batches = [contents.write_batch(cluster, "before", task_delay_s=10)]
+    load = Load(cluster)
+    with load.running():
+        load.wait_for_progress()
+        # A rollback is possible until the last node has been upgraded.
+        for node, python in ((first, None), (second, None), (second, earlier_python), (second, None), (third, None)):
+            node.python = python
+            restart(cluster, node, None)
+            wait_until_healthy(cluster)
+            load.wait_for_progress()
+        eventually(lambda: formats_of(cluster) == [NEWEST] * 3, "every node writes the newest format")
+        load.wait_for_progress()
+
+    batches.append(contents.write_batch(cluster, "after", task_delay_s=0))
+    contents.check_batches(cluster, batches)
+    for node in cluster.nodes:
+        load.check(node)
+        assert not [word for word in ("Traceback", "corrupt", "quarantine") if word in node.log_text()]

@@ -109,6 +109,8 @@ class Node:
         self.paused = False
         self.source: Path | None = None
         """Source directory of another release to run, or None to run the code under test."""
+        self.python: Path | None = None
+        """The interpreter of an environment in which another release is installed."""
         self.variables: dict[str, str] = {}
         """Additional environment variables."""
         directory.mkdir(parents=True, exist_ok=True)
@@ -135,12 +137,12 @@ class Node:
         assert not self.is_running(), f"node {self.node} is already running"
         arguments = ["node", "--config", str(self.config_path), "--stop-with-fd"]
         with self.log_path.open("ab") as log:
-            if fork_server.is_enabled() and not (self.wrapper or self.variables or self.source):
+            if fork_server.is_enabled() and not (self.wrapper or self.variables or self.source or self.python):
                 fds = [log.fileno(), log.fileno(), stop_fd]
                 self.process = fork_server.server_for_node(self.node).start([*arguments, "3"], fds)
                 return
             self.process = subprocess.Popen(
-                [*self.wrapper, sys.executable, "-m", "quorate", *arguments, str(stop_fd)],
+                [*self.wrapper, self.python or sys.executable, "-m", "quorate", *arguments, str(stop_fd)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -268,14 +270,16 @@ class Cluster:
         services: Sequence[str] = ("zookeeper",),
         spare_services: Sequence[str] = (),
         protocol: str | None = PROTOCOL,
+        host: str = "127.0.0.1",
     ) -> None:
         """Configure the nodes without starting them.
 
         `settings` holds configuration sections shared by all nodes. `wrapper` returns a prefix for a node's command
         line. `spare_services` get a port, but are not enabled.
         """
+        self._host = host
         self._reservation = PortReservation()
-        peers = {str(node): f"127.0.0.1:{port}" for node, port in enumerate(self._reservation.take(nodes))}
+        peers = {str(node): f"{self._host}:{port}" for node, port in enumerate(self._reservation.take(nodes))}
         self.directory = directory
         self.name = name
         self._settings = settings or {}
@@ -313,7 +317,7 @@ class Cluster:
             "data": str(data or directory / "data"),
             "members": peers,
             "services": [*self._services],
-            "listen": {listener: f"127.0.0.1:{port}" for listener, port in listeners},
+            "listen": {listener: f"{self._host}:{port}" for listener, port in listeners},
             # Without `join = false`, a single node first waits 1.5 s for the members of an existing cluster.
             **({"join": join} if join or len(peers) == 1 else {}),
             **({"protocol": self._protocol} if self._protocol is not None else {}),
@@ -326,7 +330,7 @@ class Cluster:
         """Configure a joining node with an empty directory and the current members, without starting it."""
         peers = {str(member.node): member.peer for member in self.nodes}
         [port] = self._reservation.take(1)
-        return self._make_node(node, {**peers, str(node): f"127.0.0.1:{port}"}, None, join=True, role=role)
+        return self._make_node(node, {**peers, str(node): f"{self._host}:{port}"}, None, join=True, role=role)
 
     def node(self, number: int) -> Node:
         """Return the node with the given id."""

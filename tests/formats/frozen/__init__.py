@@ -1,0 +1,1 @@
+"""The data directories and the backup of a real cluster in each format, which later releases must open."""
