@@ -243,7 +243,7 @@ class DiskSpace:
         estimates = [*map(self._estimate, groups.values()), *self._estimate_local_snapshots()]
         if incoming_bytes:
             estimates.append(SnapshotEstimate(0, 2 * incoming_bytes))  # It needs space in the WAL too.
-        released_bytes = self._disk.freeing_bytes() + wal.size_bytes() - wal.retained_bytes()
+        released_bytes = wal.size_bytes() - wal.retained_bytes()
         with suppress(OSError):
             self._usage = DiskUsage(
                 free_bytes=self._disk.free_bytes(),

@@ -127,8 +127,6 @@ class Disk(Protocol):
         """
         ...
 
-    def free_bytes(self) -> int: ...
-
-    def freeing_bytes(self) -> int:
-        """Return the size of the removed files whose space `free_bytes` does not include yet."""
+    def free_bytes(self) -> int:
+        """Return the free space. Unless space is scarce, it may not yet include recently removed files."""
         ...

@@ -100,9 +100,6 @@ class MemoryDisk:
     async def probe(self) -> None:
         """Return immediately, because there is no device."""
 
-    def freeing_bytes(self) -> int:
-        return 0
-
     def free_bytes(self) -> int:
         return FREE_BYTES
 

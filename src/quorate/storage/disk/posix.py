@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -29,8 +29,11 @@ _FD_LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE)
 FREE_STEP_BYTES = 16 << 20
 FREE_PAUSE_S = 0.04
 """A removed file is shortened by `FREE_STEP_BYTES` at a time, with this pause after each step."""
-MIN_FREE_BYTES_FOR_STEPS = 1 << 30
-"""On a fuller disk, the space is needed at once."""
+MIN_FREE_BYTES_TO_DEFER = 1 << 30
+"""On a fuller disk, a removed file is freed at once, because the admission of writes needs the exact free space.
+
+While a thread frees a file, it is unknown whether `statvfs` already includes its blocks.
+"""
 
 
 class DataDirInUseError(OSError):
@@ -167,8 +170,6 @@ class PosixDisk:
         self._probe_executor = ThreadPoolExecutor(1, "disk-probe")
         """A probe has its own thread, so that waiting behind other work is not mistaken for a hung disk."""
         self._removal_executor = ThreadPoolExecutor(1, "disk-removal")
-        self._freeing: dict[asyncio.Future[None], int] = {}
-        """The size of each removed file whose blocks a worker thread is freeing."""
 
     def close(self) -> None:
         """Release the lock on the directory. Close all files first, because open files remain usable."""
@@ -217,23 +218,18 @@ class PosixDisk:
                 raise
             os.unlink(self._root / path)
             return
-        try:
+        with ExitStack() as cleanup:
+            cleanup.callback(os.close, fd)
             os.unlink(self._root / path)
-        finally:
-            try:
-                size_bytes = os.fstat(fd).st_size
-                removal = asyncio.get_running_loop().run_in_executor(
-                    self._removal_executor, _run_and_close, self._free_blocks, fd
-                )
-                self._freeing[removal] = size_bytes
-                removal.add_done_callback(self._freeing.pop)
-            except RuntimeError:
-                # No event loop is running, or its executor has shut down, so blocking here delays nothing.
-                os.close(fd)
+            if self._can_free_later(os.fstat(fd).st_size):
+                # If no event loop is running, or its executor has shut down, blocking here delays nothing.
+                with suppress(RuntimeError):
+                    loop = asyncio.get_running_loop()
+                    loop.run_in_executor(self._removal_executor, _run_and_close, self._free_blocks, fd)
+                    cleanup.pop_all()
 
-    def freeing_bytes(self) -> int:
-        # This overestimates a file that is shortened in steps, which happens only on a disk with much free space.
-        return sum(self._freeing.values())
+    def _can_free_later(self, size_bytes: int) -> bool:
+        return self.free_bytes() >= MIN_FREE_BYTES_TO_DEFER + size_bytes
 
     def _free_blocks(self, fd: int) -> None:
         """Shorten a large removed file in steps, because the next sync of any file waits for its blocks to be freed."""
@@ -243,7 +239,7 @@ class PosixDisk:
             if size_bytes < FREE_STEP_BYTES or status.st_nlink or not _has_no_other_descriptor(fd):
                 return
             while size_bytes >= FREE_STEP_BYTES and self._lock_fd >= 0:
-                if self.free_bytes() < MIN_FREE_BYTES_FOR_STEPS + size_bytes:
+                if not self._can_free_later(size_bytes):
                     return
                 size_bytes -= FREE_STEP_BYTES
                 os.ftruncate(fd, size_bytes)

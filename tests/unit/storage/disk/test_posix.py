@@ -113,9 +113,11 @@ def test_closing_file_during_async_sync_affects_no_other_file(tmp_path: Path) ->
     asyncio.run(scenario())
 
 
-def test_removing_a_large_file_does_not_wait_for_its_blocks_to_be_freed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_space_scarce", [False, True])
+def test_removal_waits_for_the_blocks_to_be_freed_only_if_space_is_scarce(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_space_scarce: bool
 ) -> None:
+    monkeypatch.setattr(posix, "MIN_FREE_BYTES_TO_DEFER", 1 << 62 if is_space_scarce else 0)
     closing_threads = []
     close = os.close
 
@@ -134,7 +136,7 @@ def test_removing_a_large_file_does_not_wait_for_its_blocks_to_be_freed(
         disk._removal_executor.shutdown()
         monkeypatch.undo()
         assert len(closing_threads) == 1
-        assert closing_threads != [threading.get_ident()]
+        assert (closing_threads == [threading.get_ident()]) == is_space_scarce
         disk.close()
 
     asyncio.run(scenario())
@@ -157,7 +159,7 @@ def test_removed_file_is_freed_in_steps_only_if_nothing_else_refers_to_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, other_reference: str
 ) -> None:
     monkeypatch.setattr(posix, "FREE_STEP_BYTES", 1_000)
-    monkeypatch.setattr(posix, "MIN_FREE_BYTES_FOR_STEPS", 0)
+    monkeypatch.setattr(posix, "MIN_FREE_BYTES_TO_DEFER", 0)
     sizes: list[int] = []
     monkeypatch.setattr(os, "ftruncate", lambda _, size: sizes.append(size))
     (tmp_path / "large").write_bytes(bytes(2_500))
@@ -171,9 +173,6 @@ def test_removed_file_is_freed_in_steps_only_if_nothing_else_refers_to_it(
 
     async def remove() -> None:
         disk.remove("large")
-        assert disk.freeing_bytes() == 2_500
-        await asyncio.wait(disk._freeing)
-        assert disk.freeing_bytes() == 0
 
     asyncio.run(remove())
     disk._removal_executor.shutdown()

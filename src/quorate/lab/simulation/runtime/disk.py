@@ -244,9 +244,6 @@ class SimulatedDisk:
     async def probe(self) -> None:
         await self.wait_while_hung()
 
-    def freeing_bytes(self) -> int:
-        return 0
-
     def free_bytes(self) -> int:
         if self.capacity_bytes is None:
             return 1 << 50
