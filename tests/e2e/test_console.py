@@ -580,6 +580,13 @@ def test_operator_retries_and_cancels_tasks(make_cluster: MakeCluster, browser: 
         page.get_by_role("button", name="Cancel task").click()
         expect(rows).to_have_count(remaining)
     assert (task_count("failed"), task_count("pending")) == (0, 1)
+
+    def render_before_loading(route: Route) -> None:
+        page.evaluate("async () => (await import('/-/state.js')).scheduleRender()")
+        page.wait_for_timeout(200)
+        route.continue_()
+
+    page.route("**/words.zh.json", render_before_loading)
     page.locator("header select").select_option("zh")
     page.get_by_text("没有死信").wait_for()
     expect(page.locator("tbody button")).to_have_text("取消")

@@ -5,10 +5,16 @@ export const LANGUAGES = { en: "English", zh: "中文" };
 
 let messages = {};
 export let language = "en";
+let lastChoice = language;
 
+/** Change `language` and its messages together, because views cache translated text by language. */
 export async function loadLanguage(requested) {
-  language = requested in LANGUAGES ? requested : "en";
-  messages = await (await fetch(`/-/words.${language}.json`)).json();
+  const choice = requested in LANGUAGES ? requested : "en";
+  lastChoice = choice;
+  const catalog = await (await fetch(`/-/words.${choice}.json`)).json();
+  if (choice !== lastChoice) return;
+  messages = catalog;
+  language = choice;
   document.documentElement.lang = language;
 }
 
