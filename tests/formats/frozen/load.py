@@ -12,12 +12,21 @@ from http.client import HTTPException
 from kazoo.exceptions import ConnectionLoss
 
 import quorate
+from quorate.net.http2.connection import CannotOpenStreamError
 from tests.formats.frozen import shop
 from tests.formats.frozen.contents import TTL_S, consul, etcd_client, objects_client
 from tests.support.conformance.driver import Refused
 from tests.support.e2e.cluster import LOAD_PAUSE_S, Cluster, Node, eventually, running
 
-_RESTART_ERRORS = (OSError, HTTPException, ConnectionLoss, Refused, quorate.Unavailable, quorate.OutcomeUnknown)
+_RESTART_ERRORS = (
+    OSError,
+    HTTPException,
+    CannotOpenStreamError,  # A stopping node can send GOAWAY between the login and the write.
+    ConnectionLoss,
+    Refused,
+    quorate.Unavailable,
+    quorate.OutcomeUnknown,
+)
 
 
 class Load:
