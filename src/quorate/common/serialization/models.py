@@ -51,7 +51,8 @@ class Delegated(type):
 
 def is_from_pydantic(cls: Any) -> bool:
     """Return whether `cls` is a class that pydantic defines, or a subclass of one."""
-    return isinstance(cls, type) and any(base.__module__.partition(".")[0] in _PACKAGES for base in cls.__mro__)
+    # The module of a generated protobuf class can be None.
+    return isinstance(cls, type) and any(str(base.__module__).partition(".")[0] in _PACKAGES for base in cls.__mro__)
 
 
 def derives_from(cls: Any, *names: str) -> bool:
