@@ -12,6 +12,10 @@ import msgspec
 
 import quorate
 from quorate import crdt, errors, zookeeper
+from quorate.client.etcd import errors as etcd_errors
+from quorate.client.objects import errors as objects_errors
+from quorate.client.shared import exactly_once
+from quorate.client.zookeeper import errors as zookeeper_errors
 from quorate.common.serialization import type_codecs
 from quorate.common.serialization.layout_builder import DeclaredField, JsonLayoutBuilder
 from quorate.common.serialization.schema import describe_hint
@@ -44,6 +48,10 @@ class Board(quorate.EventualObject):
     titles: crdt.MultiValue[str]
 
 
+class Helpers(quorate.Object):
+    def _compare(self, a: quorate.Object, b: quorate.EventualObject, c: crdt.Replica, d: crdt.VectorClock) -> None: ...
+
+
 def public_value_classes() -> Iterator[Any]:
     """Yield the records and enums that an application can use in its fields and parameters."""
     for module in (quorate, crdt, zookeeper):
@@ -58,6 +66,9 @@ def error_classes() -> set[type[BaseException]]:
     """Return the exceptions that can end a call or a task. Recorded results and dead letters name them."""
     modules = (errors, crdt, type_codecs, base, pydantic_json, reflection)
     classes = {cls for module in modules for cls in vars(module).values() if isinstance(cls, type)}
+    for client in (etcd_errors, objects_errors, zookeeper_errors, exactly_once):  # An activity can use any client.
+        public = [cls for name, cls in vars(client).items() if isinstance(cls, type) and not name.startswith("_")]
+        classes |= {cls for cls in public if str(cls.__module__).startswith("quorate.client.")}
     classes |= {cls for name in quorate.__all__ if isinstance(cls := getattr(quorate, name), type)}
     return {cls for cls in classes if issubclass(cls, BaseException) and cls.__module__.startswith("quorate.")}
 
@@ -89,5 +100,6 @@ def class_names() -> str:
         report.declaration,
         board.declaration,
         describe_code({"report": report, "board": board}, {}, {}).to_json(),
+        describe_code({"helpers": object_type_of(Helpers)}, {}, {}).to_json(),
     ]
     return "\n".join(lines) + "\n"

@@ -112,6 +112,7 @@ class HybridClock:
         self.time = max(self.time, timestamp)
 
 
+@stored_as("VectorClock")
 @final
 class VectorClock:
     """An immutable vector timestamp that counts, per process, the events in an event's causal history.

@@ -64,6 +64,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         return bool(self._context.bounds)
 
 
+@stored_as("Replica")
 class Replica(Generic[C]):
     """One copy of a CRDT, which can be changed at any time and merged with the other copies.
 

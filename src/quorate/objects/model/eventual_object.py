@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import msgspec
 
+from quorate._stored_names import stored_as
 from quorate.common.serialization.constraints import pydantic_constraints
 from quorate.common.serialization.copies import move_marks_to_classes
 from quorate.crdt.datatypes import Declaration, is_same_view, local_store
@@ -80,6 +81,7 @@ class EventualType(ObjectType["EventualObject"]):
         return msgspec.json.encode({name: view.to_plain() for name, view in vars(instance).items()})
 
 
+@stored_as("EventualObject")
 class EventualObject(ObjectBase):
     """Base class for objects that accept writes on every replica, even during a network partition.
 

@@ -9,6 +9,7 @@ from datetime import datetime
 from types import FunctionType
 from typing import Any, Final, cast, dataclass_transform
 
+from quorate._stored_names import stored_as
 from quorate.common.duration import Duration
 from quorate.objects.model.base import (
     CALLER,
@@ -29,6 +30,7 @@ _BUILT_IN_NAMES: Final = ("key", "revision", "caller", "later", "__upgrade__")
 _NO_UNIQUE_INDEXES: Final = "an index cannot be unique; to make a value unique, use it as the key of an object"
 
 
+@stored_as("Object")
 @dataclass_transform(kw_only_default=True, eq_default=False)
 class Object(KeyedBase):
     """Base class for objects whose methods run on the leader and whose resulting state is replicated.
