@@ -68,7 +68,8 @@ STEPS = (
     Step("deployment", "tests", "make deployment"),
     Step("leader-stability", "plain", "make leader-stability SOAK_MINUTES=30"),
     *(Step(name, "campaign", campaign.command(SEEDS[name])) for name, campaign in CAMPAIGNS.items()),
-    Step("mutants", "mutants", "make mutants ARGS=--minutes=1440"),
+    # A survivor uses all of its seeds. Search for it separately, and record the seed that finds it.
+    Step("mutants", "mutants", "make mutants ARGS='--minutes=1440 --seeds=30'"),
 )
 
 OUTSIDE_SUITES = (
