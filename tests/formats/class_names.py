@@ -49,7 +49,13 @@ class Board(quorate.EventualObject):
 
 
 class Helpers(quorate.Object):
-    def _compare(self, a: quorate.Object, b: quorate.EventualObject, c: crdt.Replica, d: crdt.VectorClock) -> None: ...
+    def _compare(
+        self,
+        a: quorate.Object,
+        b: quorate.EventualObject,
+        c: crdt.Replica,  # type: ignore[type-arg]
+        d: crdt.VectorClock,
+    ) -> None: ...
 
 
 def public_value_classes() -> Iterator[Any]:
