@@ -291,6 +291,13 @@ class SchemaRegistrar:
         """Return whether this node's schema must take over, because no member runs a later one any more."""
         return self._is_vetted(schema) and not self._is_last(schema) and not self._is_superseded(schema)
 
+    def _awaits_rollback(self) -> bool:
+        """Return whether the last schema has lost its members, and the code of some node is about to take over."""
+        registry = self._registry
+        if registry.members:
+            return not (registry.is_code_awaited or registry.nodes_running(len(registry.records)))
+        return self._loaded is not None and self._is_rollback_due(self._loaded[1])
+
     # --- operators' commands ---------------------------------------------------------------------------
 
     async def roll_back(self, number: int) -> ChangeResponse:
@@ -312,10 +319,13 @@ class SchemaRegistrar:
             await retries.sleep()
 
     async def confirm_access(self) -> ChangeResponse:
-        """Drop the access rules that a rollback or a removal has kept in force. The caller must set a timeout."""
+        """Drop the access rules that a rollback or a removal has kept in force. The caller must set a timeout.
+
+        An automatic rollback must finish first, because the rules of the last schema cannot be dropped.
+        """
         retries, has_tried = RetryDelays(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random), False
         while True:
-            if await self.refresh() and (registry := self._registry).retirement is None:
+            if await self.refresh() and (registry := self._registry).retirement is None and not self._awaits_rollback():
                 if not registry.held and {*registry.disabled} == registry.declared_rules():
                     await self._scanner.find_stored((), self.fence)
                     return ChangeResponse(done=True, changed=has_tried)

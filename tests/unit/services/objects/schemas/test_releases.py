@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from quorate.objects.repair_messages import ShowRequest
 from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.membership.commands import Remove
 from quorate.services.objects.execution.commits import FutureWaiter
+from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import SetFence
 from tests.support.objects.deployment import Deployment, load
 from tests.support.objects.releases import refusal
@@ -256,6 +258,27 @@ def test_looser_rules_need_a_complete_rollout_or_a_confirmation(ending: str) -> 
         cluster.deploy(WITH_PIN.replace("USD", "JPY"), *cluster.routers())
         assert cluster.http("GET", "/stock/a")[0] == 403 and conditions(cluster) == ["access_unconfirmed"]
         assert cluster.run(0, cluster.frontend(0).confirm_access()).changed
+    assert cluster.http("GET", "/stock/a")[0] == 200 and not conditions(cluster)
+
+
+@pytest.mark.parametrize("is_superseded", [False, True])
+def test_confirmation_waits_for_an_automatic_rollback(is_superseded: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Deployment(source=OLD)
+    cluster.deploy(CLOSED, 2)
+    if is_superseded:
+        cluster.deploy(CLOSED, 0, 1)
+        cluster.deploy(OLD, 0, 1)
+    find_stored = SchemaRegistrar._find_stored
+
+    async def scan_slowly(*arguments: Any) -> Any:
+        await asyncio.sleep(4)
+        return await find_stored(*arguments)
+
+    monkeypatch.setattr(SchemaRegistrar, "_find_stored", scan_slowly)
+    remove(cluster, 2, 0)
+    assert cluster.status(0).is_rollback_due
+    assert cluster.run(0, cluster.frontend(0).confirm_access()).changed
+    cluster.wait_for_schema(0, 3)
     assert cluster.http("GET", "/stock/a")[0] == 200 and not conditions(cluster)
 
 

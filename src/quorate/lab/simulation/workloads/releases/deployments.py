@@ -120,7 +120,7 @@ class Deployments:
         guarantees.completed_s[release[-1]] = self._world.simulation.now_s
         if kind == shop.OPENED:
             if guarantees.lost_holder_count > loss_count:  # A removal may have completed the rollout.
-                yield from self._run_command("confirm-access", SchemaRegistrar.confirm_access)
+                yield from self._confirm_access()
             yield from self._await_success("read")
 
     def _deploy_refused_release(self) -> Steps:
@@ -219,7 +219,7 @@ class Deployments:
         if release[-1].startswith(shop.CLOSED):
             yield from self._observe()
             guarantees.may_open.add(release[-1])
-            yield from self._run_command("confirm-access", SchemaRegistrar.confirm_access)
+            yield from self._confirm_access()
             yield from self._await_success("read")
             self._world.coverage["looser rules confirmed"] += 1
 
@@ -333,6 +333,13 @@ class Deployments:
                 yield from self._sleep(RETRY_INTERVAL_S, f"node {node} to be removed")
 
     # --- waiting -----------------------------------------------------------------------------
+
+    def _confirm_access(self) -> Steps:
+        """Confirm looser rules. Those of a leaving member still count, so first wait like `quorate member remove`."""
+        operator = self._world.operator
+        while (latest := operator.latest_members()) is None or latest.leaving.keys() & latest.schemas.members.keys():
+            yield "the removed members to leave"
+        yield from self._run_command("confirm-access", SchemaRegistrar.confirm_access)
 
     def _run_command(self, name: str, command: Callable[[SchemaRegistrar], Awaitable[ChangeResponse]]) -> Steps:
         """Run a `quorate schema` command on random nodes, until it succeeds."""
