@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.lab.simulation.faults import members
+from quorate.services.membership.commands import Remove
 from tests.support.simulation.fault_cluster import FaultHarness
 
 pytestmark = pytest.mark.integration
@@ -50,6 +51,19 @@ def test_replaced_leader_exits() -> None:
     harness.inject("replace-member", "leader")
     harness.wait_for(lambda: harness.count("removed nodes exited") == 1)
     assert leader not in harness.world.in_service and leader not in _voters(harness)
+    _settle(harness)
+
+
+def test_removing_an_unfinished_replacement_reinstates_the_replaced_voter() -> None:
+    harness = _start_harness()
+    operator, replaced = harness.world.operator, harness.follower()
+    harness.inject("replace-member", str(replaced))
+    while replaced in _voters(harness):
+        harness.advance(0.001)
+    replacement = max(_voters(harness))
+    for _ in range(20):  # A request goes to a random node, which may not know of the promotion yet.
+        operator.request_change(Remove(0, replacement), forced=True)
+    harness.wait_for(lambda: _voters(harness) == [0, 1, 2])
     _settle(harness)
 
 

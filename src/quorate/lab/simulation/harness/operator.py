@@ -307,7 +307,8 @@ class SimulatedOperator:
         change = replace(change, expected_version=store.version)
         if isinstance(change, Remove):
             voters = sorted({*verdict.after.voters, *store.data_nodes.intersection(store.shard_voters)} - {change.node})
-            target = Configuration.make(store.version, {voter: store.members[voter].incarnation for voter in voters})
+            members = store.leaving | store.members  # Cancelling a replacement reinstates the leaving voter.
+            target = Configuration.make(store.version, {voter: members[voter].incarnation for voter in voters})
             if len(verdict.after.voters) < MIN_VOTERS or not self._is_survivable([target], ()):
                 return
             self._pending_changes.append(_PendingRemoval(store.version, target))
