@@ -13,21 +13,17 @@ from tests.support.paths import ROOT
 SYSTEMS = ("manylinux_2_28", "unknown-linux-musl", "apple-darwin", "pc-windows-msvc")
 
 
-@pytest.fixture(scope="module", params=["locked", *soak("newest")])
-def pins(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The versions that `make run` or `pip install` chooses. Neither prefers an older version because it has wheels."""
-    file = tmp_path_factory.mktemp("pins") / "requirements.txt"
-    constraints = ["--constraint=requirements-dev.txt"] if request.param == "locked" else []
-    file.write_text(uv_pip("compile", "pyproject.toml", "--universal", "--python-version=3.11", *constraints))
-    return file
-
-
 @pytest.mark.integration
 @pytest.mark.parametrize("platform", [f"{cpu}-{system}" for system in SYSTEMS for cpu in ("x86_64", "aarch64")])
-def test_every_dependency_has_a_wheel(pins: Path, platform: str) -> None:
-    for version in ("3.11", "3.12", "3.13", "3.14"):
-        target = (f"--python-platform={platform}", f"--python-version={version}")
-        # The fixture has cached the list of each package's files.
+@pytest.mark.parametrize("versions", ["locked", *soak("newest")])
+def test_every_dependency_has_a_wheel(versions: str, platform: str, tmp_path: Path) -> None:
+    """Check the versions that `make run` or `pip install` chooses. Neither prefers an older one for its wheels."""
+    pins = tmp_path / "requirements.txt"
+    constraints = ["--constraint=requirements-dev.txt"] if versions == "locked" else []
+    for python in ("3.11", "3.12", "3.13", "3.14"):
+        # A universal resolution would apply the upper bounds for one platform to all others.
+        target = (f"--python-platform={platform}", f"--python-version={python}")
+        pins.write_text(uv_pip("compile", "pyproject.toml", *constraints, *target))
         assert "cryptography==" in uv_pip("compile", pins, "--only-binary=:all:", "--no-deps", "--offline", *target)
 
 
