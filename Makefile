@@ -130,7 +130,7 @@ soak: $(VENV)/.stamp-integration compile compile-simulator
 	$(BIN)/python -m scripts.soak run $(ARGS)
 
 .PHONY: soak-tests
-soak-tests: $(VENV)/.stamp-integration compile compile-simulator $(if $(CI),wine)
+soak-tests: $(VENV)/.stamp-integration compile compile-simulator $(if $(CI),peers wine)
 	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak \
 		--ignore=tests/deployment $(ARGS)
 

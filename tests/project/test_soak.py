@@ -66,6 +66,12 @@ def test_catalog_has_enough_distinct_seeds_and_names_existing_files() -> None:
     assert all((ROOT / "tests/compat" / file).exists() for _, _, file in OUTSIDE_SUITES)
 
 
+@pytest.mark.parametrize("target", ["soak-tests", "deployment"])
+def test_step_installs_its_programs_without_the_earlier_steps(target: str) -> None:
+    commands = subprocess.check_output([require_program("make"), "--dry-run", target, "CI=yes"], cwd=ROOT, text=True)
+    assert "scripts/install-from-conda.sh" in commands.splitlines()
+
+
 def test_options_are_appended_to_the_arguments_of_a_make_target() -> None:
     assert command_line("make a ARGS=b", ["--c"]) == ["make", "a", "ARGS=b --c"]
     assert command_line("make a B=1", ["--c"]) == ["make", "a", "B=1", "ARGS= --c"]
