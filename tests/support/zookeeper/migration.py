@@ -20,6 +20,7 @@ from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import (
     AUTH_XID,
     OPEN_ACL_UNSAFE,
+    PING_XID,
     AclEntry,
     AuthPacket,
     Check,
@@ -96,9 +97,26 @@ async def _wait_until_serving(endpoint: str, process: subprocess.Popen[bytes]) -
             await asyncio.sleep(0.1)
 
 
+class PingingClient(RawClient):
+    """A client that sends a ping when a reply is late, as real clients do.
+
+    ZooKeeper 3.8.0 can leave a request in its queue until the next one arrives (ZOOKEEPER-4537).
+    """
+
+    async def reply(self) -> tuple[int, int, int, bytes]:
+        while True:
+            timer = asyncio.get_running_loop().call_later(1, self.send, PING_XID, Op.PING)
+            try:
+                reply = await super().reply()
+            finally:
+                timer.cancel()
+            if reply[0] != PING_XID:
+                return reply
+
+
 async def open_as_owner(endpoint: str) -> RawClient:
     """Open a session with the identity to which every ACL of the workload grants all permissions."""
-    raw = await RawClient.open(endpoint, 40_000)
+    raw = await PingingClient.open(endpoint, 40_000)
     assert await raw.call(AUTH_XID, Op.AUTH, AuthPacket(b"digest", b"ann:secret").encode()) == (0, b"")
     return raw
 
