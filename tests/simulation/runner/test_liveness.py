@@ -10,9 +10,10 @@ import msgspec
 import pytest
 
 from quorate.client.async_client import AsyncClient
+from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.probe import Probe
 from quorate.lab.simulation.harness.workload import Scenario
-from quorate.lab.simulation.liveness.outages import LONG_OUTAGE_PERIOD, OUTAGE_KINDS, generate_outages
+from quorate.lab.simulation.liveness.outages import LONG_OUTAGE_PERIOD, OUTAGE_KINDS, OutageFaults, generate_outages
 from quorate.lab.simulation.liveness.readiness import CatchUpChecker
 from quorate.lab.simulation.runner.campaign import CampaignTotals, Summary, run_and_summarize
 from quorate.lab.simulation.runner.report import command_for_seed, totals_to_json
@@ -102,6 +103,34 @@ def test_the_core_serves(service: str, kind: OutageKind, nodes: int, shards: int
     assert result.violation is None
     assert result.coverage[f"{kind} outages"] == 1
     assert result.longest_stall
+
+
+@pytest.mark.integration
+def test_the_core_includes_a_replica_that_was_rebuilt_before_the_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    class RebuildOutsideCore(OutageFaults):
+        """Crashes a shard's voter. Another voter and the only target for the rebuild are outside the core."""
+
+        def _choose_faulty(self) -> list[int]:
+            first, second = (set(self._world.operator.voters(group)) for group in self._world.shards.groups().values())
+            self.crashed, healthy = min(first - second), min(first & second)
+            return [node for node in self._members if node not in (self.crashed, healthy)]
+
+        def disturb_core(self) -> list[Undo]:
+            return [self._world.crash(self.crashed)]
+
+        def start(self) -> None:
+            super().start()
+            voters = self._world.operator.voters(self._world.shards.groups()[0])
+            assert self.crashed not in voters
+            assert len(set(voters).intersection(self.core)) == 2
+
+    monkeypatch.setattr("quorate.lab.simulation.harness.cluster.REBUILD_DELAYS_S", (1,))
+    monkeypatch.setattr("quorate.lab.simulation.harness.cluster.ZONE_COUNTS", (0,))
+    monkeypatch.setattr("quorate.lab.simulation.liveness.phase.OutageFaults", RebuildOutsideCore)
+    outage = Outage("isolation", 5, core_faults_s=4)
+    result = run(msgspec.structs.replace(QUIET, service="objects", nodes=4, shards=2, outages=(outage,)))
+    assert result.violation is None
+    assert result.coverage["isolation outages"] == 1
 
 
 @pytest.mark.integration

@@ -84,7 +84,11 @@ class OutageFaults:
         self._leaders = [node for node in (*leaders, world.leader(CLUSTER_GROUP)) if node is not None]
         self.faulty = self._choose_faulty()
         """The nodes outside the core. There are none if some quorum needs every node."""
-        self.core = [node for node in members if node not in self.faulty]
+        self._initial_replicas = self._placed_replicas()
+
+    @property
+    def core(self) -> list[int]:
+        return [node for node in self._members if node not in self.faulty]
 
     def __str__(self) -> str:
         details = f" ({'; '.join(self._details)})" if self._details else ""
@@ -110,6 +114,11 @@ class OutageFaults:
                 faulty.append(node)
         return sorted(faulty)
 
+    def _placed_replicas(self) -> set[tuple[int, int]]:
+        """Return the group and the node of each shard replica, including the targets of unfinished moves."""
+        replica_sets = self._world.operator.latest_directory().replica_sets()
+        return {(group, node) for group, replica_set in replica_sets.items() for node in replica_set.replica_ids}
+
     def disturb_core(self) -> list[Undo]:
         """Crash nodes and cut links of the core, so that it later has to elect leaders and catch up on its own."""
         crashed = self._random.sample(self.core, self._random.choice([1, 1, len(self.core)]))
@@ -117,6 +126,12 @@ class OutageFaults:
         return [self._world.fault_state.cut(links), *(self._world.crash(node, power_loss=True) for node in crashed)]
 
     def start(self) -> None:
+        """Inject the faults, except on nodes that have received a replica since the core was chosen.
+
+        Faults in the core can outlast the rebuild delay. A shard's quorum may then need the node of a rebuilt replica.
+        """
+        receivers = {node for _, node in self._placed_replicas() - self._initial_replicas}
+        self.faulty = [node for node in self.faulty if node not in receivers]
         for node in self.faulty:
             self._inject(node)
 
