@@ -92,7 +92,7 @@ ISOLATED: Final = ConditionType(
     "isolated",
     Severity.CRITICAL,
     _UNAVAILABLE,
-    "A node of a sharded cluster knows no leader of the cluster group, and reaches no peer or no leader at all.",
+    "A node of a sharded cluster reaches no leader of the cluster group, and either no peer or no leader at all.",
     _NETWORK_ADVICE,
 )
 NO_SERVICE: Final = ConditionType(
@@ -227,7 +227,18 @@ def report_resync(node: int) -> Condition:
 
 
 def _reaches_cluster_leader(status: NodeStatus) -> bool:
-    return any(group.group == CLUSTER_GROUP and group.leader is not None for group in status.groups)
+    """Return whether the node has a working link to the cluster group's leader or, as that leader, to another voter.
+
+    Knowing a leader is not enough. A replica remembers its leader until a timeout, whereas the peers' reports about
+    the shards are discarded with their links. In between, every shard without a known leader would appear to be lost.
+    """
+    group = next((group for group in status.groups if group.group == CLUSTER_GROUP), None)
+    if group is None:
+        return False
+    connected = {member.node for member in status.members if member.connected}
+    if group.leader == status.node and (other_voters := {*group.voters} - {status.node}):
+        return not connected.isdisjoint(other_voters)
+    return group.leader in connected
 
 
 def _network_conditions(status: NodeStatus) -> Iterator[Condition]:

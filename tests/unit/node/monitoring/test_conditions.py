@@ -45,6 +45,26 @@ def test_readiness_of_a_sharded_node(shard: dict[str, Any], cluster: dict[str, A
     assert obstacles(status(groups=groups, routers=[router_status(map_version=1)])) == expected
 
 
+@pytest.mark.parametrize(
+    ("leader", "voters", "connected", "is_exempt"),
+    [
+        pytest.param(1, [0, 1, 2], {0, 1}, True, id="reachable leader"),
+        pytest.param(1, [0, 1, 2], {0, 2}, False, id="unreachable leader"),
+        pytest.param(0, [0, 1, 2], {0, 2}, True, id="leads a follower"),
+        pytest.param(0, [0, 1, 2], {0}, False, id="has not stepped down yet"),
+        pytest.param(0, [0], {0}, True, id="only voter"),
+    ],
+)
+def test_shard_counts_as_lost_only_with_a_link_to_the_cluster_group(
+    leader: int, voters: list[int], connected: set[int], is_exempt: bool
+) -> None:
+    shard = group("objects", name="objects/0", role="candidate") | BEHIND | LEADERLESS
+    cluster = group("cluster", role="follower" if leader else "leader", leader=leader, voters=voters)
+    members = [member(node, connected=node in connected) for node in range(3)]
+    document = status(groups=[shard, cluster], members=members, routers=[router_status(map_version=1)])
+    assert ("catching_up" not in obstacles(document)) == is_exempt
+
+
 def test_isolated_node_is_not_ready_although_it_leads_its_only_shard() -> None:
     groups = [group("objects", name="objects/0", voters=[0]), group("cluster") | LEARNER | LEADERLESS]
     members = [member(0), member(1, connected=False)]

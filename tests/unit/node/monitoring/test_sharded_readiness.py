@@ -44,7 +44,8 @@ def test_nodes_stay_ready_during_a_reshard_and_a_leadership_transfer() -> None:
     assert cluster.leader_of(0) != leader
 
 
-def test_restarted_node_waits_for_the_replicas_that_only_its_peers_reach() -> None:
+def restart_without_shard_peers() -> tuple[Cluster, int, list[int]]:
+    """Restart a node that cannot hear the other replicas of its shard. Return the cluster, that node and the others."""
     cluster = sharded_cluster(6, 2, 3)
     cluster.wait_until(lambda: all(len(cluster.replicas(shard)) == 3 for shard in range(2)))
     shard = int(cluster.nodes.leader(CLUSTER_GROUP) in cluster.replicas(0))
@@ -55,9 +56,22 @@ def test_restarted_node_waits_for_the_replicas_that_only_its_peers_reach() -> No
     cluster.sleep(1)
     cluster.boot(node)
     cluster.wait_until(lambda: node in cluster.routers())
+    return cluster, node, others
+
+
+def test_restarted_node_waits_for_the_replicas_that_only_its_peers_reach() -> None:
+    cluster, node, others = restart_without_shard_peers()
     assert not any(sample_readiness(cluster, [node], 3))
 
     for other in others:  # Now the shard is lost.
         cluster.nodes.kill(other)
     cluster.sleep(1)
     assert all(sample_readiness(cluster, [node], 0.2))
+
+
+def test_node_that_is_behind_does_not_become_ready_by_losing_its_peers() -> None:
+    cluster, node, _ = restart_without_shard_peers()
+    cluster.sleep(3)
+    for peer in cluster.nodes.nodes.keys() - {node}:  # The node still hears the cluster group's leader.
+        cluster.simulation.network.cut(node_host(node), node_host(peer))
+    assert not any(sample_readiness(cluster, [node], 3))
