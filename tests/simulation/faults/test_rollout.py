@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
-from quorate.lab.simulation.harness.release_operator import COVERAGE_KEYS, HANDED_OVER_KEY
+from quorate.lab.simulation.harness.release_operator import (
+    ADDED_FIELD,
+    COVERAGE_KEYS,
+    HANDED_OVER_KEY,
+    MAX_VERDICT_WAIT_S,
+    UNSET_FIELD,
+    ReleaseOperator,
+)
 from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
 from quorate.lab.simulation.runtime.plan import Injection, Plan
+from quorate.objects.model.schema import Schema
+from quorate.services.objects.schemas.registrar import SchemaRegistrar
 
 
 @pytest.mark.integration
@@ -18,6 +29,33 @@ def test_every_kind_of_release_is_deployed_while_messages_are_lost() -> None:
     result = run(plan)
     assert result.violation is None
     assert not [name for name in (*COVERAGE_KEYS.values(), HANDED_OVER_KEY) if not result.coverage[name]]
+
+
+@pytest.mark.integration
+def test_next_release_waits_for_a_slow_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+    start_rollout, register = ReleaseOperator._start_rollout, SchemaRegistrar._register
+    rollouts = [(UNSET_FIELD, 0), (ADDED_FIELD, 1)]
+
+    def start_next_rollout(operator: ReleaseOperator) -> None:
+        if rollouts:
+            change, first_node = rollouts.pop(0)
+            operator._changes = [change]
+            start_rollout(operator)
+            operator._remaining = [first_node]
+
+    async def roll_back_slowly(registrar: SchemaRegistrar, schema: Schema) -> None:
+        if registrar._registry.is_older(schema.digest):
+            await asyncio.sleep(MAX_VERDICT_WAIT_S + 4)
+        await register(registrar, schema)
+
+    monkeypatch.setattr(ReleaseOperator, "_start_rollout", start_next_rollout)
+    monkeypatch.setattr(SchemaRegistrar, "_register", roll_back_slowly)
+    injections = (Injection("rollout", 1.0, 29.0, "", 0.0),)
+    result = run(
+        Plan(seed=1, service="objects", clients=2, operations_per_s=5, duration_s=30.0, injections=injections, shards=1)
+    )
+    assert result.violation is None
+    assert result.coverage[COVERAGE_KEYS[UNSET_FIELD]] == result.coverage[COVERAGE_KEYS[ADDED_FIELD]] == 1
 
 
 def test_rollouts_are_generated_only_for_objects() -> None:

@@ -61,6 +61,9 @@ class ReleaseOperator:
         self._remaining: list[int] = []
         self._awaited: int | None = None
         """The node that was restarted last, until it has accepted or refused its code."""
+        self._last_number = 0
+        self._last_release = self._stable
+        """The release with the highest schema number that a node has run, which is `_last_number`."""
         self._next_step_s = 0.0
         self._handed_counts: dict[int, int] = {}
         self._is_stopped = False
@@ -76,6 +79,8 @@ class ReleaseOperator:
             count = router.newer_code.handed_count
             self._world.coverage[HANDED_OVER_KEY] += max(count - self._handed_counts.get(node, count), 0)
             self._handed_counts[node] = count
+            if router.schemas.number > self._last_number:
+                self._last_number, self._last_release = router.schemas.number, self._cluster.machine(node).release
             if self._check_verdict(node, router) and node == self._awaited:
                 self._on_verdict()
         if simulation.now_s < self._next_step_s:
@@ -143,13 +148,25 @@ class ReleaseOperator:
 
     def _finish_rollout(self) -> None:
         """Roll back a release that is not stable, or update the nodes that have joined during the rollout."""
+        if self._target != self._stable and self._awaits_registration():
+            return
         self._target = self._stable
         outdated = [node for node in self._cluster.all_node_ids if self._cluster.releases.get(node, ()) != self._stable]
         self._remaining = [node for node in outdated if node in self._world.in_service]
-        if not self._remaining:
+        if not self._remaining and not self._awaits_registration():
             self._cluster.releases.update(dict.fromkeys(outdated, self._stable))
             self._world.coverage[COVERAGE_KEYS[self._change]] += self._change not in REFUSED_CHANGES
             self._change = ""
+
+    def _awaits_registration(self) -> bool:
+        """Return whether the release with an unset field, or its rollback, has yet to become the last schema.
+
+        The next release lacks that field, so it is rightly refused until the rollback is registered. The verdicts do
+        not show this, because a restarted node may accept its code from a stale registry. The release itself is
+        awaited because a registration in flight could otherwise commit after the rollback.
+        """
+        is_deployed = any(self._cluster.releases.get(node, ()) == self._target for node in self._world.in_service)
+        return self._change == UNSET_FIELD and is_deployed and self._last_release != self._target
 
     def _deploy(self, node: int) -> None:
         self._awaited, self._next_step_s = node, self._world.simulation.now_s + MAX_VERDICT_WAIT_S
