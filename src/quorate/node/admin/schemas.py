@@ -23,6 +23,7 @@ from quorate.net.wire.admin import ChangeResponse, SchemaCheck
 from quorate.node.admin.server import Body
 from quorate.node.sharding.hosted_router import HostedRouter
 
+_NO_RESPONSE: Final = "the cluster group or a shard did not respond in time"
 TIMEOUT_S: Final = 20.0
 
 
@@ -72,11 +73,14 @@ async def roll_back_schema(routers: Mapping[int, HostedRouter], body: Body) -> R
 async def confirm_access(routers: Mapping[int, HostedRouter], body: Body) -> Response:
     """Handle `POST /schemas/confirm-access`."""
     parse_body(body, NoFields)
-    return await _change(routers, lambda router: router.confirm_access())
+    cause = f"{_NO_RESPONSE}, or an automatic rollback needs a member that is down (see `quorate schema list`)"
+    return await _change(routers, lambda router: router.confirm_access(), cause)
 
 
 async def _change(
-    routers: Mapping[int, HostedRouter], change: Callable[[SchemaOperator], Awaitable[ChangeResponse]]
+    routers: Mapping[int, HostedRouter],
+    change: Callable[[SchemaOperator], Awaitable[ChangeResponse]],
+    timeout_cause: str = _NO_RESPONSE,
 ) -> Response:
     if (router := _find_router(routers)) is None:
         return json_response(ChangeResponse(problem="this node does not serve objects"))
@@ -84,7 +88,7 @@ async def _change(
         async with asyncio.timeout(TIMEOUT_S):
             return json_response(await change(router))
     except TimeoutError:
-        problem = "the cluster group or a shard did not respond in time; the command can safely be repeated"
+        problem = f"{timeout_cause}; the command can safely be repeated"
         return json_response(ChangeResponse(problem=problem), HTTPStatus.SERVICE_UNAVAILABLE)
 
 

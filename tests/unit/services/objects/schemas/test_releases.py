@@ -14,6 +14,7 @@ import quorate
 from quorate.cli.common.errors import CliError
 from quorate.cli.run.schema import rollback_target
 from quorate.node.admin.health import readyz
+from quorate.node.admin.schemas import confirm_access
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.repair_messages import ShowRequest
@@ -280,6 +281,22 @@ def test_confirmation_waits_for_an_automatic_rollback(is_superseded: bool, monke
     assert cluster.run(0, cluster.frontend(0).confirm_access()).changed
     cluster.wait_for_schema(0, 3)
     assert cluster.http("GET", "/stock/a")[0] == 200 and not conditions(cluster)
+
+
+def test_confirmation_that_times_out_mentions_the_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.node.admin.schemas.TIMEOUT_S", 5)
+    cluster = Deployment(source=OLD)
+    cluster.deploy(WITH_PIN, 1)
+    cluster.deploy(CLOSED, 2)
+    cluster.nodes.kill(1)  # Only this node has the code that must take over.
+    cluster.restart(OLD, 2)
+    cluster.wait_until(lambda: 2 not in cluster.registry().members)
+    routers = dict(enumerate(cluster.nodes.nodes[0].routers()))
+    response = cluster.run(0, confirm_access(routers, {}))
+    assert response.status == 503 and b"automatic rollback" in response.body
+    cluster.boot(1)
+    cluster.wait_until(lambda: len(cluster.registry().records) == 4)
+    assert cluster.run(0, confirm_access(routers, {})).status == 200
 
 
 def test_superseded_node_stands_by_until_the_operator_rolls_back() -> None:
