@@ -9,9 +9,10 @@ rolling restart must wait until the restarted node is of use to its quorums. The
 - A node is *caught up* once each of its voting replicas has applied a read index that it obtained since startup. Its
   own commit index proves nothing, because that is as far behind as its log. A new member, which votes nowhere yet,
   needs all of its replicas, and so their snapshots.
-- A shard without a leader is exempt while the node reaches the cluster group's leader and no peer reports a leader for
-  that shard. Every other node would fail the same requests, and only those. The lack of reports proves nothing while a
-  quorum of the shard's voters is running but has not reported to this node, as just after a restart.
+- A *lost* shard is exempt, because every other node would fail the same requests, and only those. A shard counts as
+  lost while the node reaches at least half of the cluster group's voters, and no node that it reaches has a sign of a
+  leader: none reports one, and they reach no quorum of the shard's voters whose reports this node lacks. A shard that
+  is partitioned from all of these nodes looks the same, so it also counts as lost.
 - A new shard is exempt until it owns a slot, because a reshard starts its replicas on all nodes at once.
 """
 
@@ -227,11 +228,7 @@ def report_resync(node: int) -> Condition:
 
 
 def _reaches_cluster_leader(status: NodeStatus) -> bool:
-    """Return whether the node has a working link to the cluster group's leader or, as that leader, to another voter.
-
-    Knowing a leader is not enough. A replica remembers its leader until a timeout, whereas the peers' reports about
-    the shards are discarded with their links. In between, every shard without a known leader would appear to be lost.
-    """
+    """Return whether the node reaches the cluster group's leader or, as that leader, another voter."""
     group = next((group for group in status.groups if group.group == CLUSTER_GROUP), None)
     if group is None:
         return False
@@ -239,6 +236,16 @@ def _reaches_cluster_leader(status: NodeStatus) -> bool:
     if group.leader == status.node and (other_voters := {*group.voters} - {status.node}):
         return not connected.isdisjoint(other_voters)
     return group.leader in connected
+
+
+def _reaches_half_of_voters(status: NodeStatus) -> bool:
+    """Return whether the node has working links to at least half of the cluster group's voters, counting itself.
+
+    Each link carries the peer's report of the nodes that it reaches. Fewer peers prove nothing about a shard, even if
+    one leads the cluster group, because they may be cut off themselves. Half of the voters overlap every majority.
+    """
+    voters = {voter for group in status.groups if group.group == CLUSTER_GROUP for voter in group.voters}
+    return 2 * sum(member.connected for member in status.members if member.node in voters) >= len(voters) > 0
 
 
 def _network_conditions(status: NodeStatus) -> Iterator[Condition]:
@@ -255,12 +262,12 @@ def _network_conditions(status: NodeStatus) -> Iterator[Condition]:
 def _replica_conditions(status: NodeStatus) -> Iterator[Condition]:
     node = f"node {status.node}"
     sharded = {router.service for router in status.routers if router.map_version}
-    reaches_cluster_leader = _reaches_cluster_leader(status)
+    has_enough_reports = _reaches_half_of_voters(status)
     is_new_member = all(group.role == "learner" for group in status.groups)
     for group in status.groups:
         name, is_shard = group.name, group.service in sharded
         may_have_leader = group.leader is not None or group.reported_leader is not None or group.has_unheard_quorum
-        is_lost = is_shard and reaches_cluster_leader and not may_have_leader
+        is_lost = is_shard and has_enough_reports and not may_have_leader
         is_needed = (group.role != "learner" or is_new_member) and not is_lost and not group.awaits_slots
         # If one service fails, a load balancer must keep using the others.
         has_clients = group.group != CLUSTER_GROUP and group.service not in status.service_problems

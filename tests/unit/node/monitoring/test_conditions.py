@@ -36,7 +36,7 @@ def obstacles(document: NodeStatus) -> set[str]:
         pytest.param({}, BEHIND | LEARNER | LEADERLESS, set(), id="data node without the core"),
         pytest.param(BEHIND | LEADERLESS, {}, set(), id="lost shard"),
         pytest.param(LEADERLESS | {"reported_leader": 2}, {}, {"leader_unreachable"}, id="broken link"),
-        pytest.param(LEADERLESS, LEADERLESS, {"no_leader", "isolated"}, id="minority"),
+        pytest.param(LEADERLESS, LEADERLESS, {"isolated"}, id="no leader at all"),
     ],
 )
 def test_readiness_of_a_sharded_node(shard: dict[str, Any], cluster: dict[str, Any], expected: set[str]) -> None:
@@ -48,19 +48,23 @@ def test_readiness_of_a_sharded_node(shard: dict[str, Any], cluster: dict[str, A
 @pytest.mark.parametrize(
     ("leader", "voters", "connected", "is_exempt"),
     [
-        pytest.param(1, [0, 1, 2], {0, 1}, True, id="reachable leader"),
-        pytest.param(1, [0, 1, 2], {0, 2}, False, id="unreachable leader"),
+        pytest.param(1, [0, 1, 2], {0, 1}, True, id="majority"),
+        pytest.param(None, [0, 1, 2], {0, 2}, True, id="election in the cluster group"),
+        pytest.param(1, [0, 1, 2, 3], {0, 2}, True, id="half"),
+        pytest.param(1, [0, 1, 2, 3, 4], {0, 1}, False, id="only the leader"),
+        pytest.param(1, [1, 2, 3], {0, 1, 4}, False, id="data nodes do not count"),
+        pytest.param(1, [1, 2, 3], {0}, False, id="knows the leader before any link works"),
         pytest.param(0, [0, 1, 2], {0, 2}, True, id="leads a follower"),
         pytest.param(0, [0, 1, 2], {0}, False, id="has not stepped down yet"),
         pytest.param(0, [0], {0}, True, id="only voter"),
     ],
 )
-def test_shard_counts_as_lost_only_with_a_link_to_the_cluster_group(
-    leader: int, voters: list[int], connected: set[int], is_exempt: bool
+def test_shard_counts_as_lost_only_with_links_to_half_of_the_voters(
+    leader: int | None, voters: list[int], connected: set[int], is_exempt: bool
 ) -> None:
     shard = group("objects", name="objects/0", role="candidate") | BEHIND | LEADERLESS
-    cluster = group("cluster", role="follower" if leader else "leader", leader=leader, voters=voters)
-    members = [member(node, connected=node in connected) for node in range(3)]
+    cluster = group("cluster", role="leader" if leader == 0 else "follower", leader=leader, voters=voters)
+    members = [member(node, connected=node in connected) for node in range(5)]
     document = status(groups=[shard, cluster], members=members, routers=[router_status(map_version=1)])
     assert ("catching_up" not in obstacles(document)) == is_exempt
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import permutations
+from collections.abc import Iterable, Iterator
+from itertools import permutations, product
 
 import pytest
 
 from quorate.lab.simulation.harness.cluster import node_host
+from quorate.lab.simulation.liveness.readiness import is_partitioned_away
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.wire.admin import HealthCheck
 from quorate.node.config.protocols import CLUSTER_GROUP
@@ -75,3 +76,36 @@ def test_node_that_is_behind_does_not_become_ready_by_losing_its_peers() -> None
     for peer in cluster.nodes.nodes.keys() - {node}:  # The node still hears the cluster group's leader.
         cluster.simulation.network.cut(node_host(node), node_host(peer))
     assert not any(sample_readiness(cluster, [node], 3))
+
+
+def partition(cluster: Cluster, side: Iterable[int], other_side: Iterable[int]) -> None:
+    for first, second in product(map(node_host, side), map(node_host, other_side)):
+        cluster.simulation.network.cut(first, second)
+        cluster.simulation.network.cut(second, first)
+
+
+def is_exempt_in_simulator(cluster: Cluster, node: int) -> bool:
+    [shard] = (group for group in cluster.nodes.nodes[node].status().groups if not group.has_applied_read_index)
+    assert cluster.nodes.leader(shard.group) is not None
+    return is_partitioned_away(cluster.nodes, node, shard.group)
+
+
+def test_cluster_leader_alone_does_not_show_that_a_shard_is_lost() -> None:
+    cluster, node, others = restart_without_shard_peers()
+    cluster.sleep(3)
+    leader = cluster.nodes.leader(CLUSTER_GROUP)
+    assert leader is not None
+    partition(cluster, [leader], others)
+    partition(cluster, [node], cluster.nodes.nodes.keys() - {node, leader})
+    assert not any(sample_readiness(cluster, [node], 3))
+    assert not is_exempt_in_simulator(cluster, node)
+
+
+def test_shard_that_is_partitioned_away_counts_as_lost() -> None:
+    cluster, node, others = restart_without_shard_peers()
+    cluster.sleep(3)
+    assert not is_exempt_in_simulator(cluster, node)
+    partition(cluster, others, cluster.nodes.nodes.keys() - {*others})
+    cluster.sleep(2)
+    assert all(sample_readiness(cluster, [node], 1))
+    assert is_exempt_in_simulator(cluster, node)

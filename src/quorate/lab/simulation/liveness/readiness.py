@@ -6,6 +6,7 @@ from quorate.lab.simulation.harness.cluster import SimulatedCluster
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.node.admin.health import readyz
+from quorate.node.config.protocols import CLUSTER_GROUP
 
 
 def unready_reason(cluster: SimulatedCluster, node: int) -> str:
@@ -13,6 +14,24 @@ def unready_reason(cluster: SimulatedCluster, node: int) -> str:
     if not cluster.is_serving(node):
         return "it is down or starting"
     return "; ".join(readyz(cluster.nodes[node].status())[1]["reasons"])
+
+
+def is_partitioned_away(cluster: SimulatedCluster, node: int, group_id: int) -> bool:
+    """Return whether a node cannot tell a shard from a lost one, as docs/operations/monitor.md allows.
+
+    The node must reach half of the cluster group's voters, and together with its peers no quorum of the shard.
+    """
+    shard, cluster_group = cluster.group(node, group_id), cluster.group(node, CLUSTER_GROUP)
+    if shard is None or cluster_group is None:
+        return False
+    witnesses = {node, *filter(cluster.is_serving, cluster.nodes[node].connectivity.reachable)}
+    reached = {peer for each in witnesses for peer in cluster.nodes[each].connectivity.reachable} - {node}
+    voters, shard_voters = {*cluster_group.replica.configuration().voters}, {*shard.replica.configuration().voters}
+    return (
+        2 * len(witnesses & voters) >= len(voters)
+        and cluster.leader(group_id) not in witnesses
+        and not shard.can_elect(len(reached & shard_voters))
+    )
 
 
 class CatchUpChecker:
@@ -35,9 +54,10 @@ class CatchUpChecker:
             elif node in self._missed and not unready_reason(cluster, node):
                 world.coverage["catch-ups checked"] += 1
                 for group, (leader, index) in self._missed.pop(node).items():
-                    # A shard without a leader is exempt, so that its loss does not make every node unready.
+                    # A shard that appears lost is exempt, so that a real loss does not make every node unready.
                     has_kept_leader = leader is not None and leader == cluster.leader(group)
-                    if has_kept_leader or group not in world.shards.groups().values():
+                    is_available = has_kept_leader and not is_partitioned_away(cluster, node, group)
+                    if is_available or group not in world.shards.groups().values():
                         self._check(node, group, index)
 
     def _check(self, node: int, group_id: int, index: int) -> None:
