@@ -10,9 +10,9 @@ rolling restart must wait until the restarted node is of use to its quorums. The
   own commit index proves nothing, because that is as far behind as its log. A new member, which votes nowhere yet,
   needs all of its replicas, and so their snapshots.
 - A *lost* shard is exempt, because every other node would fail the same requests, and only those. A shard counts as
-  lost while the node reaches at least half of the cluster group's voters, and no node that it reaches has a sign of a
-  leader: none reports one, and they reach no quorum of the shard's voters whose reports this node lacks. A shard that
-  is partitioned from all of these nodes looks the same, so it also counts as lost.
+  lost while the node reaches the cluster group's leader and at least half of its voters, and no peer reports a leader
+  for that shard. The lack of reports proves nothing while a quorum of the shard's voters is running but has not
+  reported to this node, as just after a restart. A shard that is partitioned from all peers also counts as lost.
 - A new shard is exempt until it owns a slot, because a reshard starts its replicas on all nodes at once.
 """
 
@@ -262,12 +262,12 @@ def _network_conditions(status: NodeStatus) -> Iterator[Condition]:
 def _replica_conditions(status: NodeStatus) -> Iterator[Condition]:
     node = f"node {status.node}"
     sharded = {router.service for router in status.routers if router.map_version}
-    has_enough_reports = _reaches_half_of_voters(status)
+    can_detect_loss = _reaches_cluster_leader(status) and _reaches_half_of_voters(status)
     is_new_member = all(group.role == "learner" for group in status.groups)
     for group in status.groups:
         name, is_shard = group.name, group.service in sharded
         may_have_leader = group.leader is not None or group.reported_leader is not None or group.has_unheard_quorum
-        is_lost = is_shard and has_enough_reports and not may_have_leader
+        is_lost = is_shard and can_detect_loss and not may_have_leader
         is_needed = (group.role != "learner" or is_new_member) and not is_lost and not group.awaits_slots
         # If one service fails, a load balancer must keep using the others.
         has_clients = group.group != CLUSTER_GROUP and group.service not in status.service_problems

@@ -36,7 +36,7 @@ def obstacles(document: NodeStatus) -> set[str]:
         pytest.param({}, BEHIND | LEARNER | LEADERLESS, set(), id="data node without the core"),
         pytest.param(BEHIND | LEADERLESS, {}, set(), id="lost shard"),
         pytest.param(LEADERLESS | {"reported_leader": 2}, {}, {"leader_unreachable"}, id="broken link"),
-        pytest.param(LEADERLESS, LEADERLESS, {"isolated"}, id="no leader at all"),
+        pytest.param(LEADERLESS, LEADERLESS, {"no_leader", "isolated"}, id="minority"),
     ],
 )
 def test_readiness_of_a_sharded_node(shard: dict[str, Any], cluster: dict[str, Any], expected: set[str]) -> None:
@@ -49,8 +49,9 @@ def test_readiness_of_a_sharded_node(shard: dict[str, Any], cluster: dict[str, A
     ("leader", "voters", "connected", "is_exempt"),
     [
         pytest.param(1, [0, 1, 2], {0, 1}, True, id="majority"),
-        pytest.param(None, [0, 1, 2], {0, 2}, True, id="election in the cluster group"),
-        pytest.param(1, [0, 1, 2, 3], {0, 2}, True, id="half"),
+        pytest.param(1, [0, 1, 2], {0, 2}, False, id="unreachable leader"),
+        pytest.param(1, [0, 1, 2, 3], {0, 1}, True, id="half"),
+        pytest.param(None, [0, 1, 2, 3], {0, 1}, False, id="even split"),
         pytest.param(1, [0, 1, 2, 3, 4], {0, 1}, False, id="only the leader"),
         pytest.param(1, [1, 2, 3], {0, 1, 4}, False, id="data nodes do not count"),
         pytest.param(1, [1, 2, 3], {0}, False, id="knows the leader before any link works"),
