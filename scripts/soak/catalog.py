@@ -47,7 +47,7 @@ CAMPAIGNS = {
     **{service: Campaign(f"--service {service}") for service in ("consul", "recipes", "objects")},
     "shards": Campaign("--service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40", 1.5),
     "30-nodes": Campaign("--service objects --nodes 30 --shards 10-16 --rate 50 --duration 20", 0.1),
-    "eventual": Campaign("--service eventual --nodes 3-5 --shards 1-4 --rate 50 --duration 20", 3),
+    "eventual": Campaign("--service eventual --nodes 3-5 --shards 1-4 --rate 50 --duration 25", 3),
     "releases": Campaign(
         "--service releases --nodes 3-5 --shards 1-3 --clients 4 --rate 20 --duration 25 --no-liveness", 2
     ),

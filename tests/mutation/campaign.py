@@ -23,7 +23,7 @@ SHARDED_OBJECTS: Final = "sharded-objects"
 """In place of a service's name, it selects the objects service with three to six shards on three to five nodes."""
 SHARDED_DURATION_S: Final = 15.0
 EVENTUAL: Final = "eventual"
-"""This workload runs with one to four shards on three to five nodes, as in `make campaigns`."""
+"""This workload runs with one to four shards on three to five nodes, as in `make campaigns`, but shorter."""
 EVENTUAL_DURATION_S: Final = 20.0
 EVENTUAL_OPERATIONS_PER_S: Final = 50.0
 RELEASES: Final = "releases"

@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from quorate.lab.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
+from quorate.lab.simulation.runner.fault_generator import RARE_SCENARIO_MIN_RUN_S
+from quorate.lab.simulation.runner.run import FAULTS_START_S
 from scripts.benchmarks.run import RunError
 from scripts.soak.__main__ import main
 from scripts.soak.catalog import CAMPAIGNS, OUTSIDE_SUITES, SEEDS, Campaign, Step
@@ -121,3 +124,11 @@ def test_rerun_on_a_later_commit_is_listed_but_not_counted(root: Path, monkeypat
     assert f"The campaigns have {MISSING}" in page(root, later)
     text = page(root, first.commit)
     assert "They total 2 seeds" in text and text.count(later[:12]) == 2
+
+
+def test_campaigns_that_require_every_fault_are_long_enough_for_rare_scenarios() -> None:
+    for name, campaign in CAMPAIGNS.items():
+        options = campaign.options.split()
+        if len(SEEDS[name]) >= FULL_COVERAGE_MIN_RUNS and "--duration" in options and "--faults" not in options:
+            duration_s = float(options[options.index("--duration") + 1])
+            assert duration_s - FAULTS_START_S >= RARE_SCENARIO_MIN_RUN_S, name
