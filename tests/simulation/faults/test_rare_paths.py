@@ -8,8 +8,14 @@ from random import Random
 import pytest
 
 from quorate.lab.simulation.faults import FAULTS, FaultContext
-from quorate.lab.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
-from quorate.lab.simulation.runner.run import RARE_SCENARIO_COVERAGE, SNAPSHOT_TRUNCATION_KEY, run
+from quorate.lab.simulation.faults.scenarios.rare_paths import LOSS_S, PAXOS_GAP_SEQUENCE, RARE_PATH_SEQUENCES
+from quorate.lab.simulation.runner.run import (
+    RARE_SCENARIO_COVERAGE,
+    SNAPSHOT_TRUNCATION_KEY,
+    PlanOptions,
+    generate_plan,
+    run,
+)
 from quorate.lab.simulation.runtime.plan import Injection, Plan
 
 BEGIN_S = 2.0
@@ -35,6 +41,29 @@ def test_fault_sequences_reach_their_rare_paths(protocol: str, coverage_keys: tu
         if all(coverage[key] for key in coverage_keys):
             return
     raise AssertionError(f"{SEEDS} seeds did not cover {[key for key in coverage_keys if not coverage[key]]}")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("service", "nodes"), [("etcd", 3), ("zookeeper", 5)])
+def test_paxos_gap_sequence_fills_gaps_and_voids_entries(service: str, nodes: int) -> None:
+    end_s = BEGIN_S + PAXOS_GAP_SEQUENCE.duration_range_s[0]
+    for seed in range(3):
+        injections = tuple(PAXOS_GAP_SEQUENCE.generate(Random(seed), FaultContext(nodes, 10, BEGIN_S, end_s)))
+        plan = Plan(seed=seed, protocol="paxos", service=service, nodes=nodes, duration_s=end_s, injections=injections)
+        result = run(plan)
+        assert result.violation is None, result.violation
+        if result.coverage["gaps filled"] and result.coverage["void entries"]:
+            return
+    raise AssertionError("no seed both filled a gap and voided an entry")
+
+
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_only_paxos_campaigns_include_the_gap_sequence(protocol: str) -> None:
+    plans = [generate_plan(seed, PlanOptions(protocol)) for seed in range(100)]
+    count = sum(
+        any(item.fault == "message-loss" and item.for_s == LOSS_S for item in plan.injections) for plan in plans
+    )
+    assert (count >= 8) if protocol == "paxos" else (count == 0)
 
 
 def _plan_with_all_sequences(protocol: str, seed: int) -> Plan:

@@ -9,7 +9,8 @@ Some failures need several faults with related timing, which independent random 
 `faults.scenarios.general` defines such sequences. A sequence is used only if all of its faults are enabled.
 
 Half of the seeds also get one scenario from `faults.scenarios.rare_paths`, which replaces the faults that overlap it.
-It uses a separate random generator, so it does not affect the rest of the schedule.
+It uses a separate random generator, so it does not affect the rest of the schedule. With Paxos, some of the other
+seeds get a scenario that leaves gaps in the log.
 
 With some seeds, disks are also slow for the entire run, including the healing phase. With some, groups are created,
 moved and dropped during much of the run. Rollouts and the faults of sharded runs last as long. With some seeds, disks
@@ -29,7 +30,7 @@ from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import GroupChurn
 from quorate.lab.simulation.faults.hung_disk import HungDisk, PersistentHungDisk
 from quorate.lab.simulation.faults.scenarios.general import SEQUENCES
-from quorate.lab.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
+from quorate.lab.simulation.faults.scenarios.rare_paths import PAXOS_GAP_SEQUENCE, RARE_PATH_SEQUENCES
 from quorate.lab.simulation.runtime.plan import Injection
 
 FIRST_BURST_DELAY_RANGE_S = (0.2, 4.0)
@@ -62,7 +63,9 @@ OBJECTS_FAULT_PROBABILITY = 0.4
 AGENT_FAULT_PROBABILITY = 0.85
 """The fraction of the Consul workload's runs in which the client agents have faults of their own."""
 RARE_SCENARIO_PROBABILITY = 0.5
-"""The fraction of seeds that include a rare-path scenario."""
+"""The fraction of seeds that include one of `RARE_PATH_SEQUENCES`."""
+PAXOS_GAP_PROBABILITY = 0.15
+"""The additional fraction of Paxos seeds that include `PAXOS_GAP_SEQUENCE`."""
 RARE_SCENARIO_MIN_RUN_S = 20.0
 """The minimum run length for a rare-path scenario, which leaves time for activity before and after it."""
 RARE_SCENARIO_MIN_NODES = 3
@@ -142,13 +145,15 @@ def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[
 def _add_rare_scenario(
     random: Random, context: FaultContext, names: Sequence[str], injections: list[Injection]
 ) -> list[Injection]:
-    scenarios = [
-        scenario for scenario in RARE_PATH_SEQUENCES if scenario.faults <= set(names) and scenario.applies_to(context)
-    ]
+    roll = random.random()
+    if roll >= RARE_SCENARIO_PROBABILITY + PAXOS_GAP_PROBABILITY:
+        return injections
+    candidates = RARE_PATH_SEQUENCES if roll < RARE_SCENARIO_PROBABILITY else (PAXOS_GAP_SEQUENCE,)
+    scenarios = [scenario for scenario in candidates if scenario.faults <= set(names) and scenario.applies_to(context)]
     is_large_enough = (
         context.end_s - context.begin_s >= RARE_SCENARIO_MIN_RUN_S and context.nodes >= RARE_SCENARIO_MIN_NODES
     )
-    if not scenarios or not is_large_enough or random.random() >= RARE_SCENARIO_PROBABILITY:
+    if not scenarios or not is_large_enough:
         return injections
     # Protocol-specific scenarios get double weight, because campaigns for other protocols never run them.
     scenario = random.choice([*scenarios, *(item for item in scenarios if item.protocol is not None)])

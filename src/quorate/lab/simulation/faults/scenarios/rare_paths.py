@@ -15,6 +15,9 @@ from quorate.lab.simulation.runtime.plan import Injection
 STOPPED_NODES = 3
 BACKLOG_S = 0.2
 """Shorter than an election timeout, so that the pause causes no election."""
+LEADER_CRASHES = 3
+LOSS_S = 0.15
+"""Shorter than an election timeout, so that the leader keeps proposing although it receives no responses."""
 
 
 def _shuffled_nodes(random: Random, window: FaultContext) -> list[str]:
@@ -84,6 +87,27 @@ def _configuration_learned_from_promise(random: Random, window: FaultContext) ->
     ]
 
 
+def _leader_crash_with_gaps(random: Random, window: FaultContext) -> list[Injection]:
+    """Repeatedly lose most of a leader's proposals, and crash it before it can send them again.
+
+    Its successor fills the slots that no member of its quorum accepted, which makes the entries after them void.
+    """
+    injections = []
+    period_s = (window.end_s - window.begin_s) / LEADER_CRASHES
+    for period in range(LEADER_CRASHES):
+        at_s = window.begin_s + period * period_s
+        loss_at_s = at_s + 0.05
+        injections += [
+            Injection("write-burst", at_s, BACKLOG_S, "all"),
+            # Block the leader's inbound traffic, or a `Missing` response would repair each gap within one round trip.
+            Injection("partition-one-way", loss_at_s, LOSS_S, "leader", 1.0),
+            Injection("message-loss", loss_at_s, LOSS_S, "all", random.uniform(0.6, 0.8)),
+            # The leader has every slot, so it must stay down during the election.
+            Injection("crash", loss_at_s + LOSS_S - 0.001, period_s / 2, "leader"),
+        ]
+    return injections
+
+
 def _stopped_with_a_backlog(random: Random, window: FaultContext) -> list[Injection]:
     """Pause up to three nodes in turn under heavy load, and stop each gracefully while it applies missed entries."""
     injections = []
@@ -105,6 +129,14 @@ def _replace_member_and_crash_leader(window: FaultContext, max_delay_s: float) -
         Injection("crash-during-reconfig", window.begin_s, duration_s, "leader", max_delay_s),
     ]
 
+
+PAXOS_GAP_SEQUENCE = FaultSequence(
+    frozenset({"crash", "message-loss", "partition-one-way", "write-burst"}),
+    (6.0, 7.0),
+    _leader_crash_with_gaps,
+    "paxos",
+)
+"""This scenario has its own share of the seeds. In `RARE_PATH_SEQUENCES`, it would make the others less frequent."""
 
 RARE_PATH_SEQUENCES: tuple[FaultSequence, ...] = (
     FaultSequence(frozenset({"crash-during-reconfig", "replace-member"}), (4.0, 6.0), _leader_crash_in_joint_consensus),
