@@ -15,7 +15,7 @@ from quorate.lab.simulation.harness.release_operator import (
     ReleaseOperator,
 )
 from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
-from quorate.lab.simulation.runtime.plan import Injection, Plan
+from quorate.lab.simulation.runtime.plan import Injection, Plan, RunResult
 from quorate.objects.model.schema import Schema
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 
@@ -31,8 +31,8 @@ def test_every_kind_of_release_is_deployed_while_messages_are_lost() -> None:
     assert not [name for name in (*COVERAGE_KEYS.values(), HANDED_OVER_KEY) if not result.coverage[name]]
 
 
-@pytest.mark.integration
-def test_next_release_waits_for_a_slow_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+def run_with_slow_rollback(monkeypatch: pytest.MonkeyPatch, delay_s: float, duration_s: float) -> RunResult:
+    """Deploy a release to one node, roll it back with a delay, and then deploy another release."""
     start_rollout, register = ReleaseOperator._start_rollout, SchemaRegistrar._register
     rollouts = [(UNSET_FIELD, 0), (ADDED_FIELD, 1)]
 
@@ -42,18 +42,40 @@ def test_next_release_waits_for_a_slow_rollback(monkeypatch: pytest.MonkeyPatch)
             operator._changes = [change]
             start_rollout(operator)
             operator._remaining = [first_node]
+            if change == UNSET_FIELD:  # Omit the new index, because the check of indexes would wait for the rollback.
+                operator._target = operator._target[:-1]
 
     async def roll_back_slowly(registrar: SchemaRegistrar, schema: Schema) -> None:
         if registrar._registry.is_older(schema.digest):
-            await asyncio.sleep(MAX_VERDICT_WAIT_S + 4)
+            await asyncio.sleep(delay_s)
         await register(registrar, schema)
 
     monkeypatch.setattr(ReleaseOperator, "_start_rollout", start_next_rollout)
     monkeypatch.setattr(SchemaRegistrar, "_register", roll_back_slowly)
-    injections = (Injection("rollout", 1.0, 29.0, "", 0.0),)
-    result = run(
-        Plan(seed=1, service="objects", clients=2, operations_per_s=5, duration_s=30.0, injections=injections, shards=1)
+    faults = (Injection("rollout", 1.0, duration_s - 1, "", 0.0),)
+    return run(
+        Plan(
+            seed=1, service="objects", clients=2, operations_per_s=5, duration_s=duration_s, injections=faults, shards=1
+        )
     )
+
+
+@pytest.mark.integration
+def test_rollback_that_never_happens_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    violation = run_with_slow_rollback(monkeypatch, delay_s=1e6, duration_s=15.0).violation
+    assert violation is not None
+    assert violation.check == "releases"
+    assert "rollback" in str(violation)
+
+
+@pytest.mark.integration
+def test_rollback_may_finish_after_the_faults_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert run_with_slow_rollback(monkeypatch, delay_s=30.0, duration_s=15.0).violation is None
+
+
+@pytest.mark.integration
+def test_next_release_waits_for_a_slow_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+    result = run_with_slow_rollback(monkeypatch, delay_s=MAX_VERDICT_WAIT_S + 4, duration_s=30.0)
     assert result.violation is None
     assert result.coverage[COVERAGE_KEYS[UNSET_FIELD]] == result.coverage[COVERAGE_KEYS[ADDED_FIELD]] == 1
 

@@ -109,3 +109,13 @@ def test_shard_that_is_partitioned_away_counts_as_lost() -> None:
     cluster.sleep(2)
     assert all(sample_readiness(cluster, [node], 1))
     assert is_exempt_in_simulator(cluster, node)
+
+
+def test_half_of_the_voters_without_the_cluster_leader_do_not_show_that_a_shard_is_lost() -> None:
+    cluster, node, others = restart_without_shard_peers()
+    cluster.sleep(3)
+    leader = cluster.nodes.leader(CLUSTER_GROUP)
+    assert leader is not None
+    partition(cluster, [leader, *others], cluster.nodes.nodes.keys() - {leader, *others})
+    assert not any(sample_readiness(cluster, [node], 3))
+    assert not is_exempt_in_simulator(cluster, node)

@@ -74,7 +74,7 @@ class ReleaseOperator:
             return
         simulation = self._world.simulation
         simulation.after(POLL_INTERVAL_S, self.poll)
-        routers = self._routers()
+        routers = _routers(self._world)
         for node, router in routers.items():
             count = router.newer_code.handed_count
             self._world.coverage[HANDED_OVER_KEY] += max(count - self._handed_counts.get(node, count), 0)
@@ -99,10 +99,6 @@ class ReleaseOperator:
             if self._cluster.releases.get(node, ()) != self._stable:
                 self._cluster.releases[node] = self._stable
                 self._world.crash(node)()
-
-    def _routers(self) -> dict[int, ObjectsRouter]:
-        hosted = [(node, each.router) for node, running in self._cluster.nodes.items() for each in running.routers()]
-        return {node: router for node, router in hosted if isinstance(router, ObjectsRouter)}
 
     def _check_verdict(self, node: int, router: ObjectsRouter) -> bool:
         """Return whether the node has accepted or refused the target release. Report a wrong decision."""
@@ -164,6 +160,8 @@ class ReleaseOperator:
         The next release lacks that field, so it is rightly refused until the rollback is registered. The verdicts do
         not show this, because a restarted node may accept its code from a stale registry. The release itself is
         awaited because a registration in flight could otherwise commit after the rollback.
+
+        Other faults can delay both without limit, so the deadline applies only at the end of the run.
         """
         is_deployed = any(self._cluster.releases.get(node, ()) == self._target for node in self._world.in_service)
         return self._change == UNSET_FIELD and is_deployed and self._last_release != self._target
@@ -171,6 +169,19 @@ class ReleaseOperator:
     def _deploy(self, node: int) -> None:
         self._awaited, self._next_step_s = node, self._world.simulation.now_s + MAX_VERDICT_WAIT_S
         restart_node(self._world, self._random, node, self._target)
+
+
+def is_last_schema_running(world: World) -> bool:
+    """Return whether some node runs the schema that was registered last. Otherwise a rollback is still due."""
+    count = max(
+        (len(running.members.schemas.records) for running in world.operator.serving_nodes().values()), default=0
+    )
+    return count == 0 or any(router.schemas.number == count for router in _routers(world).values())
+
+
+def _routers(world: World) -> dict[int, ObjectsRouter]:
+    hosted = [(node, each.router) for node, running in world.cluster.nodes.items() for each in running.routers()]
+    return {node: router for node, router in hosted if isinstance(router, ObjectsRouter)}
 
 
 def restart_node(world: World, random: Random, node: int, release: tuple[str, ...]) -> None:

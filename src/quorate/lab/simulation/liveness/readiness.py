@@ -19,7 +19,8 @@ def unready_reason(cluster: SimulatedCluster, node: int) -> str:
 def is_partitioned_away(cluster: SimulatedCluster, node: int, group_id: int) -> bool:
     """Return whether a node cannot tell a shard from a lost one, as docs/operations/monitor.md allows.
 
-    The node must reach half of the cluster group's voters, and together with its peers no quorum of the shard.
+    The node must reach the cluster group's leader and half of its voters. Together with its peers, it must reach no
+    quorum of the shard.
     """
     shard, cluster_group = cluster.group(node, group_id), cluster.group(node, CLUSTER_GROUP)
     if shard is None or cluster_group is None:
@@ -27,8 +28,11 @@ def is_partitioned_away(cluster: SimulatedCluster, node: int, group_id: int) -> 
     witnesses = {node, *filter(cluster.is_serving, cluster.nodes[node].connectivity.reachable)}
     reached = {peer for each in witnesses for peer in cluster.nodes[each].connectivity.reachable} - {node}
     voters, shard_voters = {*cluster_group.replica.configuration().voters}, {*shard.replica.configuration().voters}
+    leader, peers = cluster_group.describe().leader, cluster.nodes[node].connectivity.reachable
+    reaches_leader = (voters <= {node} or not voters.isdisjoint(peers)) if leader == node else leader in peers
     return (
-        2 * len(witnesses & voters) >= len(voters)
+        reaches_leader
+        and 2 * len(witnesses & voters) >= len(voters)
         and cluster.leader(group_id) not in witnesses
         and not shard.can_elect(len(reached & shard_voters))
     )

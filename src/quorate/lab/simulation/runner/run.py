@@ -36,6 +36,7 @@ from quorate.consensus.api.replica import Message, NodeId
 from quorate.consensus.registry import PROTOCOLS
 from quorate.lab.simulation.faults import FAULTS, FaultContext
 from quorate.lab.simulation.faults.agents import AgentFaults
+from quorate.lab.simulation.faults.crashes import Rollout
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import choose_late_service
 from quorate.lab.simulation.faults.hung_disk import can_serve_without
@@ -50,6 +51,7 @@ from quorate.lab.simulation.harness.cluster import (
     service_group_ids,
 )
 from quorate.lab.simulation.harness.operator import members_of
+from quorate.lab.simulation.harness.release_operator import is_last_schema_running
 from quorate.lab.simulation.harness.workload import CheckedStore, SimulatedService, Workload, is_variant_seed
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.invariants.observer import InvariantObserver
@@ -550,6 +552,10 @@ class _Run:
                 for violation in workload.violations():
                     raise violation
             self._run_outages()
+            if any(injection.fault == Rollout.name for injection in plan.injections):
+                self._wait_for(
+                    lambda: is_last_schema_running(self._world), PROGRESS_TIMEOUT_S, "a rollback", check="releases"
+                )
         except DeadlockError as error:
             raise Violation("deadlock", str(error)) from error
 
@@ -607,15 +613,17 @@ class _Run:
                     text = f"node {node} reports that the data of nodes {divergent} differs in group {group.group_id}"
                     self._on_violation(Violation("false corruption alarm", text))
 
-    def _wait_for(self, condition: Callable[[], bool], timeout_s: float, description: str) -> None:
-        """Run the simulation until `condition` holds, or raise a "liveness" violation after `timeout_s`."""
+    def _wait_for(
+        self, condition: Callable[[], bool], timeout_s: float, description: str, check: str = "liveness"
+    ) -> None:
+        """Run the simulation until `condition` holds, or raise a violation of `check` after `timeout_s`."""
         if self._has_slow_disks:
             timeout_s *= SLOW_DISK_TIMEOUT_FACTOR
         deadline_s = self.simulation.now_s + timeout_s
         while not condition():
             if self.simulation.now_s >= deadline_s:
                 raise Violation(
-                    "liveness",
+                    check,
                     f"timed out after {timeout_s:.0f} s waiting for {description} after the faults ended: "
                     f"{self._describe()}",
                 )
