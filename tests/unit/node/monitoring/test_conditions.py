@@ -57,6 +57,7 @@ def test_readiness_of_a_sharded_node(shard: dict[str, Any], cluster: dict[str, A
         pytest.param(1, [1, 2, 3], {0}, False, id="knows the leader before any link works"),
         pytest.param(0, [0, 1, 2], {0, 2}, True, id="leads a follower"),
         pytest.param(0, [0, 1, 2], {0}, False, id="has not stepped down yet"),
+        pytest.param(0, [0, 1], {0}, False, id="leader is half of the voters"),
         pytest.param(0, [0], {0}, True, id="only voter"),
     ],
 )
