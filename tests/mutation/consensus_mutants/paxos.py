@@ -237,7 +237,7 @@ MUTANTS: Final = (
         "newer_configuration_in_promise_ignored",
         "A candidate needs a quorum of the latest members: it ignores a newer configuration in a promise",
         Change(_CANDIDATE, "latest = self._latest_configuration()", "latest = state.configuration"),
-        check="leader completeness",
+        check=("election by promises", "leader completeness"),
     ),
     # --- Order of a leader's proposals -------------
     _paxos(

@@ -146,7 +146,7 @@ MUTANTS: Final = (
                 "elif state.log.term_at(previous_index) is None:",
             ),
         ),
-        check="log matching",
+        check=("log matching", "state machine safety"),
     ),
     Mutant(
         "commit_beyond_matched_entry",

@@ -379,6 +379,6 @@ MUTANTS: Final = (
             "",
         ),
         _WORSE_HISTORY_ACCEPTED,
-        check="leader completeness",
+        check=("discovery", "leader completeness"),
     ),
 )

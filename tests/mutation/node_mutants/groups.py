@@ -75,7 +75,7 @@ MUTANTS: Final = (
         return 0 if self.replica_set is None else""",
             ),
         ),
-        check="liveness",
+        check=("durability", "liveness"),
     ),
     Mutant(
         "returning_replica_keeps_id",

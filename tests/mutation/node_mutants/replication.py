@@ -146,7 +146,7 @@ MUTANTS: Final = (
         "results_matched_by_sequence_alone",
         "Clients get their own results: a batch is matched to another node's with the same sequence number",
         (Change(_PROPOSALS, "if batch.boot_id != self._boot_id or batch.origin != self._node_id:", "if False:"),),
-        check="writes",
+        check="tests/unit/node/replication/test_proposals.py::test_batch_from_another_boot_or_node_has_no_waiters",
     ),
     Mutant(
         "forwarded_batches_reversed",

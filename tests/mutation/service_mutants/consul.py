@@ -36,7 +36,7 @@ MUTANTS: Final = (
         "cache_ignores_index",
         "Linearizability: the cached instances of a service are returned although they have changed",
         Change("quorate.services.consul.api.discovery.response_cache", " or entry.indexes != indexes", ""),
-        check="linearizability",
+        check=("index order", "linearizability"),
     ),
     _mutant(
         "cas_accepts_older_index",
@@ -60,7 +60,8 @@ MUTANTS: Final = (
         "acquire_held_lock",
         "Mutual exclusion: a session takes a lock that another session holds",
         Change(_SESSIONS, 'elif old.session in ("", session.id):', "elif session.id:"),
-        check="mutual exclusion",
+        check="tests/unit/services/consul/test_sessions.py"
+        "::test_lock_delay_follows_invalidation_and_survives_an_election",
     ),
     _mutant(
         "release_by_other_session",

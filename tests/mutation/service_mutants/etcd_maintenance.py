@@ -80,7 +80,7 @@ MUTANTS: Final = (
         Change(
             _BBOLT_EXPORT, "Bucket(LEASE_BUCKET, lambda: map(_lease_entry, leases)),", "Bucket(LEASE_BUCKET, tuple),"
         ),
-        check="unhandled error",
+        check="snapshot restore",
     ),
     _etcd(
         "snapshot_omits_last_revision",

@@ -21,7 +21,7 @@ MUTANTS: Final = (
         "range_cache_is_not_invalidated",
         "A range returns current values: a put leaves the key's previous version in the cache",
         Change("quorate.services.etcd.mvcc.range_cache", "if self._size_bytes and key in self.fields:", "if False:"),
-        check="reads",
+        check=("reads", "writes", "state machine agreement"),
     ),
     _etcd(
         "unequal_values_compare_as_greater",
@@ -164,7 +164,7 @@ MUTANTS: Final = (
             "version = self._index_put(key, value, 0, revision, new_keys, recreated_keys)",
             "version = self._index_put(key, value, 0, revision - len(versions), new_keys, recreated_keys)",
         ),
-        check="hashes",
+        check="tests/unit/services/etcd/store/test_store.py::test_batched_puts_create_keys_at_their_own_revisions",
     ),
     _etcd(
         "batched_put_keeps_old_lease",

@@ -76,7 +76,8 @@ MUTANTS: Final = (
         _CALLS,
         "if call.is_logged:",
         "if False:",
-        check="rejected requests",
+        check="tests/unit/services/objects/eventual/test_edge_cases.py"
+        "::test_write_that_times_out_in_fsync_has_an_unknown_outcome",
     ),
     _mutant(
         "snapshot_loses_extra_contexts",

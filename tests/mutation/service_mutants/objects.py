@@ -69,7 +69,7 @@ MUTANTS: Final = (
         "backfill_ignores_revisions",
         "A backfill changes no field: its commit overwrites a concurrent write",
         Change("quorate.services.objects.schemas.backfill", "tuple([(key, rows[key][0]) for key, _ in writes])", "()"),
-        check=("watch order", "stored state"),
+        check=("responses", "watch order", "stored state"),
     ),
     _mutant(
         "task_arguments_are_not_checked",
@@ -204,7 +204,7 @@ MUTANTS: Final = (
 """,
             "",
         ),
-        check="node failed",
+        check="exactly once",
     ),
     _mutant(
         "batch_commits_only_tasks_of_last_call",
@@ -224,7 +224,7 @@ MUTANTS: Final = (
             "elif revision and entry[1] == revision:",
             "elif revision:",
         ),
-        check="bounded read",
+        check=("strong read", "session read", "bounded read", "read staleness"),
     ),
     _mutant(
         "second_execution_stays_cached",

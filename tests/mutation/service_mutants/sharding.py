@@ -195,7 +195,7 @@ MUTANTS: Final = (
         "read_ignores_ownership",
         "Strict serializability: a shard serves reads of a slot that it does not own",
         Change(_READS, "elif not store.ownership.owns_all and not", "elif False and not"),
-        check=("stale watch", "strict serializability"),
+        check=("watch order", "stale watch", "session read", "strict serializability"),
     ),
     _mutant(
         "listing_skips_moving_slots",

@@ -118,12 +118,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "read_changes_store",
-        "Replicas are identical: a read modifies the znode's ACL on the node that serves it",
+        "Replicas are identical: a read modifies the ACL of an unused znode on the node that serves it",
         (
             Change(
                 _CONNECTION,
                 "reply_bytes = 84 + len(znode.data_buffer)\n",
-                """znode.acl += b"x"
+                """read_znode(b"/zookeeper").acl += b"x"
                     reply_bytes = 84 + len(znode.data_buffer)
 """,
             ),

@@ -245,6 +245,12 @@ def test_nested_compare_does_not_see_preceding_writes(store: EtcdStore) -> None:
     assert response.responses[1].response_txn.succeeded
 
 
+def test_batched_puts_create_keys_at_their_own_revisions(store: EtcdStore) -> None:
+    store.apply([encode_command(pb.PutRequest(key=key, value=b"1")) for key in (b"a", b"b", b"c")], 1)
+    revisions = [(kv.create_revision, kv.mod_revision) for kv in read(store, b"a", b"d").kvs]
+    assert revisions == [(2, 2), (3, 3), (4, 4)]
+
+
 def test_consecutive_txn_puts_each_get_a_response(store: EtcdStore) -> None:
     put(store, b"b", b"old")
     plain = [pb.RequestOp(request_put=pb.PutRequest(key=key, value=b"new")) for key in (b"a", b"c", b"d", b"e")]

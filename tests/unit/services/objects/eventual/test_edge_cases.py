@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from functools import partial
 from unittest.mock import Mock
 
@@ -117,3 +118,17 @@ def test_expired_calls_do_not_pile_up_while_the_worker_is_down(monkeypatch: pyte
         submit = partial(eventual.submit_call, target, Call("view", b"{}"), EventualOptions(timeout_s=0.01))
         assert cluster.run(0, await_result(submit)).problem is not None
     assert len(eventual._queues._queues[b"cart\0ann"].calls) <= 1
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("method", "views"), [("view", 2), ("DELETE", 0)])
+def test_write_that_times_out_in_fsync_has_an_unknown_outcome(method: str, views: int) -> None:
+    """A client retries a write that is reported as not executed, which would apply this one twice."""
+    cluster = EventualCluster(node_count=1)
+    cluster.nodes.disks[0].sync_s = (0.1, 0.1)  # A slow disk is synced in a thread, so timeouts can fire meanwhile.
+    cluster.write(0, "ann", "view")
+    cluster.nodes.disks[0].hung_until_s = math.inf
+    problem = cluster.call(0, "ann", method).problem
+    assert problem is not None and problem.code == "unknown"
+    cluster.nodes.disks[0].hung_until_s = 0.0
+    assert cluster.read(0, "ann")["views"] == views

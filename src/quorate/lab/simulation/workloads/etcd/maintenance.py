@@ -68,7 +68,11 @@ async def check_snapshot(client: WorkloadClient) -> None:
         "the snapshot does not match its SHA-256 digest"
     )
     store = EtcdStore()
-    store.install(load_state(open_database(snapshot)))
+    try:
+        store.install(load_state(open_database(snapshot)))
+    except ValueError as error:
+        _report_violation(client, f"a downloaded snapshot cannot be restored: {error}", "snapshot restore")
+        return
     range_result = store.range(pb.RangeRequest(key=ALL_KEYS, range_end=ALL_KEYS))
     call.response = RangeResponse.FromString(range_result.body)
     call.response.header.CopyFrom(ResponseHeader(revision=store.revision))
