@@ -11,7 +11,7 @@ failed multi must contain an operation that can fail with the reported code afte
 *Ephemeral nodes.* A session ends at a single zxid, at which all its ephemeral nodes disappear. That zxid is unknown
 unless the session was closed cleanly. However, if a reply shows that an ephemeral node is missing although no client
 deleted it, the session must have ended by that reply's zxid. From then on, none of its ephemeral nodes may be visible,
-and none of its requests may be served.
+and none of its requests may be served. Its paths may still exist, if uncertain writes have created them again.
 """
 
 from __future__ import annotations
@@ -59,6 +59,8 @@ class _KnownZnode:
     """The owning session, if the node is ephemeral."""
     listed_at: int = 0
     """The latest zxid at which the node was listed. A listing shows only that it exists."""
+    possible_owners: frozenset[int] = frozenset()
+    """Replaces `session` if uncertain writes with different owners may have created the node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +203,24 @@ class TreeReplay:
     def _end_session(self, session: int, zxid: int) -> None:
         self._ended_by.setdefault(session, zxid)
         for path in list(self._ephemerals.get(session, ())):
+            node, may_be_replaced = self._nodes[path], self._may_be_replaced(path, session, zxid)
             self._remove(path, zxid)
+            if may_be_replaced:
+                # This session's node is gone, but the path may exist, and listings may have shown the new node.
+                self._nodes[path].known_at = node.known_at
+                self.removals[path][-1] = RemovalBounds(node.known_at, zxid)
+
+    def _may_be_replaced(self, path: str, owner: int, zxid: int) -> bool:
+        """Return whether an uncertain create may have replaced the known ephemeral node of `owner` by `zxid`."""
+        present_at = self._nodes[path].known_at
+        if not self._writes.has_uncertain(path, _DELETE_TYPES, present_at, zxid):
+            present_at = max(present_at, self._last_zxid.get(owner, 0))
+        return bool(self._uncertain_owners(path, present_at, zxid) - {owner})
+
+    def _uncertain_owners(self, path: str, after: int, until: int) -> set[int | None]:
+        """Return the owners that uncertain creates may have given `path`. `None` stands for a persistent node."""
+        creates = self._writes.find_uncertain(path, _CREATE_TYPES, after, until)
+        return {create.call.session if create.call.ephemeral else None for create in creates}
 
     # --- Replies -----------------------------------------------------------------------------------------
 
@@ -238,11 +257,16 @@ class TreeReplay:
         for name in sorted(listed - known_names):
             self._observe_present(call, f"{prefix}/{name}")
         for name in sorted(listed):
-            node = self._nodes.get(f"{prefix}/{name}")
+            path = f"{prefix}/{name}"
+            node = self._nodes.get(path)
             if node is not None and node.present:
                 node.listed_at = call.zxid
-            if node is not None and node.session is not None:
-                self._check_owner_alive(call, f"{prefix}/{name}", node.session)
+            if (
+                node is not None
+                and node.session is not None
+                and not self._may_be_replaced(path, node.session, call.zxid)
+            ):
+                self._check_owner_alive(call, path, node.session)
 
     def _observe_stat(self, call: Call) -> None:
         """Check a successful get or exists against the known state, and record what it returned."""
@@ -298,16 +322,20 @@ class TreeReplay:
         if known_node is not None and known_node.present:
             return
         since = 0 if known_node is None else known_node.known_at
-        create = self._writes.find_uncertain(path, _CREATE_TYPES, since, call.zxid)
-        if create is None:
+        owners = self._uncertain_owners(path, since, call.zxid)
+        if not owners:
             self._report(
                 _check_name(known_node),
                 call,
                 f"shows {path} at zxid 0x{call.zxid:x}, which "
                 + (f"was gone by 0x{since:x}" if known_node is not None else "was never created"),
             )
-        owner = create.call.session if create is not None and create.call.ephemeral else None
-        self._put(path, _KnownZnode(True, call.zxid, session=owner))
+        node = _KnownZnode(True, call.zxid)
+        if len(owners) == 1:
+            node.session = owners.pop()
+        else:
+            node.possible_owners = frozenset(owner for owner in owners if owner is not None)
+        self._put(path, node)
 
     def _check_owner_alive(self, call: Call, path: str, owner: int) -> None:
         """Check that the session that owns a visible ephemeral node has not ended."""
@@ -334,6 +362,8 @@ class TreeReplay:
         """Check that a deletion or the end of a session explains why a node that existed is absent at `zxid`."""
         known_node = self._nodes[path]
         if self._writes.has_uncertain(path, _DELETE_TYPES, known_node.known_at, zxid):
+            return
+        if any(self._last_zxid.get(owner, 0) < zxid for owner in known_node.possible_owners):
             return
         if known_node.session is None:
             self._report(
@@ -388,7 +418,8 @@ class TreeReplay:
         since = 0 if known_node is None else known_node.known_at
         if known_node is None or not known_node.present:
             return _PossibleState(self._writes.has_uncertain(path, _CREATE_TYPES, since, zxid - 1), False)
-        must_exist = known_node.session is None and not self._writes.has_uncertain(path, _DELETE_TYPES, since, zxid - 1)
+        is_persistent = known_node.session is None and not known_node.possible_owners
+        must_exist = is_persistent and not self._writes.has_uncertain(path, _DELETE_TYPES, since, zxid - 1)
         may_have_changed = self._writes.has_uncertain(path, _ALL_WRITE_TYPES, since, zxid - 1)
         return _PossibleState(True, must_exist, -1 if may_have_changed else known_node.version)
 

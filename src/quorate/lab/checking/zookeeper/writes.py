@@ -69,15 +69,14 @@ class ResolvedWrites:
     """Acknowledged session closes."""
     violations: list[ZooKeeperViolation] = field(default_factory=list)
 
-    def find_uncertain(self, path: str, kinds: frozenset[CallType], after: int, until: int) -> UncertainWrite | None:
-        """Return any uncertain write of one of `kinds` that may have changed `path` with `after < zxid <= until`."""
+    def find_uncertain(self, path: str, kinds: frozenset[CallType], after: int, until: int) -> Iterator[UncertainWrite]:
+        """Yield each uncertain write of one of `kinds` that may have changed `path` with `after < zxid <= until`."""
         for write in self.uncertain.get(path) or self.uncertain.get(path[:-SEQUENCE_DIGITS]) or []:
             if write.kind in kinds and max(after, write.after) < min(until, write.until):
-                return write
-        return None
+                yield write
 
     def has_uncertain(self, path: str, kinds: frozenset[CallType], after: int, until: int) -> bool:
-        return self.find_uncertain(path, kinds, after, until) is not None
+        return any(self.find_uncertain(path, kinds, after, until))
 
 
 def resolve_writes(history: History) -> ResolvedWrites:

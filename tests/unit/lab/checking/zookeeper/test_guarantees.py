@@ -502,3 +502,40 @@ def test_exist_watch_may_miss_repeatedly_recreated_znode() -> None:
     builder.history.calls = [call for call in builder.history.calls if call.zxid not in (4, 9)]
     assert builder.failed_checks() == {"watches"}
     assert watch.fire_count == 0
+
+
+@pytest.mark.parametrize("observation", ["delete", "exists", "children"])
+@pytest.mark.parametrize("is_path_free", [True, False])
+def test_uncertain_create_may_reuse_the_path_of_an_expired_session(observation: str, is_path_free: bool) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    old, new = builder.session(), builder.session()
+    builder.create(old, "/shared/a", "a", 1, ephemeral=True)
+    builder.create(old, "/own", "b", 2, ephemeral=True)
+    builder.create(new, "/shared/a", "c", None, ephemeral=True)
+    builder.absent(new, "/other", 4)
+    if not is_path_free:
+        builder.absent(old, "/other", 4)  # The old owner has outlived the create, which must have failed.
+    builder.history.sessions[old].end = SessionEnd.EXPIRED
+    builder.history.sessions[old].ended_at = 4.9
+    builder.absent(new, "/other", 5)
+    if observation == "children":
+        builder.children(new, "/shared", ("a",), 5)
+    builder.absent(new, "/own", 6)
+    if observation == "delete":
+        builder.delete(new, "/shared/a", 7)
+    elif observation == "exists":
+        builder.exists(new, "/shared/a", (4, 4, 0), 6, builder.history.sessions[new].session_id)
+    assert builder.failed_checks() == (
+        set() if is_path_free else {"writes" if observation == "delete" else "ephemerals"}
+    )
+
+
+@pytest.mark.parametrize("survivors", [(0,), (1,), (0, 1)])
+def test_either_of_two_uncertain_creates_may_own_a_listed_node(survivors: tuple[int, ...]) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    for value in "ab":
+        builder.create(builder.session(), "/shared/a", value, None, ephemeral=True)
+    builder.children(builder.session(), "/shared", ("a",), 2)
+    for session in survivors:
+        builder.absent(session, "/shared/a", 3)
+    assert builder.failed_checks() == ({"reads"} if len(survivors) == 2 else set())

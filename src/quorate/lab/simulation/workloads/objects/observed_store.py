@@ -22,7 +22,7 @@ from quorate.services.objects.store.result_cache import ResultCache
 from quorate.services.objects.store.snapshot import SnapshotHeader
 from quorate.services.objects.store.state import ApplyResult
 from quorate.services.objects.store.store import ObjectsStore
-from quorate.services.objects.store.task_index import CALL_QUEUE
+from quorate.services.objects.store.task_index import CALL_QUEUE, position_ms
 from quorate.services.objects.store.task_table import TaskTable
 from quorate.services.objects.store.two_phase import Decisions
 
@@ -75,7 +75,10 @@ class ObservedStore(ObjectsStore):
     def write(self, commit: Commit) -> int:
         for task in commit.tasks:
             previous = self.tasks.find(task.predecessor) if task.spec.cron else None
-            if previous is not None and previous.failure is None and task.spec.due_ms <= previous.spec.due_ms:
+            if previous is None or previous.failure is not None:
+                continue
+            # The run may have been postponed after this commit was built. Its position is still its scheduled time.
+            if task.spec.due_ms <= min(previous.spec.due_ms, position_ms(previous)):
                 text = f"node {self._node}: the run after task {task.predecessor.decode()} is not due later than it"
                 self._checker.report_violation("cron tasks", text)
         self._check_call_order(commit)

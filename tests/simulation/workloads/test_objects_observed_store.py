@@ -1,0 +1,30 @@
+"""Tests for the simulator's check that a cron task runs only once for each scheduled time."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorate.lab.simulation.invariants.state_hash import StateHashChecker
+from quorate.lab.simulation.runtime.violation import Violation
+from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.objects.protocol.messages import TaskSpec
+from quorate.services.objects.store.commands import Commit, Postpone, Task
+from quorate.services.objects.store.task_commands import postpone
+
+
+def _run_at(due_ms: int, predecessor: bytes = b"") -> Task:
+    spec = TaskSpec(due_ms, "/report/a/run", b"{}", (), name="run", cron="* * * * * *", timezone="UTC")
+    return Task(spec, b"report\0a", predecessor=predecessor)
+
+
+@pytest.mark.parametrize(("next_ms", "expected"), [(2000, []), (1000, ["cron tasks"])])
+def test_next_cron_run_is_compared_with_the_scheduled_time_of_a_postponed_run(
+    next_ms: int, expected: list[str]
+) -> None:
+    violations: list[Violation] = []
+    store = ObservedStore(StateHashChecker(violations.append), 0, 0)
+    store.write(Commit((), tasks=(_run_at(1000),)))
+    [key] = store.tasks.due(1000, 1)
+    assert isinstance(postpone(store, Postpone(key.decode(), 5000, is_failure=False)), int)
+    store.write(Commit((), tasks=(_run_at(next_ms, key),), completed_tasks=(key.decode(),)))
+    assert [violation.check for violation in violations] == expected
