@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from scripts.benchmarks.tables import table_line
 from scripts.soak.catalog import OUTSIDE_SUITES, STEPS
-from scripts.soak.results import Results, Run
+from scripts.soak.results import RESULTS_DIR, Results, Run
 
 PAGE = "docs/internals/evidence.md"
 START, END = "<!-- Start of the output of scripts.soak. -->\n", "<!-- End of the output of scripts.soak. -->\n"
 MISSING = "**no complete recorded run**"
+MAX_LISTED_FAILURES = 5
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -58,16 +59,32 @@ def outside_rows(complete: Mapping[str, Run]) -> Iterator[Sequence[str]]:
         yield title, format_counts(counts) if counts.keys() - {"skipped"} else MISSING, f"`make {target} ARGS={path}`"
 
 
+def runs_by_date(history: Iterable[Results]) -> list[tuple[str, Run]]:
+    return sorted(((each.commit, run) for each in history for run in each.runs), key=lambda pair: pair[1].date)
+
+
+def rerun_rows(candidate: Results, history: Iterable[Results]) -> Iterator[Sequence[str]]:
+    """Yield the latest run of each step on another commit, unless it is older than all runs of the candidate."""
+    first_date = min(run.date for run in candidate.runs)
+    others = runs_by_date(each for each in history if each.commit != candidate.commit)
+    latest = {run.step: (commit, run) for commit, run in others if run.date >= first_date}
+    for step, (commit, run) in sorted(latest.items()):
+        yield step, f"`{commit[:12]}`", run.status, format_counts(run.outcome.counts)
+
+
 def history_rows(history: Iterable[Results]) -> Iterator[Sequence[str]]:
-    for commit, run in sorted(((each.commit, run) for each in history for run in each.runs), key=lambda x: x[1].date):
-        result = "; ".join([run.status, *(f"`{name}`: {reason}" for name, reason in run.outcome.failures.items())])
+    for commit, run in runs_by_date(history):
+        failures = [f"`{name}`: {reason}" for name, reason in run.outcome.failures.items()]
+        if len(failures) > MAX_LISTED_FAILURES:
+            failures = [f"[{len(failures)} failures](../../{RESULTS_DIR}/{commit[:12]}.json)"]
+        result = "; ".join([run.status, *failures])
         if run.exit_codes != [0]:
             result += f" (exit codes: {', '.join('none' if code is None else str(code) for code in run.exit_codes)})"
         minutes = f"{run.duration_s / 60:,.1f}"
         yield f"`{commit[:12]}`", run.date[:10], f"`{run.command}`", result, minutes, "; ".join(run.machines)
 
 
-def updated_page(text: str, candidate: Results, history: Iterable[Results]) -> str:
+def updated_page(text: str, candidate: Results, history: Collection[Results]) -> str:
     """Return the page with new figures between its markers."""
     complete = {step.name: run for step in STEPS if (run := candidate.latest(step.name)) and run.is_complete}
     blocks = [
@@ -79,6 +96,9 @@ def updated_page(text: str, candidate: Results, history: Iterable[Results]) -> s
         "### Outside test suites and programs",
         "*Upstream* tests are the other project's own. The remaining tests are Quorate's, and run the real program.",
         table(("Subject", "Tests", "Command"), outside_rows(complete)),
+        "## Reruns after fixes",
+        "These are the latest reruns on commits with [fixes](#defects-found). The next section has their commands.",
+        table(("Step", "Commit", "Result", "Figures"), rerun_rows(candidate, history)),
         "## All recorded runs",
         "This list includes failed and incomplete runs, and reruns on other commits.",
         table(("Commit", "Date", "Command", "Result", "Minutes", "Machine"), history_rows(history)),

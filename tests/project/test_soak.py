@@ -15,7 +15,7 @@ from scripts.benchmarks.run import RunError
 from scripts.soak.__main__ import main
 from scripts.soak.catalog import CAMPAIGNS, OUTSIDE_SUITES, SEEDS, Campaign, Step
 from scripts.soak.page import MISSING, PAGE
-from scripts.soak.results import Run, load_results
+from scripts.soak.results import Outcome, Results, Run, load_results
 from scripts.soak.run import Recorder, command_line
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
@@ -123,7 +123,21 @@ def test_rerun_on_a_later_commit_is_listed_but_not_counted(root: Path, monkeypat
     assert [run.command for run in runs(root)] == [campaign.command(range(1, 2)), campaign.command(range(1))]
     assert f"The campaigns have {MISSING}" in page(root, later)
     text = page(root, first.commit)
-    assert "They total 2 seeds" in text and text.count(later[:12]) == 2
+    assert "They total 2 seeds" in text and text.count(later[:12]) == 4
+
+
+def test_page_shows_the_latest_rerun_even_if_it_failed(root: Path) -> None:
+    failed = Outcome(True, {"survived": 6}, dict.fromkeys("abcdef", "survived"))
+    for name, step, date, outcome in (
+        ("earlier", "crash", "2001", Outcome(True)),
+        ("candidate", "mutants", "2002", failed),
+        ("fix", "mutants", "2003", Outcome(True)),
+        ("another-fix", "mutants", "2004", failed),
+    ):
+        Results(name, [Run(step, "make", date, "build", exit_codes=[0], outcome=outcome)]).save(root)
+    reruns, history = page(root, "candidate").split("## Reruns after fixes")[1].split("## All recorded runs")
+    assert reruns.strip().endswith("--- |\n| mutants | `another-fix` | failed | 6 survived |")
+    assert "[6 failures](../../tests/soak-results/candidate.json)" in history
 
 
 def test_campaigns_that_require_every_fault_are_long_enough_for_rare_scenarios() -> None:
