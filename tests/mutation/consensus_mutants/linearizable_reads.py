@@ -13,6 +13,7 @@ _RAFT_REPLICA: Final = "quorate.consensus.raft.replica"
 _GROUP: Final = "quorate.node.replication.group"
 _CONNECTION: Final = "quorate.services.zookeeper.server.connection"
 
+_SCHEDULE_TESTS: Final = "tests/unit/consensus/raft/test_raft_rare_schedules.py"
 _TESTS: Final = "tests/unit/consensus/test_follower_reads.py"
 _IS_QUORUM: Final = "state.quorum.phase_2.is_quorum((state.node_id, sender))"
 _RESPOND: Final = "self._send_read_index_response(sender, read_nonce, read_id, state.commit_index)"
@@ -108,8 +109,7 @@ MUTANTS: Final = (
                 "if False:",
             ),
         ),
-        service="etcd",  # most etcd reads use a read index,
-        check="read index",
+        check=f"{_SCHEDULE_TESTS}::test_response_to_a_previous_process_confirms_no_read",
     ),
     Mutant(
         "stale_term_acks_confirm_reads",
@@ -124,8 +124,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
-        service="etcd",
-        check="read index",
+        check=f"{_SCHEDULE_TESTS}::test_acknowledgement_of_an_earlier_term_confirms_no_read",
     ),
     Mutant(
         "step_down_drops_read_index_requests",

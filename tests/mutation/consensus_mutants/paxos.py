@@ -13,6 +13,8 @@ _LEADER: Final = "quorate.consensus.paxos.leader"
 _REPLICA: Final = "quorate.consensus.paxos.replica"
 _BASE_LEADER: Final = "quorate.consensus.common.base_leader"
 
+_DATA_LOSS_TESTS: Final = "tests/unit/consensus/test_lost_data_dir.py"
+
 _SEND: Final = "if self.promise_is_durable() and not (isinstance(message, Accepted) and not self._is_durable(message)):"
 
 
@@ -150,7 +152,7 @@ MUTANTS: Final = (
         }
 """,
         ),
-        check="election by promises",
+        check=f"{_DATA_LOSS_TESTS}::test_paxos_promise_counts_only_if_it_comes_from_the_voting_incarnation",
     ),
     _paxos(
         "pre_votes_counted_as_promises",

@@ -10,6 +10,8 @@ _STATE: Final = "quorate.consensus.raft.state"
 _REPLICA: Final = "quorate.consensus.raft.replica"
 _CANDIDATE: Final = "quorate.consensus.raft.candidate"
 
+_SCHEDULE_TESTS: Final = "tests/unit/consensus/raft/test_raft_rare_schedules.py"
+
 MUTANTS: Final = (
     Mutant(
         "vote_granted_despite_healthy_leader",
@@ -60,7 +62,7 @@ MUTANTS: Final = (
                 "if message.pre_vote == self.pre_vote:",
             ),
         ),
-        check="pre-vote",
+        check=f"{_SCHEDULE_TESTS}::test_pre_vote_for_an_earlier_term_is_not_counted",
     ),
     Mutant(
         "vote_without_persisting",
@@ -154,7 +156,7 @@ MUTANTS: Final = (
                 "return message.last_index >= state.log.last_index",
             ),
         ),
-        check="election restriction",
+        check=f"{_SCHEDULE_TESTS}::test_longer_log_of_an_earlier_term_gets_no_vote",
     ),
     Mutant(
         "prevotes_counted_as_votes",

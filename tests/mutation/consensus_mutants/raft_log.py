@@ -12,6 +12,8 @@ _FOLLOWER: Final = "quorate.consensus.raft.follower"
 _LEADER: Final = "quorate.consensus.raft.leader"
 _BASE_LEADER: Final = "quorate.consensus.common.base_leader"
 
+_SCHEDULE_TESTS: Final = "tests/unit/consensus/raft/test_raft_rare_schedules.py"
+
 MUTANTS: Final = (
     Mutant(
         "acknowledge_before_fsync",
@@ -158,7 +160,7 @@ MUTANTS: Final = (
                 "state.commit(min(message.commit_index, state.log.last_index))",
             ),
         ),
-        check="state machine safety",
+        check=f"{_SCHEDULE_TESTS}::test_heartbeat_commits_no_conflicting_entry",
     ),
     Mutant(
         "send_commit_beyond_match",
@@ -184,7 +186,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
-        check="log matching",
+        check=f"{_SCHEDULE_TESTS}::test_snapshot_removes_a_conflicting_tail_from_disk",
     ),
     Mutant(
         "truncation_not_recorded",

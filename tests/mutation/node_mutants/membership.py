@@ -13,6 +13,8 @@ _CONFIG_HISTORY: Final = "quorate.consensus.common.config_history"
 _PEER_ADMISSION: Final = "quorate.node.membership.peer_admission"
 _STORE: Final = "quorate.services.membership.store"
 
+_SCHEDULE_TESTS: Final = "tests/unit/consensus/raft/test_raft_rare_schedules.py"
+
 # These mutants change the replica rather than `Configuration.quorum`, because the invariant checks rely on the latter.
 _QUORUMS: Final = Change(
     _STATE,
@@ -161,7 +163,7 @@ from quorate.consensus.api.replica import NodeId
 """,
             ),
         ),
-        check="pre-vote",
+        check=f"{_SCHEDULE_TESTS}::test_new_voters_alone_elect_no_leader_during_joint_consensus",
     ),
     Mutant(
         "removed_nodes_vote_counted",

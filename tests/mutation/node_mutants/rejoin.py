@@ -34,7 +34,7 @@ MUTANTS: Final = (
                 "if True or not event.message.is_acknowledgement():\n",
             ),
         ),
-        check="durable quorum",
+        check=("pre-vote", "durable quorum"),
     ),
     Mutant(
         "wiped_node_never_resynced",

@@ -61,6 +61,7 @@ def test_paxos_promise_counts_only_if_it_comes_from_the_voting_incarnation() -> 
     initial = Configuration.make(1, dict.fromkeys((1, 2, 3), ""))
     configs = [ReplicaConfig(node, initial if node < 4 else NO_CONFIGURATION) for node in range(1, 6)]
     cluster = SimCluster(PAXOS, configs, Random)
+    PaxosChecker(cluster)
     elect(cluster, 1)
 
     # Node 3 is unreachable while nodes 4 and 5 become voters.
