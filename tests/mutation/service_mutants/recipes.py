@@ -35,7 +35,8 @@ MUTANTS: Final = (
             self._expires_at_s = sent_s + self.ttl_s
 """,
         ),
-        check="mutual exclusion",
+        check="tests/unit/client/test_failover.py"
+        "::test_etcd_lock_does_not_count_an_unacknowledged_keep_alive_as_a_renewal",
     ),
     _recipe(
         "held_stays_true_after_stall",
@@ -115,7 +116,7 @@ MUTANTS: Final = (
         "retried_change_not_deduplicated",
         "Exactly-once updates: a change that is retried after a lost response is not deduplicated",
         Change(_EXACTLY_ONCE, "compare=[slot.compare_version(), *conditions],", "compare=conditions,"),
-        check="limiter",
+        check="counter",
     ),
     _recipe(
         "lost_update",

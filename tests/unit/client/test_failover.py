@@ -311,6 +311,19 @@ def test_znode_lock_survives_a_failover_while_it_creates_its_path() -> None:
     world.run(scenario())
 
 
+def test_etcd_lock_does_not_count_an_unacknowledged_keep_alive_as_a_renewal() -> None:
+    world = World()
+
+    async def scenario() -> None:
+        holder = world.client(world.addresses[:1]).lock("a", ttl=3)
+        await holder.acquire()
+        world.isolate(1)
+        await world.client(world.addresses[1:]).lock("a").acquire()
+        assert not holder.held, "two clients hold the lock"
+
+    world.run(scenario())
+
+
 async def expect_handover_after_deadline(world: World, holder: AsyncZnodeLock) -> None:
     """Silence the holder and its node, and check that the holder knows of its loss before another client acquires."""
     world.isolate(1)
