@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
 from quorate.objects.protocol.messages import TaskSpec
-from quorate.services.objects.store.commands import Commit, Postpone, Task
+from quorate.services.objects.store.commands import AttemptFailure, Commit, Postpone, RetryTask, Task
 from quorate.services.objects.store.task_commands import postpone
 
 
@@ -28,3 +29,17 @@ def test_next_cron_run_is_compared_with_the_scheduled_time_of_a_postponed_run(
     assert isinstance(postpone(store, Postpone(key.decode(), 5000, is_failure=False)), int)
     store.write(Commit((), tasks=(_run_at(next_ms, key),), completed_tasks=(key.decode(),)))
     assert [violation.check for violation in violations] == expected
+
+
+@pytest.mark.parametrize("cause", ["deferral", "failure", "operator"])
+def test_only_an_operator_may_repeat_a_cron_time(cause: str) -> None:
+    violations: list[Violation] = []
+    store = ObservedStore(StateHashChecker(violations.append), 0, 0)
+    store.write(Commit((), tasks=(_run_at(10_000),)))
+    [key] = store.tasks.due(10_000, 1)
+    failure = None if cause == "deferral" else AttemptFailure("error", 9000)
+    postpone(store, Postpone(key.decode(), 10_000 if cause == "operator" else 9500, failure is not None, failure))
+    if cause == "operator":
+        store.apply([msgspec.msgpack.encode(RetryTask(key.decode()))], 9500)
+    store.write(Commit((), tasks=(_run_at(10_000, key),), completed_tasks=(key.decode(),)))
+    assert [violation.check for violation in violations] == ([] if cause == "operator" else ["cron tasks"])

@@ -77,6 +77,15 @@ def record_failure(
     return replace(retry, due_ms=now_ms, failure=AttemptFailure(error, now_ms, True), successors=successors)
 
 
+def clamp_cron_retry(task: Task, command: Postpone) -> Postpone:
+    """Return the command, changed if necessary so that it does not move a cron run to an earlier time.
+
+    The next run is computed from the due time. If the proposer's clock has stepped backward, or is behind that of the
+    node that started the run, a retry could otherwise end before the scheduled time, which would then run again.
+    """
+    return replace(command, due_ms=max(command.due_ms, task.spec.due_ms)) if task.spec.cron else command
+
+
 def is_unhandled_failure(task: Task, command: Postpone) -> bool:
     """Return whether a command ends a task that has no failure callback."""
     return command.failure is not None and command.failure.is_permanent and task.spec.on_error is None

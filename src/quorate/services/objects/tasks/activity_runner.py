@@ -46,6 +46,7 @@ from quorate.services.objects.execution.result import await_result
 from quorate.services.objects.execution.task_outcomes import (
     MAX_ATTEMPTS,
     TASK_BACKOFF,
+    clamp_cron_retry,
     is_unhandled_failure,
     record_failure,
     successors_of,
@@ -318,6 +319,8 @@ class ActivityRunner:
 
     async def _replicate(self, task: StoredTask, command: StartAttempt | Commit | Postpone) -> bool:
         """Send an idempotent command to the task's shard until it is applied. Return False if it no longer applies."""
+        if isinstance(command, Postpone):
+            command = clamp_cron_retry(task, command)
         slot, backoff = task_slot(task), RetryDelays(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
         request = SubmitCommand(msgspec.msgpack.encode(replace(command, slot=slot)))
         while True:

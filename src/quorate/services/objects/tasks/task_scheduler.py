@@ -51,6 +51,7 @@ from quorate.services.objects.execution.task_outcomes import (
     MAX_ATTEMPTS,
     MAX_ERROR_CHARS,
     TASK_BACKOFF,
+    clamp_cron_retry,
     is_unhandled_failure,
     record_failure,
 )
@@ -505,6 +506,8 @@ class TaskScheduler:
         self._submit(key, command)
 
     def _submit(self, key: bytes, command: Commit | Postpone) -> None:
+        if isinstance(command, Postpone) and (task := self._store.tasks.get_pending(key)) is not None:
+            command = clamp_cron_retry(task, command)
         waiter: _CommandWaiter = _CommandWaiter(lambda: self._release(key, waiter.was_applied))
         self._group.submit([msgspec.msgpack.encode(command)], [waiter])
 

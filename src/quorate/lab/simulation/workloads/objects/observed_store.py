@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -16,13 +16,13 @@ from quorate.objects.protocol.indexes import Index, decode_entries, encoded_entr
 from quorate.services.api import SnapshotChunks, SnapshotLoader
 from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Table
-from quorate.services.objects.store.commands import Commit
+from quorate.services.objects.store.commands import Adopt, Command, Commit, RetryTask
 from quorate.services.objects.store.indexes import IndexTable
 from quorate.services.objects.store.result_cache import ResultCache
 from quorate.services.objects.store.snapshot import SnapshotHeader
 from quorate.services.objects.store.state import ApplyResult
 from quorate.services.objects.store.store import ObjectsStore
-from quorate.services.objects.store.task_index import CALL_QUEUE, position_ms
+from quorate.services.objects.store.task_index import CALL_QUEUE, position_ms, task_key
 from quorate.services.objects.store.task_table import TaskTable
 from quorate.services.objects.store.two_phase import Decisions
 
@@ -46,6 +46,19 @@ class ObservedStore(ObjectsStore):
         """The number of commands applied so far."""
         self._checker = checker.for_shard(shard)
         self._node = node
+        self._scheduled_ms: dict[bytes, int] = {}
+        """The original due time of each cron run that this replica has added. `Postpone` overwrites it in the row."""
+        self._decode_command = self._decode
+        self._decode = self._observe_command
+
+    def _observe_command(self, data: Any, /) -> Command:
+        """Decode a command, and forget the scheduled times that it makes unreliable."""
+        command: Command = self._decode_command(data)
+        if isinstance(command, RetryTask):  # An operator may request an additional run before the scheduled time.
+            self._scheduled_ms.pop(command.task_id.encode(), None)
+        elif isinstance(command, Adopt):  # A returning run may have been retried on another shard.
+            self._scheduled_ms.clear()
+        return command
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[ApplyResult]:
         before = self.revision, self.log_time_ms
@@ -73,17 +86,13 @@ class ObservedStore(ObjectsStore):
             self._checker.report_violation("revision order", text)
 
     def write(self, commit: Commit) -> int:
-        for task in commit.tasks:
-            previous = self.tasks.find(task.predecessor) if task.spec.cron else None
-            if previous is None or previous.failure is not None:
-                continue
-            # The run may have been postponed after this commit was built. Its position is still its scheduled time.
-            if task.spec.due_ms <= min(previous.spec.due_ms, position_ms(previous)):
-                text = f"node {self._node}: the run after task {task.predecessor.decode()} is not due later than it"
-                self._checker.report_violation("cron tasks", text)
+        self._check_next_runs(commit)
         self._check_call_order(commit)
         surviving_runs = self._runs_that_must_survive(commit)
         revision = super().write(commit)
+        for index, task in enumerate(commit.tasks):
+            if task.spec.cron:
+                self._scheduled_ms[task_key(self.time_ms, revision, index, self.shard)] = task.spec.due_ms
         for key in surviving_runs:
             if self.tasks.rows.get(key) is None:
                 text = f"node {self._node}: revision {revision} dropped the unchanged or running task {key.decode()}"
@@ -94,6 +103,20 @@ class ObservedStore(ObjectsStore):
                 text = f"node {self._node}: task {task_id} is still pending after revision {revision} completed it"
                 self._checker.report_violation("exactly once", text)
         return revision
+
+    def _check_next_runs(self, commit: Commit) -> None:
+        """Check that the next run of a cron task is due after the time for which its predecessor was scheduled."""
+        for task in commit.tasks:
+            previous = self.tasks.find(task.predecessor) if task.spec.cron else None
+            if previous is None:
+                continue
+            scheduled_ms = self._scheduled_ms.pop(task.predecessor, None)
+            if scheduled_ms is None and previous.failure is None:
+                # The run may have been postponed after this commit was built. Its position is still its scheduled time.
+                scheduled_ms = min(previous.spec.due_ms, position_ms(previous))
+            if scheduled_ms is not None and task.spec.due_ms <= scheduled_ms:
+                text = f"node {self._node}: the run after task {task.predecessor.decode()} is not due later than it"
+                self._checker.report_violation("cron tasks", text)
 
     def _check_call_order(self, commit: Commit) -> None:
         """Check that the calls of one `Workflow.send_in_order` complete in order, unless they have failed."""
@@ -144,6 +167,7 @@ class ObservedStore(ObjectsStore):
     ) -> None:
         before = self.revision, self.log_time_ms
         super()._install(tasks, decisions, results, indexes, header, tables)
+        self._scheduled_ms.clear()  # The snapshot may include a `RetryTask`.
         self._check_order(before)
 
     def _on_restored(self, applied_count: int) -> None:

@@ -1,0 +1,62 @@
+"""Tests that a cron task runs once for each scheduled time, even if the leader's wall clock steps backward."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+import quorate
+from quorate.lab.simulation.workloads.objects.worker_process import current_process
+from quorate.objects.protocol.messages import ObjectName
+from tests.support.objects.tasks import list_tasks
+from tests.support.objects_cluster import SynchronizedCluster
+
+pytestmark = pytest.mark.integration
+PERIOD_S = 20
+
+
+def _attempt() -> None:
+    """Report an attempt, which fails during the first half second of a period in true time."""
+    process = current_process()
+    if process.wall_ms() % (PERIOD_S * 1000) < 500:
+        process.report("failure")
+        raise OSError
+    process.report("success")
+
+
+@quorate.activity(backoff=quorate.Backoff(1, jitter=False))
+async def export() -> None:
+    _attempt()
+
+
+class Report(quorate.Object):
+    def enable(self, kind: str) -> None:
+        later = self.later(name="report", cron=f"*/{PERIOD_S} * * * * *")
+        if kind == "activity":
+            later.run(export)
+        else:
+            later.call(Report.create, self.key)
+
+    def create(self) -> None:
+        _attempt()
+
+
+@pytest.mark.parametrize("kind", ["call", "activity"])
+def test_cron_time_is_not_repeated_after_a_backward_clock_step(kind: str) -> None:
+    cluster = SynchronizedCluster(served=[Report], node_count=1)
+    events: list[str] = []
+
+    def on_attempt(event: str) -> None:
+        if not events:
+            cluster.nodes.machine(0).wall_offset_ms -= 5000
+        events.append(event)
+
+    cluster.process_behavior.on_report = on_attempt
+    cluster.run(0, cluster.frontend(0).call(ObjectName("report", "a"), "enable", json.dumps({"kind": kind}).encode()))
+    [first] = list_tasks(cluster)
+    cluster.wait_until(lambda: events)
+    cluster.sleep(10)
+    assert events == ["failure", "success"]
+    [second] = list_tasks(cluster)
+    assert first.due_at and second.due_at and (second.due_at - first.due_at).total_seconds() == PERIOD_S
