@@ -22,7 +22,8 @@ MUTANTS: Final = (
                 "if self._installing_index or self._awaits_format():",
             ),
         ),
-        check="node failed",
+        check="tests/unit/node/test_graceful_shutdown.py"
+        "::test_stopping_node_does_not_apply_entries_after_a_partly_applied_one",
     ),
     Mutant(
         "long_command_runs_in_one_iteration",

@@ -69,11 +69,8 @@ MUTANTS: Final = (
         "segment_without_dir_sync",
         "Acknowledged entries and votes survive power loss: a new segment's directory entry is not synced",
         (
-            Change(
-                _WAL_LOG,
-                "            self._disk.sync_directory(self._directory)\n",
-                "",
-            ),
+            Change(_WAL_LOG, "            self._disk.sync_directory(self._directory)\n", ""),
+            Change(_WAL_LOG, "            await self._disk.sync_directory_async(self._directory)\n", ""),
         ),
         check="node failed",
     ),
@@ -117,7 +114,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
-        check="log matching",
+        check="tests/unit/storage/wal/test_recovery.py::test_last_block_torn_at_any_byte_is_recovered",
     ),
     Mutant(
         "recovery_skips_last_block_of_segment",

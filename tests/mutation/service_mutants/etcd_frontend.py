@@ -134,7 +134,7 @@ MUTANTS: Final = (
             previous.cursor, self._synced = self._synced.cursor, previous
 """,
         ),
-        check="watches",
+        check="tests/unit/services/etcd/watch/test_unsynced.py::test_watches_receive_events_from_restored_snapshot",
     ),
     _etcd(
         "compacted_watch_not_cancelled",

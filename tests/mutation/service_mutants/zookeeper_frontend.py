@@ -72,7 +72,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
-        check="watches",
+        check="tests/unit/services/zookeeper/server/test_sessions.py::test_snapshot_restore_closes_all_connections",
     ),
     Mutant(
         "reads_overtake_own_writes",

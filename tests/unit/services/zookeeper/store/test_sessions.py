@@ -91,6 +91,15 @@ def test_ending_a_session_deletes_its_ephemerals_in_one_zxid(end: object) -> Non
     assert writer.create(b"/a")[0] == SESSION_EXPIRED
 
 
+def test_ephemeral_create_after_session_end_is_rejected() -> None:
+    """The znode would never be deleted, because its owner cannot expire again."""
+    for end in (commands.close_session, commands.expire_session):
+        writer = Writer()
+        writer.apply(end(SESSION, writer.epoch))
+        assert writer.create(b"/late", flags=1)[0] == SESSION_EXPIRED
+        assert writer.store.tree.get(b"/late") is None
+
+
 def test_attach_invalidates_expiry_for_the_previous_epoch() -> None:
     writer = Writer()
     expire = commands.expire_session(SESSION, writer.epoch)
