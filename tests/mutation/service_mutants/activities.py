@@ -13,6 +13,7 @@ _RUNNER: Final = "quorate.services.objects.tasks.activity_runner"
 _INDEX: Final = "quorate.services.objects.store.task_index"
 _TABLE: Final = "quorate.services.objects.store.task_table"
 _STATE: Final = "quorate.services.objects.store.state"
+_TASK_TESTS: Final = "tests/unit/services/objects/test_task_guarantees.py"
 
 
 def _mutant(name: str, description: str, *changes: Change, check: Check) -> Mutant:
@@ -60,7 +61,7 @@ MUTANTS: Final = (
         "scheduled_calls_start_independently",
         "Calls to one object start in order: each is delivered and postponed on its own",
         Change(_INDEX, 'url.count("/") != 3', "True"),
-        check="call order",
+        check=f"{_TASK_TESTS}::test_calls_to_another_shard_keep_their_order_through_its_outage",
     ),
     _mutant(
         "unchanged_schedule_is_replaced",

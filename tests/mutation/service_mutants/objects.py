@@ -18,6 +18,8 @@ _STORE: Final = "quorate.services.objects.store.store"
 _WORKER_CLIENT: Final = "quorate.services.objects.workers.client"
 _WATCHES: Final = "quorate.services.objects.routing.watches"
 _TABLE: Final = "quorate.services.common.table"
+_STALE_REPLICA_TESTS: Final = "tests/unit/services/objects/test_stale_replica.py"
+_WATCH_TESTS: Final = "tests/unit/services/objects/routing/test_watches.py"
 
 
 def _mutant(name: str, description: str, *changes: Change, check: Check) -> Mutant:
@@ -85,7 +87,7 @@ MUTANTS: Final = (
         "watch_reads_any_replica_state",
         "Watches never go backwards: a watch that resumes on a lagging node reads without a read index",
         Change(_WATCHES, "_CLIENT_READ, READ_TIMEOUT_S", "type(STRONG_READ)(type(STRONG_READ.level).EVENTUAL), 3.0"),
-        check="watch order",
+        check=f"{_WATCH_TESTS}::test_watch_on_a_lagging_node_starts_with_the_latest_state",
     ),
     _mutant(
         "task_needs_no_schema",
@@ -118,13 +120,13 @@ MUTANTS: Final = (
             ),
 """,
         ),
-        check="strict serializability",
+        check=f"{_STALE_REPLICA_TESTS}::test_transaction_validates_an_object_that_it_does_not_write",
     ),
     _mutant(
         "delete_removes_concurrently_created_object",
         "Serializability: a delete reports that nothing existed but removes a concurrently created object",
         Change(_DELETION, "((key, revision),),", "(),"),
-        check="deletions",
+        check=f"{_STALE_REPLICA_TESTS}::test_deletion_reports_that_the_object_existed",
     ),
     _mutant(
         "respond_before_commit_is_applied",
@@ -192,7 +194,7 @@ MUTANTS: Final = (
 """,
             "",
         ),
-        check="strict serializability",
+        check=f"{_STALE_REPLICA_TESTS}::test_read_only_transaction_sees_the_latest_write",
     ),
     _mutant(
         "completed_tasks_not_removed",
@@ -214,7 +216,7 @@ MUTANTS: Final = (
             "tasks += [Task(spec, key) for spec in call_result.tasks]",
             "tasks = [Task(spec, key) for spec in call_result.tasks]",
         ),
-        check="liveness",
+        check=("tasks", "dead letters"),
     ),
     _mutant(
         "worker_uses_stale_cached_object",

@@ -7,6 +7,7 @@ import pytest
 from quorate.lab.simulation.runner.run import PlanOptions
 from quorate.lab.simulation.runtime import machine
 from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory, RequestRecord
+from quorate.lab.simulation.workloads.objects.deletion_checker import DeletionHistory
 from quorate.lab.simulation.workloads.objects.journals import JournalHistory
 from tests.support.simulation.seeds import run_seed
 
@@ -77,6 +78,12 @@ def test_inconsistent_history_is_detected(
     history.requests = requests
     assert {failed_check for failed_check, _ in history.violations(logs)} >= ({check} if check else set())
     assert check is not None or not [*history.violations(logs)]
+
+
+@pytest.mark.parametrize(("deletions", "unknown", "is_valid"), [(1, 0, True), (0, 1, True), (0, 0, False)])
+def test_object_may_disappear_only_through_a_deletion(deletions: int, unknown: int, is_valid: bool) -> None:
+    history = DeletionHistory(scratch_creations=1, scratch_deletions=deletions, scratch_unknown_outcomes=unknown)
+    assert any(history.violations([], [], [])) != is_valid
 
 
 def test_follow_up_is_pending_until_it_runs() -> None:

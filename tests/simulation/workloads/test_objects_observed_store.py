@@ -1,4 +1,4 @@
-"""Tests for the simulator's check that a cron task runs only once for each scheduled time."""
+"""Tests for the simulator's checks of cron runs and of the order of scheduled calls."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from quorate.lab.simulation.workloads.objects.observed_store import ObservedStor
 from quorate.objects.protocol.messages import TaskSpec
 from quorate.services.objects.store.commands import AttemptFailure, Commit, Postpone, RetryTask, Task
 from quorate.services.objects.store.task_commands import postpone
+from quorate.services.objects.store.task_index import task_key
 
 
 def _run_at(due_ms: int, predecessor: bytes = b"") -> Task:
@@ -43,3 +44,14 @@ def test_only_an_operator_may_repeat_a_cron_time(cause: str) -> None:
         store.apply([msgspec.msgpack.encode(RetryTask(key.decode()))], 9500)
     store.write(Commit((), tasks=(_run_at(10_000, key),), completed_tasks=(key.decode(),)))
     assert [violation.check for violation in violations] == ([] if cause == "operator" else ["cron tasks"])
+
+
+@pytest.mark.parametrize(("order", "expected"), [((0, 1, 2), []), ((0, 2, 1), ["call order"])])
+def test_call_that_overtakes_an_earlier_one_is_detected(order: tuple[int, ...], expected: list[str]) -> None:
+    violations: list[Violation] = []
+    store = ObservedStore(StateHashChecker(violations.append), 0, 0)
+    specs = [TaskSpec(1000, "/workflow/b/_take_turn", b'{"number":%d}' % number, ()) for number in range(3)]
+    revision = store.write(Commit((), tasks=tuple(Task(spec, b"workflow\0a") for spec in specs)))
+    for index in order:
+        store.write(Commit((), completed_tasks=(task_key(store.time_ms, revision, index).decode(),)))
+    assert [violation.check for violation in violations] == expected

@@ -83,6 +83,16 @@ def test_watch_leaves_a_failed_node_or_reports_the_outage(fault: str) -> None:
     cluster.wait_until(lambda: "no node could serve the watch" in str(stranded[-1]))
 
 
+def test_watch_on_a_lagging_node_starts_with_the_latest_state() -> None:
+    cluster = WatchedCluster()
+    leader, follower = cluster.leader, cluster.follower
+    cluster.add(follower, APPLES, 1)
+    cluster.set_isolated(follower, True)
+    cluster.add(leader, APPLES, 1)
+    cluster.simulation.after(0.1, lambda: cluster.set_isolated(follower, False))
+    assert cluster.watch(follower) == [2]
+
+
 def test_watch_follows_its_object_to_shards_on_other_nodes() -> None:
     cluster = WatchedCluster(node_count=4)
     target = next(ObjectName("cell", key) for key in "abcdefgh" if key_slot(key) > 8_192)
