@@ -28,7 +28,6 @@ _SLOT_MOVES: Final = "quorate.services.objects.store.slot_moves"
 _STORE_RECOVERY: Final = "quorate.services.objects.store.recovery"
 _STORE: Final = "quorate.services.objects.store.store"
 _TASK_DELIVERY: Final = "quorate.services.objects.tasks.task_delivery"
-_TWO_PHASE_TESTS: Final = "tests/unit/services/objects/test_two_phase.py"
 _RECOVERY_TESTS: Final = "tests/unit/node/sharding/test_recovery.py"
 _OUTAGE_TESTS: Final = "tests/simulation/faults/test_shard_outages.py"
 
@@ -92,7 +91,7 @@ MUTANTS: Final = (
         "prepare_locks_only_writes",
         "Serializability: prepared reads are not locked, which allows write skew between opposite primaries",
         Change(_LOCKS, "            if self.is_locked(key):\n", "            if self.is_write_locked(key):\n"),
-        check=f"{_TWO_PHASE_TESTS}::test_transactions_with_opposite_primaries_cannot_produce_write_skew",
+        check="strict serializability",
     ),
     _mutant(
         "commit_reads_past_write_lock",

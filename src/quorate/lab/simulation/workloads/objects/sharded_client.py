@@ -52,8 +52,18 @@ class ShardedClient(WorkloadClient):
         return [*super().activities(), *added, self.use_workflows, self.list_journals]
 
     async def invite_write_skew(self) -> None:
-        first, second = self._world.random.sample(TAGGED_CELLS, 2)
-        await asyncio.gather(self._touch_all([first], [second]), self._touch_all([second], [first]))
+        """Run two concurrent transactions, each of which reads the cell that the other writes.
+
+        The client prefers the first hash tag in the arguments as the primary, and only the other shard prepares. Half
+        of the pairs therefore list the written cell first, to prepare read locks instead of write locks. `touch_all`
+        reads that cell in either case.
+        """
+        random = self._world.random
+        first, second = random.sample(TAGGED_CELLS, 2)
+        if random.random() < 0.5:
+            await asyncio.gather(self._touch_all([second, first], [second]), self._touch_all([first, second], [first]))
+        else:
+            await asyncio.gather(self._touch_all([first], [second]), self._touch_all([second], [first]))
 
     async def touch_chosen_cell(self) -> None:
         selector, *keys = self._world.random.sample(self.cells, 4)
