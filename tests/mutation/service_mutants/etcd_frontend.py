@@ -134,7 +134,7 @@ MUTANTS: Final = (
             previous.cursor, self._synced = self._synced.cursor, previous
 """,
         ),
-        check="tests/unit/services/etcd/watch/test_unsynced.py::test_watches_receive_events_from_restored_snapshot",
+        check="tests/simulation/faults/test_short_isolation.py::test_running_node_installs_a_snapshot[etcd]",
     ),
     _etcd(
         "compacted_watch_not_cancelled",

@@ -72,7 +72,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
-        check="tests/unit/services/zookeeper/server/test_sessions.py::test_snapshot_restore_closes_all_connections",
+        check="tests/simulation/faults/test_short_isolation.py::test_running_node_installs_a_snapshot[zookeeper]",
     ),
     Mutant(
         "reads_overtake_own_writes",

@@ -70,7 +70,7 @@ class FaultSequence:
     """A scripted series of simulator faults whose order and timing provoke a specific situation.
 
     Attributes:
-        faults: Names of the faults that the sequence uses.
+        faults: Names of the faults that the sequence requires. A burst omits its other faults if they are disabled.
         duration_range_s: Range for the length of its time window. It needs at least the lower bound.
         generate: Returns the injections for a time window.
         protocol: If set, the sequence is used only when a group runs this protocol.

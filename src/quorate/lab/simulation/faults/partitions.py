@@ -18,6 +18,8 @@ from quorate.lab.simulation.runtime.plan import Injection
 DURATION_S = (0.3, 7.0)
 WITH_CLIENTS = 1.0
 """The value of `Injection.amount` that puts each client on one side of the partition."""
+WITH_RESET = 2.0
+"""The value of `Injection.amount` that ends an isolation by resetting the node's peer connections."""
 
 
 def _links_between(left: Iterable[str], right: Iterable[str]) -> list[tuple[str, str]]:
@@ -66,7 +68,7 @@ class IsolationPartition(Fault):
 
     name = "partition-isolation"
     description = "one node is cut off from all other nodes"
-    amount_range = (0.0, 1.0)
+    amount_range = (0.0, WITH_RESET)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         amount = _maybe_with_clients(random)
@@ -77,9 +79,19 @@ class IsolationPartition(Fault):
         rest = [host for host in world.node_hosts() if host not in isolated]
         if injection.amount == WITH_CLIENTS:
             rest += world.client_hosts()
-        return _start_partition(
+        heal = _start_partition(
             world, injection, _links_between(isolated, rest), f"{', '.join(isolated)} from {', '.join(rest)}"
         )
+        if heal is None or injection.amount != WITH_RESET:
+            return heal
+
+        def reset_and_heal() -> None:
+            for host in isolated:
+                for peer in rest:
+                    world.simulation.network.reset(host, peer)
+            heal()
+
+        return reset_and_heal
 
 
 class OneWayPartition(Fault):

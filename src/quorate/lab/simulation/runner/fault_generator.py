@@ -6,7 +6,7 @@ and a frequency for each. Faults are injected in bursts. The quiet period betwee
 a cluster that makes no progress has no data to lose.
 
 Some failures need several faults with related timing, which independent random times would rarely produce.
-`faults.scenarios.general` defines such sequences. A sequence is used only if all of its faults are enabled.
+`faults.scenarios.general` defines such sequences. A sequence is used only if its required faults are enabled.
 
 Half of the seeds also get one scenario from `faults.scenarios.rare_paths`, which replaces the faults that overlap it.
 It uses a separate random generator, so it does not affect the rest of the schedule. With Paxos, some of the other
@@ -137,7 +137,7 @@ def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[
         if sequence is None:
             injections += _generate_burst(random, burst, chosen, weights, random.randint(1, max_per_burst))
         elif burst.end_s - burst.begin_s >= sequence.duration_range_s[0]:
-            injections += sequence.generate(random, burst)
+            injections += [item for item in sequence.generate(random, burst) if item.fault in names]
         at_s = burst.end_s + quiet_factor * random.uniform(*QUIET_PERIOD_RANGE_S)
     return _add_rare_scenario(Random(f"{seed}/accident"), context, names, injections)
 

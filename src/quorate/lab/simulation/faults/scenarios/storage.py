@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from quorate.lab.simulation.faults.base import FaultContext, FaultSequence, log_uniform
+from quorate.lab.simulation.faults.partitions import WITH_RESET
 from quorate.lab.simulation.runtime.plan import Injection
 
 
@@ -70,13 +71,19 @@ def _power_loss_during_snapshot_renames(random: Random, window: FaultContext) ->
 
 
 def _short_isolation_needing_snapshot(random: Random, window: FaultContext) -> list[Injection]:
-    """Isolate a node long enough that it needs a snapshot, but briefly enough that its clients stay connected."""
+    """Isolate a node long enough that it needs a snapshot, but briefly enough that its clients stay connected.
+
+    The isolation is shorter than the peer idle timeout. Without a reset, the peer connections would survive and deliver
+    the missing entries afterwards. Most running clients soon leave a node without a leader, so some clients are paused.
+    """
     isolation_s = random.uniform(2.0, 4.0)
     snapshot_offsets_s = sorted(isolation_s - random.uniform(0.05, 0.8) for _ in range(2))
+    target = random.choice(["follower", "follower", "leader"])
+    paused = Random(isolation_s).sample(range(window.clients), window.clients // 3)
+    pause_s = min(isolation_s + 1.0, window.end_s - window.begin_s)
     return [
-        Injection(
-            "partition-isolation", window.begin_s, isolation_s, random.choice(["follower", "follower", "leader"])
-        ),
+        *(Injection("pause", window.begin_s, pause_s, f"client-{client}") for client in paused),
+        Injection("partition-isolation", window.begin_s, isolation_s, target, WITH_RESET),
         *(Injection("snapshot", window.begin_s + at_s, 0.0, "all") for at_s in snapshot_offsets_s),
     ]
 
@@ -91,6 +98,9 @@ def _one_slow_node(random: Random, window: FaultContext) -> list[Injection]:
     ]
 
 
+SHORT_ISOLATION_SEQUENCE = FaultSequence(
+    frozenset({"snapshot", "partition-isolation"}), (4.0, 6.0), _short_isolation_needing_snapshot
+)
 STORAGE_SEQUENCES: tuple[FaultSequence, ...] = (
     FaultSequence(frozenset({"slow-disk", "power-loss"}), (2.5, 4.0), _power_loss_while_syncs_are_slow),
     FaultSequence(
@@ -100,6 +110,6 @@ STORAGE_SEQUENCES: tuple[FaultSequence, ...] = (
     FaultSequence(
         frozenset({"snapshot", "power-loss-after-dir-change"}), (1.0, 3.0), _power_loss_during_snapshot_renames
     ),
-    FaultSequence(frozenset({"snapshot", "partition-isolation"}), (4.0, 6.0), _short_isolation_needing_snapshot),
+    SHORT_ISOLATION_SEQUENCE,
     FaultSequence(frozenset({"delay", "slow-disk"}), (3.0, 6.0), _one_slow_node),
 )
