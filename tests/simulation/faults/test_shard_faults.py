@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -163,3 +164,13 @@ def test_cluster_with_data_nodes_survives_loss_of_zone(kind: float) -> None:
     assert (find_plan_error(plan), result.violation) == ("", None)
     assert (result.coverage["power losses"] >= 3) == (kind == ZONE_POWER_LOSS)
     assert result.coverage[ZONE_SURVIVED_KEY] == 1
+
+
+@pytest.mark.parametrize(("kept_count", "expected"), [(5, []), (4, ["shard recovery"])])
+def test_recovery_must_keep_the_commands_that_a_survivor_has_applied(kept_count: int, expected: list[str]) -> None:
+    violations: list[Violation] = []
+    invariants = ShardInvariants(Counter(), violations.append)
+    invariants.replicas[0][1] = SimpleNamespace(applied_count=5)
+    invariants.holders = lambda shard: (1,)
+    invariants.before_epoch(ObjectsStore(0), kept_count, first_index=100)
+    assert [violation.check for violation in violations] == expected
