@@ -16,6 +16,7 @@ and none of its requests may be served. Its paths may still exist, if uncertain 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -59,8 +60,8 @@ class _KnownZnode:
     """The owning session, if the node is ephemeral."""
     listed_at: int = 0
     """The latest zxid at which the node was listed. A listing shows only that it exists."""
-    possible_owners: frozenset[int] = frozenset()
-    """Replaces `session` if uncertain writes with different owners may have created the node."""
+    possible_owners: frozenset[int | None] = frozenset()
+    """Replaces `session` if writes with different owners may have created the node (`None`: no owner)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,19 +204,22 @@ class TreeReplay:
     def _end_session(self, session: int, zxid: int) -> None:
         self._ended_by.setdefault(session, zxid)
         for path in list(self._ephemerals.get(session, ())):
-            node, may_be_replaced = self._nodes[path], self._may_be_replaced(path, session, zxid)
+            node, may_be_replaced = self._nodes[path], self._owners_at(path, zxid) != {session}
             self._remove(path, zxid)
             if may_be_replaced:
                 # This session's node is gone, but the path may exist, and listings may have shown the new node.
                 self._nodes[path].known_at = node.known_at
                 self.removals[path][-1] = RemovalBounds(node.known_at, zxid)
 
-    def _may_be_replaced(self, path: str, owner: int, zxid: int) -> bool:
-        """Return whether an uncertain create may have replaced the known ephemeral node of `owner` by `zxid`."""
-        present_at = self._nodes[path].known_at
-        if not self._writes.has_uncertain(path, _DELETE_TYPES, present_at, zxid):
-            present_at = max(present_at, self._last_zxid.get(owner, 0))
-        return bool(self._uncertain_owners(path, present_at, zxid) - {owner})
+    def _owners_at(self, path: str, zxid: int) -> frozenset[int | None]:
+        """Return the possible owners of a known node, and of the nodes that may have replaced it by `zxid`."""
+        node = self._nodes[path]
+        owners, present_at = node.possible_owners or frozenset({node.session}), node.known_at
+        if path not in self._writes.uncertain:
+            return owners  # A sequential create, which is listed under its prefix, never reuses a path.
+        if node.session is not None and not self._writes.has_uncertain(path, _DELETE_TYPES, present_at, zxid):
+            present_at = max(present_at, self._last_zxid.get(node.session, 0))
+        return owners | self._uncertain_owners(path, present_at, zxid)
 
     def _uncertain_owners(self, path: str, after: int, until: int) -> set[int | None]:
         """Return the owners that uncertain creates may have given `path`. `None` stands for a persistent node."""
@@ -261,12 +265,8 @@ class TreeReplay:
             node = self._nodes.get(path)
             if node is not None and node.present:
                 node.listed_at = call.zxid
-            if (
-                node is not None
-                and node.session is not None
-                and not self._may_be_replaced(path, node.session, call.zxid)
-            ):
-                self._check_owner_alive(call, path, node.session)
+            if node is not None:
+                self._check_owner_alive(call, path, self._owners_at(path, call.zxid))
 
     def _observe_stat(self, call: Call) -> None:
         """Check a successful get or exists against the known state, and record what it returned."""
@@ -309,8 +309,7 @@ class TreeReplay:
         ):
             self._report("reads", call, f"returned a node with czxid 0x{call.czxid:x} that was never created")
         owner = self._session_by_id.get(call.owner)
-        if owner is not None:
-            self._check_owner_alive(call, path, owner)
+        self._check_owner_alive(call, path, [owner])
         value = call.value if call.kind is CallType.GET else None
         if known_node is not None and known_node.present and known_node.mzxid == call.mzxid:
             value = value or known_node.value
@@ -334,23 +333,24 @@ class TreeReplay:
         if len(owners) == 1:
             node.session = owners.pop()
         else:
-            node.possible_owners = frozenset(owner for owner in owners if owner is not None)
+            node.possible_owners = frozenset(owners)
         self._put(path, node)
 
-    def _check_owner_alive(self, call: Call, path: str, owner: int) -> None:
-        """Check that the session that owns a visible ephemeral node has not ended."""
-        ended_by = self._ended_by.get(owner, INFINITE_ZXID)
-        if ended_by <= call.zxid:
-            self._report(
-                "ephemerals", call, f"shows {path} at zxid 0x{call.zxid:x}, but its session had ended by 0x{ended_by:x}"
-            )
-        session = self._history.sessions[owner]
-        if call.synced and session.end is SessionEnd.EXPIRED and session.ended_at < call.invoked_at:
-            self._report(
-                "ephemerals",
-                call,
-                f"shows {path}, but its owner learned at {session.ended_at:.6f} s that its session had expired",
-            )
+    def _check_owner_alive(self, call: Call, path: str, owners: Iterable[int | None]) -> None:
+        """Check that a visible node may be persistent, or that one of the sessions that may own it has not ended."""
+        reasons: list[str] = []
+        for owner in owners:
+            if owner is None:
+                return
+            session, ended_by = self._history.sessions[owner], self._ended_by.get(owner, INFINITE_ZXID)
+            if ended_by <= call.zxid:
+                reasons.append(f"session {owner} had ended by 0x{ended_by:x}")
+            elif call.synced and session.end is SessionEnd.EXPIRED and session.ended_at < call.invoked_at:
+                reasons.append(f"session {owner} was reported as expired at {session.ended_at:.6f} s")
+            else:
+                return
+        message = f"shows {path} at zxid 0x{call.zxid:x} without a live owner: {', '.join(sorted(reasons))}"
+        self._report("ephemerals", call, message)
 
     def _observe_absent(self, call: Call, path: str) -> None:
         known_node = self._nodes.get(path)
@@ -363,7 +363,7 @@ class TreeReplay:
         known_node = self._nodes[path]
         if self._writes.has_uncertain(path, _DELETE_TYPES, known_node.known_at, zxid):
             return
-        if any(self._last_zxid.get(owner, 0) < zxid for owner in known_node.possible_owners):
+        if any(owner is not None and self._last_zxid.get(owner, 0) < zxid for owner in known_node.possible_owners):
             return
         if known_node.session is None:
             self._report(

@@ -539,3 +539,41 @@ def test_either_of_two_uncertain_creates_may_own_a_listed_node(survivors: tuple[
     for session in survivors:
         builder.absent(session, "/shared/a", 3)
     assert builder.failed_checks() == ({"reads"} if len(survivors) == 2 else set())
+
+
+@pytest.mark.parametrize("evidence", ["expiry", "missing node"])
+def test_uncertain_sequential_create_does_not_explain_a_leaked_node(evidence: str) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    owner, other, reader = builder.session(), builder.session(), builder.session()
+    builder.create(owner, "/lock/n-0000000000", "a", 1, ephemeral=True, sequential=True)
+    builder.create(owner, "/own", "b", 2, ephemeral=True)
+    builder.create(other, "/lock/n-", "c", None, ephemeral=True, sequential=True)
+    if evidence == "expiry":
+        builder.history.sessions[owner].end = SessionEnd.EXPIRED
+        builder.history.sessions[owner].ended_at = 2.9
+    else:
+        builder.absent(reader, "/own", 5)
+    builder.children(reader, "/lock", ("n-0000000000",), 5)
+    assert builder.failed_checks() == {"ephemerals"}
+
+
+@pytest.mark.parametrize("end", ["close", "expiry"])
+@pytest.mark.parametrize("ended", [(0,), (1,), (0, 1)])
+@pytest.mark.parametrize("is_second_ephemeral", [True, False])
+@pytest.mark.parametrize("first_zxid", [None, 1])
+def test_listed_node_must_not_outlive_all_of_its_possible_owners(
+    end: str, ended: tuple[int, ...], is_second_ephemeral: bool, first_zxid: int | None
+) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    builder.create(builder.session(), "/shared/a", "a", first_zxid, ephemeral=True)
+    builder.create(builder.session(), "/shared/a", "b", None, ephemeral=is_second_ephemeral)
+    reader = builder.session()
+    builder.children(reader, "/shared", ("a",), 2)
+    for session in ended:
+        if end == "close":
+            builder.close(session, 3 + 2 * session)
+        else:
+            builder.history.sessions[session].end = SessionEnd.EXPIRED
+            builder.history.sessions[session].ended_at = 2.9
+    builder.children(reader, "/shared", ("a",), 6)
+    assert builder.failed_checks() == ({"ephemerals"} if len(ended) == 2 and is_second_ephemeral else set())
