@@ -204,22 +204,27 @@ class TreeReplay:
     def _end_session(self, session: int, zxid: int) -> None:
         self._ended_by.setdefault(session, zxid)
         for path in list(self._ephemerals.get(session, ())):
-            node, may_be_replaced = self._nodes[path], self._owners_at(path, zxid) != {session}
+            present_at, may_be_replaced = self._present_at(path, zxid), self._owners_at(path, zxid) != {session}
             self._remove(path, zxid)
             if may_be_replaced:
                 # This session's node is gone, but the path may exist, and listings may have shown the new node.
-                self._nodes[path].known_at = node.known_at
-                self.removals[path][-1] = RemovalBounds(node.known_at, zxid)
+                self._nodes[path].known_at = present_at
+                self.removals[path][-1] = RemovalBounds(present_at, zxid)
+
+    def _present_at(self, path: str, zxid: int) -> int:
+        """Return the latest zxid at which a known node must have existed. Unless deleted, it lives with its owner."""
+        node = self._nodes[path]
+        if node.session is None or self._writes.has_uncertain(path, _DELETE_TYPES, node.known_at, zxid):
+            return node.known_at
+        return max(node.known_at, self._last_zxid.get(node.session, 0))
 
     def _owners_at(self, path: str, zxid: int) -> frozenset[int | None]:
         """Return the possible owners of a known node, and of the nodes that may have replaced it by `zxid`."""
         node = self._nodes[path]
-        owners, present_at = node.possible_owners or frozenset({node.session}), node.known_at
+        owners = node.possible_owners or frozenset({node.session})
         if path not in self._writes.uncertain:
             return owners  # A sequential create, which is listed under its prefix, never reuses a path.
-        if node.session is not None and not self._writes.has_uncertain(path, _DELETE_TYPES, present_at, zxid):
-            present_at = max(present_at, self._last_zxid.get(node.session, 0))
-        return owners | self._uncertain_owners(path, present_at, zxid)
+        return owners | self._uncertain_owners(path, self._present_at(path, zxid), zxid)
 
     def _uncertain_owners(self, path: str, after: int, until: int) -> set[int | None]:
         """Return the owners that uncertain creates may have given `path`. `None` stands for a persistent node."""
@@ -363,7 +368,10 @@ class TreeReplay:
         known_node = self._nodes[path]
         if self._writes.has_uncertain(path, _DELETE_TYPES, known_node.known_at, zxid):
             return
-        if any(owner is not None and self._last_zxid.get(owner, 0) < zxid for owner in known_node.possible_owners):
+        owners = [owner for owner in known_node.possible_owners if owner is not None]
+        if may_have_ended := [owner for owner in owners if self._last_zxid.get(owner, 0) < zxid]:
+            if len(may_have_ended) == 1:
+                self._end_session(may_have_ended[0], zxid)
             return
         if known_node.session is None:
             self._report(

@@ -577,3 +577,29 @@ def test_listed_node_must_not_outlive_all_of_its_possible_owners(
             builder.history.sessions[session].ended_at = 2.9
     builder.children(reader, "/shared", ("a",), 6)
     assert builder.failed_checks() == ({"ephemerals"} if len(ended) == 2 and is_second_ephemeral else set())
+
+
+def test_missing_node_ends_the_only_possible_owner_that_may_have_expired() -> None:
+    builder = ZooKeeperHistoryBuilder()
+    expired, live, reader = builder.session(), builder.session(), builder.session()
+    builder.create(expired, "/own/x", "o", 1, ephemeral=True)
+    builder.create(expired, "/s/a", "a", None, ephemeral=True)
+    builder.create(live, "/s/a", "b", None, ephemeral=True)
+    builder.children(reader, "/s", ("a",), 3)
+    builder.absent(live, "/s/a", 5)
+    assert not builder.failed_checks()
+    builder.children(reader, "/own", ("x",), 6)
+    assert builder.failed_checks()
+
+
+@pytest.mark.parametrize(("czxid", "is_valid"), [(4, False), (7, True)])
+def test_node_is_not_replaced_while_its_owner_is_served(czxid: int, is_valid: bool) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    old, new = builder.session(), builder.session()
+    builder.create(old, "/s/a", "a", 1, ephemeral=True)
+    builder.create(old, "/own", "o", 2, ephemeral=True)
+    builder.create(new, "/s/a", "b", None, ephemeral=True)
+    builder.absent(old, "/z", 5)
+    builder.absent(new, "/own", 8)
+    builder.exists(new, "/s/a", (czxid, czxid, 0), 8, 0xA1)
+    assert bool(builder.failed_checks()) != is_valid
