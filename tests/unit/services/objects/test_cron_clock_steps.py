@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import UTC, datetime
 
 import pytest
 
@@ -60,3 +61,38 @@ def test_cron_time_is_not_repeated_after_a_backward_clock_step(kind: str) -> Non
     assert events == ["failure", "success"]
     [second] = list_tasks(cluster)
     assert first.due_at and second.due_at and (second.due_at - first.due_at).total_seconds() == PERIOD_S
+
+
+class Digest(quorate.Object):
+    def enable(self, delay_s: int = 0, at_s: int = 0, label: str = "") -> None:
+        at = datetime.fromtimestamp(at_s, UTC) if at_s else None
+        self.later(delay_s, "digest", at=at, cron=f"*/{PERIOD_S} * * * * *").call(Digest.send, self.key, label)
+
+    def send(self, label: str) -> None:
+        current_process().report(label)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+@pytest.mark.parametrize("start", ["none", "delay", "past", "future"])
+def test_only_a_changed_declaration_repeats_a_time_after_a_backward_clock_step(start: str, is_changed: bool) -> None:
+    cluster = SynchronizedCluster(served=[Digest], node_count=1)
+    events: list[str] = []
+    cluster.process_behavior.on_report = events.append
+    cluster.process_behavior.has_true_time = False
+    machine = cluster.nodes.machine(0)
+    next_s = (machine.wall_ms() // 1000 // PERIOD_S + 1) * PERIOD_S
+    starts = {"delay": {"delay_s": 1}, "past": {"at_s": next_s - 100}, "future": {"at_s": next_s + 5}}
+
+    def declare(label: str) -> None:
+        body = json.dumps({"label": label, **starts.get(start, {})}).encode()
+        cluster.run(0, cluster.frontend(0).call(ObjectName("digest", "a"), "enable", body))
+
+    declare("old")
+    [first] = list_tasks(cluster)
+    assert first.due_at
+    cluster.sleep(first.due_at.timestamp() - machine.wall_ms() / 1000 + 1)
+    assert events == ["old"]
+    machine.wall_offset_ms -= 5000
+    declare("new" if is_changed else "old")
+    cluster.sleep(10)
+    assert events == (["old", "new"] if is_changed else ["old"])
