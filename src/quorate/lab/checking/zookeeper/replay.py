@@ -369,7 +369,9 @@ class TreeReplay:
         if self._writes.has_uncertain(path, _DELETE_TYPES, known_node.known_at, zxid):
             return
         owners = [owner for owner in known_node.possible_owners if owner is not None]
-        if may_have_ended := [owner for owner in owners if self._last_zxid.get(owner, 0) < zxid]:
+        # The reply to a close has the zxid at which the session's nodes are already gone.
+        may_have_ended = [owner for owner in owners if owner in self._ended_by or self._last_zxid.get(owner, 0) < zxid]
+        if may_have_ended:
             if len(may_have_ended) == 1:
                 self._end_session(may_have_ended[0], zxid)
             return

@@ -603,3 +603,19 @@ def test_node_is_not_replaced_while_its_owner_is_served(czxid: int, is_valid: bo
     builder.absent(new, "/own", 8)
     builder.exists(new, "/s/a", (czxid, czxid, 0), 8, 0xA1)
     assert bool(builder.failed_checks()) != is_valid
+
+
+@pytest.mark.parametrize("other_zxid", [3, 6])
+@pytest.mark.parametrize("close_zxid", [4, 5, 6])
+def test_close_of_a_possible_owner_explains_a_missing_node(other_zxid: int, close_zxid: int) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    closed, other, reader = builder.session(), builder.session(), builder.session()
+    builder.create(other, "/own/x", "o", 1, ephemeral=True)
+    builder.create(closed, "/s/a", "a", None, ephemeral=True)
+    builder.create(other, "/s/a", "b", None, ephemeral=True)
+    builder.children(reader, "/s", ("a",), 3)
+    builder.close(closed, close_zxid)
+    builder.absent(reader, "/s/a", 5, synced=False)
+    builder.absent(other, "/z", other_zxid, synced=False)
+    builder.children(reader, "/own", ("x",), 6)
+    assert bool(builder.failed_checks()) == (close_zxid > 5)
