@@ -144,6 +144,8 @@ class TreeReplay:
                 f"was applied at zxid 0x{zxid:x} to a node that did not exist",
             )
         if change.kind is CallType.DELETE:
+            if present:
+                self._check_owner_alive(call, path, self._owners_at(path, zxid))
             self._remove(path, zxid)
             return
         if known_node is not None and present:
@@ -249,6 +251,7 @@ class TreeReplay:
                 self._observe_absent(call, path)
         elif call.code == NODE_EXISTS:
             self._observe_present(call, path)
+            self._check_owner_alive(call, path, self._owners_at(path, call.zxid))
         elif call.code == BAD_VERSION:
             self._observe_present(call, path)
             self._check_bad_version(call)
@@ -334,6 +337,8 @@ class TreeReplay:
                 f"shows {path} at zxid 0x{call.zxid:x}, which "
                 + (f"was gone by 0x{since:x}" if known_node is not None else "was never created"),
             )
+        # If all of them have ended, keep them for `_check_owner_alive` to report.
+        owners = {owner for owner in owners if owner not in self._ended_by} or owners
         node = _KnownZnode(True, call.zxid)
         if len(owners) == 1:
             node.session = owners.pop()

@@ -619,3 +619,32 @@ def test_close_of_a_possible_owner_explains_a_missing_node(other_zxid: int, clos
     builder.absent(other, "/z", other_zxid, synced=False)
     builder.children(reader, "/own", ("x",), 6)
     assert bool(builder.failed_checks()) == (close_zxid > 5)
+
+
+@pytest.mark.parametrize("is_owner_served", [True, False])
+def test_session_that_closed_before_a_listing_does_not_own_the_node(is_owner_served: bool) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    closed, owner, reader = builder.session(), builder.session(), builder.session()
+    builder.create(closed, "/s/a", "a", None, ephemeral=True)
+    builder.create(owner, "/s/a", "b", None, ephemeral=True)
+    builder.close(closed, 3)
+    builder.children(reader, "/s", ("a",), 4)
+    builder.absent(owner if is_owner_served else reader, "/s/a", 5)
+    assert builder.failed_checks() == ({"ephemerals"} if is_owner_served else set())
+
+
+@pytest.mark.parametrize("write", ["create", "delete"])
+@pytest.mark.parametrize("closed_count", [1, 2])
+def test_write_must_not_find_a_node_whose_possible_owners_have_closed(write: str, closed_count: int) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    for value in "ab":
+        builder.create(builder.session(), "/s/a", value, None, ephemeral=True)
+    writer = builder.session()
+    builder.children(writer, "/s", ("a",), 2)
+    for session in range(closed_count):
+        builder.close(session, 3 + session)
+    if write == "create":
+        builder.create(writer, "/s/a", "c", 5, code=NODE_EXISTS)
+    else:
+        builder.delete(writer, "/s/a", 5)
+    assert builder.failed_checks() == ({"ephemerals"} if closed_count == 2 else set())
