@@ -10,6 +10,7 @@ import sys
 import threading
 import urllib.request
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -134,7 +135,9 @@ def test_impossible_and_repeated_changes_have_clear_results(cluster: Cluster) ->
     template = succeed(cluster.command("member", "add", "3", new.peer))
     assert 'services = ["etcd"]' in template
     new.config_path.write_text(printed_config(template).replace('"DIR"', f'"{new.data}"'))
-    new.config = load_config(new.config_path)
+    # The printed ports are not reserved, so a parallel test may be using them.
+    new.config = replace(load_config(new.config_path), listen=new.config.listen)
+    new.config_path.write_text(render_config(new.config))
     cluster.start_node(new)
     eventually(lambda: "4 of 4" in service("list").stdout, "the new member serves etcd")
 
