@@ -172,7 +172,7 @@ MUTANTS: Final = (
             "                if not ownership.owns(slot):\n",
             "                if False:\n",
         ),
-        check=("read staleness", "stored state"),
+        check=("responses", "read staleness", "stored state"),
     ),
     _mutant(
         "tasks_stay_behind",
