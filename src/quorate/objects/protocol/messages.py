@@ -206,7 +206,7 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_detached: bool = False
     """Whether this run of a cron task has failed or was cancelled, so that it no longer continues the schedule."""
     cron_start_ms: int = 0
-    """The delay or future time that was declared with `cron`. It only serves to recognize an unchanged declaration."""
+    """The delay or time declared with `cron`, negated if it had passed. It identifies an unchanged declaration."""
     schedule: str = ""
     """If this task is the callback of a cron run, the name of that schedule, which limits its dead letters."""
 

@@ -593,8 +593,8 @@ class UserCodeExecutor:
         for task in tasks:
             spec, due_ms = task.spec, task.due_ms(now_ms)
             if spec.cron:
-                if due_ms > now_ms:
-                    spec = msgspec.structs.replace(spec, cron_start_ms=task.due_ms(0))
+                start_ms = task.due_ms(0)
+                spec = msgspec.structs.replace(spec, cron_start_ms=start_ms if due_ms > now_ms else -start_ms)
                 due_ms = CronSchedule(spec.cron, spec.timezone).next_after_ms(due_ms)
             if name := activity_name(spec.url):
                 served = self._code.activities.get(name)

@@ -6,10 +6,14 @@ import json
 from datetime import UTC, datetime
 
 import pytest
+from msgspec.structs import replace
 
 import quorate
 from quorate.lab.simulation.workloads.objects.worker_process import current_process
-from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.messages import ObjectName, TaskSpec
+from quorate.services.objects.store.commands import Task
+from quorate.services.objects.store.store import ObjectsStore
+from quorate.services.objects.store.task_index import task_key
 from tests.support.objects.tasks import list_tasks
 from tests.support.objects_cluster import SynchronizedCluster
 
@@ -73,7 +77,7 @@ class Digest(quorate.Object):
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
-@pytest.mark.parametrize("start", ["none", "delay", "past", "future"])
+@pytest.mark.parametrize("start", ["none", "delay", "past", "future", "within step"])
 def test_only_a_changed_declaration_repeats_a_time_after_a_backward_clock_step(start: str, is_changed: bool) -> None:
     cluster = SynchronizedCluster(served=[Digest], node_count=1)
     events: list[str] = []
@@ -81,7 +85,12 @@ def test_only_a_changed_declaration_repeats_a_time_after_a_backward_clock_step(s
     cluster.process_behavior.has_true_time = False
     machine = cluster.nodes.machine(0)
     next_s = (machine.wall_ms() // 1000 // PERIOD_S + 1) * PERIOD_S
-    starts = {"delay": {"delay_s": 1}, "past": {"at_s": next_s - 100}, "future": {"at_s": next_s + 5}}
+    starts = {
+        "delay": {"delay_s": 1},
+        "past": {"at_s": next_s - 100},
+        "future": {"at_s": next_s + 5},
+        "within step": {"at_s": next_s + PERIOD_S - 1},
+    }
 
     def declare(label: str) -> None:
         body = json.dumps({"label": label, **starts.get(start, {})}).encode()
@@ -92,7 +101,32 @@ def test_only_a_changed_declaration_repeats_a_time_after_a_backward_clock_step(s
     assert first.due_at
     cluster.sleep(first.due_at.timestamp() - machine.wall_ms() / 1000 + 1)
     assert events == ["old"]
+    if start == "within step":
+        declare("old")  # The start time has passed, and will be in the future again after the step.
     machine.wall_offset_ms -= 5000
     declare("new" if is_changed else "old")
     cluster.sleep(10)
     assert events == (["old", "new"] if is_changed else ["old"])
+
+
+NOW_MS = 1_800_000_000_000
+
+
+@pytest.mark.parametrize(
+    ("old_start_ms", "new_start_ms", "is_kept"),
+    [
+        pytest.param(NOW_MS, -NOW_MS, True, id="same time that has passed"),
+        pytest.param(-NOW_MS, NOW_MS, True, id="same time on a clock that is behind"),
+        pytest.param(5 - NOW_MS, -NOW_MS, True, id="current time at every declaration"),
+        pytest.param(0, 500, False, id="new delay"),
+        pytest.param(0, NOW_MS, False, id="new time"),
+        pytest.param(NOW_MS - 5000, NOW_MS, False, id="other time"),
+        pytest.param(NOW_MS + 5000, 0, False, id="removed time"),
+    ],
+)
+def test_only_a_changed_start_makes_the_next_run_earlier(old_start_ms: int, new_start_ms: int, is_kept: bool) -> None:
+    table, old, new = ObjectsStore().tasks, task_key(NOW_MS, 1, 0), task_key(NOW_MS, 2, 0)
+    spec = TaskSpec(NOW_MS + 1000, "/digest/a/send", b"{}", name="digest", cron="* * * * * *")
+    table.add(Task(replace(spec, due_ms=NOW_MS + 6000, cron_start_ms=old_start_ms)), old, 1)
+    table.add(Task(replace(spec, cron_start_ms=new_start_ms)), new, 2)
+    assert (table.is_pending(old), table.is_pending(new)) == (is_kept, not is_kept)

@@ -27,8 +27,6 @@ MAX_ATTEMPTS: Final = 37
 """The limit for calls, transactions and HTTP requests. With the backoff above, they are retried for about a day."""
 MAX_ERROR_CHARS: Final = 500
 _NEVER_MS: Final = 1 << 47
-_MIN_START_TIME_MS: Final = 10**12
-"""Separates the two meanings of `cron_start_ms`. As a time, this is in 2001. As a delay, it would be 31 years."""
 
 
 def successors_of(
@@ -108,10 +106,6 @@ def _successors(
         successors.append(Task(call, task.origin, predecessor=key))
     if spec.cron and not spec.is_detached:
         next_run = replace(spec, due_ms=_next_run_ms(spec, now_ms), trace=spec.trace and spec.trace.as_link())
-        if _MIN_START_TIME_MS <= spec.cron_start_ms <= now_ms:
-            # Workers declare a past start time as 0. If the values differed, the store would compare due times to
-            # recognize an unchanged declaration, and would replace the schedule after a backward clock step.
-            next_run = replace(next_run, cron_start_ms=0)
         successors.append(Task(next_run, task.origin, 0, task.slot, task.role, predecessor=key))
     return tuple(successors)
 

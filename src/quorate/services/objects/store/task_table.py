@@ -147,9 +147,10 @@ class TaskTable:
         current = self.get_pending(key)
         if current is None or _declaration(current.spec) != _declaration(declared):
             return False
-        # A start time that has passed is declared as 0.
-        has_started = not declared.cron_start_ms and current.spec.due_ms <= declared.due_ms
-        if declared.cron_start_ms != current.spec.cron_start_ms and not has_started:
+        # A start time that has passed is negated. Clocks can disagree about the sign, but not about the time.
+        old_ms, new_ms = current.spec.cron_start_ms, declared.cron_start_ms
+        has_started = new_ms <= 0 and (old_ms <= 0 or current.spec.due_ms <= declared.due_ms)
+        if abs(new_ms) != abs(old_ms) and not has_started:
             return False
         # Taking over the schema numbers lets an old schema be retired. A running attempt would restore the old ones.
         spec = replace(declared, due_ms=current.spec.due_ms, trace=current.spec.trace)
