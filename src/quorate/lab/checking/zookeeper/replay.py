@@ -273,6 +273,10 @@ class TreeReplay:
             node = self._nodes.get(path)
             if node is not None and node.present:
                 node.listed_at = call.zxid
+                if any(owner in self._ended_by for owner in node.possible_owners):
+                    # A session that ended before this listing cannot explain a later removal.
+                    owners = self._owners_at(path, call.zxid)
+                    node.possible_owners, node.known_at = owners.difference(self._ended_by) or owners, call.zxid
             if node is not None:
                 self._check_owner_alive(call, path, self._owners_at(path, call.zxid))
 

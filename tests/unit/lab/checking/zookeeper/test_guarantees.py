@@ -648,3 +648,21 @@ def test_write_must_not_find_a_node_whose_possible_owners_have_closed(write: str
     else:
         builder.delete(writer, "/s/a", 5)
     assert builder.failed_checks() == ({"ephemerals"} if closed_count == 2 else set())
+
+
+@pytest.mark.parametrize("create_zxid", [5, 7])
+@pytest.mark.parametrize("is_listed_after_close", [True, False])
+def test_close_does_not_explain_the_removal_of_a_node_that_outlived_it(
+    create_zxid: int, is_listed_after_close: bool
+) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    closed, served, reader = builder.session(), builder.session(), builder.session()
+    builder.create(closed, "/s/a", "a", None, ephemeral=True)
+    builder.create(served, "/s/a", "b", None, ephemeral=True)
+    builder.children(reader, "/s", ("a",), 3)
+    builder.close(closed, 4)
+    if is_listed_after_close:
+        builder.children(reader, "/s", ("a",), 4)
+    builder.create(reader, "/s/a", "c", create_zxid, ephemeral=True)
+    builder.absent(served, "/z", create_zxid)
+    assert builder.failed_checks() == ({"reads"} if is_listed_after_close else set())
