@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from datetime import UTC, datetime
 
@@ -107,6 +108,40 @@ def test_only_a_changed_declaration_repeats_a_time_after_a_backward_clock_step(s
     declare("new" if is_changed else "old")
     cluster.sleep(10)
     assert events == (["old", "new"] if is_changed else ["old"])
+
+
+@quorate.activity
+async def archive() -> None:
+    current_process().report("run")
+    await asyncio.sleep(1)
+
+
+class Archive(quorate.Object):
+    def enable(self, delay_s: int) -> None:
+        self.later(delay_s, "archive", cron=f"*/{PERIOD_S} * * * * *").run(archive)
+
+
+@pytest.mark.parametrize("new_delay_s", [0, 1], ids=["removed delay", "same delay"])
+def test_declaration_during_an_attempt_does_not_repeat_its_time(new_delay_s: int) -> None:
+    cluster = SynchronizedCluster(served=[Archive], node_count=1)
+    events: list[str] = []
+    cluster.process_behavior.on_report = events.append
+    cluster.process_behavior.has_true_time = False
+
+    def declare(delay_s: int) -> None:
+        body = json.dumps({"delay_s": delay_s}).encode()
+        cluster.run(0, cluster.frontend(0).call(ObjectName("archive", "a"), "enable", body))
+
+    declare(1)
+    cluster.wait_until(lambda: events)
+    declare(new_delay_s)
+    cluster.sleep(2)
+    cluster.nodes.machine(0).wall_offset_ms -= 5000
+    declare(new_delay_s)
+    cluster.sleep(10)
+    assert events == ["run"]
+    cluster.sleep(PERIOD_S)
+    assert events == ["run", "run"]
 
 
 NOW_MS = 1_800_000_000_000

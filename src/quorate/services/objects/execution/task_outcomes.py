@@ -106,6 +106,7 @@ def _successors(
         successors.append(Task(call, task.origin, predecessor=key))
     if spec.cron and not spec.is_detached:
         next_run = replace(spec, due_ms=_next_run_ms(spec, now_ms), trace=spec.trace and spec.trace.as_link())
+        next_run = replace(next_run, cron_start_ms=-abs(spec.cron_start_ms))  # After a run, the start has passed.
         successors.append(Task(next_run, task.origin, 0, task.slot, task.role, predecessor=key))
     return tuple(successors)
 
