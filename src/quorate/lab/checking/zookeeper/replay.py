@@ -63,6 +63,13 @@ class _KnownZnode:
     possible_owners: frozenset[int | None] = frozenset()
     """Replaces `session` if writes with different owners may have created the node (`None`: no owner)."""
 
+    def set_owners(self, owners: frozenset[int | None]) -> None:
+        """Record the possible owners of a new instance."""
+        if len(owners) == 1:
+            [self.session] = owners
+        else:
+            self.possible_owners = owners
+
 
 @dataclass(frozen=True, slots=True)
 class RemovalBounds:
@@ -137,28 +144,31 @@ class TreeReplay:
             self._put(path, _KnownZnode(True, zxid, zxid, zxid, change.version, change.value, owner))
             return
         since = 0 if known_node is None else known_node.known_at
-        if not present and not self._writes.has_uncertain(path, _CREATE_TYPES, since, zxid - 1):
+        owners: frozenset[int | None] = frozenset()
+        if present or self._writes.has_uncertain(path, _CREATE_TYPES, since, zxid - 1):
+            owners = self._observe_present(call, path, zxid - 1)
+        else:
             self._report(
                 "reads" if call.is_unknown() else "writes",
                 call,
                 f"was applied at zxid 0x{zxid:x} to a node that did not exist",
             )
         if change.kind is CallType.DELETE:
-            if present:
-                self._check_owner_alive(call, path, self._owners_at(path, zxid))
             self._remove(path, zxid)
             return
         if known_node is not None and present:
             self._check_version(change, known_node)
-        czxid, owner = (known_node.czxid, known_node.session) if known_node is not None and present else (0, None)
+        czxid = known_node.czxid if known_node is not None and present else 0
         if czxid and self._writes.has_uncertain(path, _CREATE_TYPES, since, zxid - 1):
             # The node may have been deleted and created again.
-            czxid, owner = 0, None
+            czxid = 0
         if change.czxid:
             if czxid and czxid != change.czxid:
                 self._report("writes", call, f"returned czxid 0x{change.czxid:x} for a node created at 0x{czxid:x}")
             czxid = change.czxid
-        self._put(path, _KnownZnode(True, zxid, czxid, zxid, change.version, change.value, owner))
+        node = _KnownZnode(True, zxid, czxid, zxid, change.version, change.value)
+        node.set_owners(owners)
+        self._put(path, node)
 
     def _check_version(self, change: AppliedWrite, known_node: _KnownZnode) -> None:
         """Check that a set increments the version by one. Only uncertain writes can explain a larger step."""
@@ -191,6 +201,8 @@ class TreeReplay:
                 f"was applied at zxid 0x{change.zxid:x}, although its check of {change.path} for version "
                 f"{change.version} " + (f"finds version {state.version}" if state.may_exist else "finds no node"),
             )
+        else:
+            self._observe_present(change.call, change.path, change.zxid - 1)
 
     def _close_session(self, session: int, zxid: int) -> None:
         """End a session at exactly `zxid`.
@@ -228,10 +240,10 @@ class TreeReplay:
             return owners  # A sequential create, which is listed under its prefix, never reuses a path.
         return owners | self._uncertain_owners(path, self._present_at(path, zxid), zxid)
 
-    def _uncertain_owners(self, path: str, after: int, until: int) -> set[int | None]:
+    def _uncertain_owners(self, path: str, after: int, until: int) -> frozenset[int | None]:
         """Return the owners that uncertain creates may have given `path`. `None` stands for a persistent node."""
         creates = self._writes.find_uncertain(path, _CREATE_TYPES, after, until)
-        return {create.call.session if create.call.ephemeral else None for create in creates}
+        return frozenset(create.call.session if create.call.ephemeral else None for create in creates)
 
     # --- Replies -----------------------------------------------------------------------------------------
 
@@ -250,10 +262,9 @@ class TreeReplay:
             if call.kind is not CallType.CREATE:
                 self._observe_absent(call, path)
         elif call.code == NODE_EXISTS:
-            self._observe_present(call, path)
-            self._check_owner_alive(call, path, self._owners_at(path, call.zxid))
+            self._observe_present(call, path, call.zxid)
         elif call.code == BAD_VERSION:
-            self._observe_present(call, path)
+            self._observe_present(call, path, call.zxid)
             self._check_bad_version(call)
         elif call.kind in _READ_TYPES:
             self._observe_stat(call)
@@ -266,19 +277,10 @@ class TreeReplay:
             # An earlier missing name may have ended a session and so removed this node too.
             if name in known_names:
                 self._observe_absent(call, f"{prefix}/{name}")
-        for name in sorted(listed - known_names):
-            self._observe_present(call, f"{prefix}/{name}")
         for name in sorted(listed):
             path = f"{prefix}/{name}"
-            node = self._nodes.get(path)
-            if node is not None and node.present:
-                node.listed_at = call.zxid
-                if any(owner in self._ended_by for owner in node.possible_owners):
-                    # A session that ended before this listing cannot explain a later removal.
-                    owners = self._owners_at(path, call.zxid)
-                    node.possible_owners, node.known_at = owners.difference(self._ended_by) or owners, call.zxid
-            if node is not None:
-                self._check_owner_alive(call, path, self._owners_at(path, call.zxid))
+            self._observe_present(call, path, call.zxid)
+            self._nodes[path].listed_at = call.zxid
 
     def _observe_stat(self, call: Call) -> None:
         """Check a successful get or exists against the known state, and record what it returned."""
@@ -321,49 +323,55 @@ class TreeReplay:
         ):
             self._report("reads", call, f"returned a node with czxid 0x{call.czxid:x} that was never created")
         owner = self._session_by_id.get(call.owner)
-        self._check_owner_alive(call, path, [owner])
+        self._check_owner_alive(call, path, zxid, [owner])
         value = call.value if call.kind is CallType.GET else None
         if known_node is not None and known_node.present and known_node.mzxid == call.mzxid:
             value = value or known_node.value
         self._put(path, _KnownZnode(True, call.zxid, call.czxid, call.mzxid, call.version, value, owner))
 
-    def _observe_present(self, call: Call, path: str) -> None:
-        """Check and record a reply that shows only that `path` exists."""
+    def _observe_present(self, call: Call, path: str, zxid: int) -> frozenset[int | None]:
+        """Check and record that `path` exists at `zxid`, and return its possible owners.
+
+        A session that has already ended does not own the node, so it cannot explain a later removal.
+        """
         known_node = self._nodes.get(path)
-        if known_node is not None and known_node.present:
-            return
         since = 0 if known_node is None else known_node.known_at
-        owners = self._uncertain_owners(path, since, call.zxid)
-        if not owners:
+        if known_node is not None and known_node.present:
+            owners = self._owners_at(path, zxid)
+            is_outdated = any(owner in self._ended_by for owner in known_node.possible_owners)
+        else:
+            owners, is_outdated = self._uncertain_owners(path, since, zxid), True
+        if owners:
+            self._check_owner_alive(call, path, zxid, owners)
+        else:
             self._report(
                 _check_name(known_node),
                 call,
-                f"shows {path} at zxid 0x{call.zxid:x}, which "
+                f"shows {path} at zxid 0x{zxid:x}, which "
                 + (f"was gone by 0x{since:x}" if known_node is not None else "was never created"),
             )
-        # If all of them have ended, keep them for `_check_owner_alive` to report.
-        owners = {owner for owner in owners if owner not in self._ended_by} or owners
-        node = _KnownZnode(True, call.zxid)
-        if len(owners) == 1:
-            node.session = owners.pop()
-        else:
-            node.possible_owners = frozenset(owners)
-        self._put(path, node)
+        # If all of them have ended, which was just reported, the node must not count as persistent.
+        owners = owners.difference(self._ended_by) or owners
+        if is_outdated:
+            node = _KnownZnode(True, zxid)
+            node.set_owners(owners)
+            self._put(path, node)
+        return owners
 
-    def _check_owner_alive(self, call: Call, path: str, owners: Iterable[int | None]) -> None:
+    def _check_owner_alive(self, call: Call, path: str, zxid: int, owners: Iterable[int | None]) -> None:
         """Check that a visible node may be persistent, or that one of the sessions that may own it has not ended."""
         reasons: list[str] = []
         for owner in owners:
             if owner is None:
                 return
             session, ended_by = self._history.sessions[owner], self._ended_by.get(owner, INFINITE_ZXID)
-            if ended_by <= call.zxid:
+            if ended_by <= zxid:
                 reasons.append(f"session {owner} had ended by 0x{ended_by:x}")
             elif call.synced and session.end is SessionEnd.EXPIRED and session.ended_at < call.invoked_at:
                 reasons.append(f"session {owner} was reported as expired at {session.ended_at:.6f} s")
             else:
                 return
-        message = f"shows {path} at zxid 0x{call.zxid:x} without a live owner: {', '.join(sorted(reasons))}"
+        message = f"shows {path} at zxid 0x{zxid:x} without a live owner: {', '.join(sorted(reasons))}"
         self._report("ephemerals", call, message)
 
     def _observe_absent(self, call: Call, path: str) -> None:

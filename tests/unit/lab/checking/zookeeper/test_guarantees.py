@@ -665,4 +665,29 @@ def test_close_does_not_explain_the_removal_of_a_node_that_outlived_it(
         builder.children(reader, "/s", ("a",), 4)
     builder.create(reader, "/s/a", "c", create_zxid, ephemeral=True)
     builder.absent(served, "/z", create_zxid)
-    assert builder.failed_checks() == ({"reads"} if is_listed_after_close else set())
+    assert builder.failed_checks() == ({"ephemerals"} if is_listed_after_close else set())
+
+
+@pytest.mark.parametrize("observation", ["node exists", "bad version", "check", "set"])
+@pytest.mark.parametrize("is_listed", [True, False])
+@pytest.mark.parametrize("is_owner_served", [True, False])
+def test_write_that_finds_a_node_excludes_ended_sessions_from_its_owners(
+    observation: str, is_listed: bool, is_owner_served: bool
+) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    closed, owner, writer = builder.session(), builder.session(), builder.session()
+    builder.create(closed, "/s/a", "a", None, ephemeral=True)
+    builder.create(owner, "/s/a", "b", None, ephemeral=True)
+    if is_listed:
+        builder.children(writer, "/s", ("a",), 3)
+    builder.close(closed, 4)
+    if observation == "node exists":
+        builder.create(writer, "/s/a", "c", 5, code=NODE_EXISTS)
+    elif observation == "bad version":
+        builder.set(writer, "/s/a", "c", 5, code=BAD_VERSION, expected_version=7)
+    elif observation == "check":
+        builder.multi(writer, 5, MultiOp(CallType.CHECK, "/s/a", version=0))
+    else:
+        builder.set(writer, "/s/a", "c", 5, version=1)
+    builder.absent(owner if is_owner_served else writer, "/s/a", 6)
+    assert builder.failed_checks() == ({"ephemerals"} if is_owner_served else set())
