@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -45,9 +46,9 @@ def test_full_cluster_serves_reads_and_recovers_after_deletions(
     url, numbers = f"http://{large.config.listen['objects']}", itertools.count()
     acknowledged, refusals = list[str](), list[str]()
 
-    def write_until_refused(_: int) -> None:
+    def write_until_refused(attempts: int = sys.maxsize) -> None:
         with quorate.Objects([url], timeout=scaled(1)) as writer:
-            while True:
+            for _ in range(attempts):
                 keys = [str(next(numbers)), str(next(numbers))]
                 try:
                     writer.run(write_all, keys, DOCUMENT_BYTES)
@@ -58,9 +59,15 @@ def test_full_cluster_serves_reads_and_recovers_after_deletions(
                     refusals.append(str(error))
                     return
 
+    def has_warned() -> bool:
+        # A node logs its state once per tick, in which concurrent writers could use all the rest of so small a volume.
+        if not medium.get_json("/status")["disk_low"]:
+            write_until_refused(attempts=1)
+        return "disk space is low" in medium.log_text()
+
     def is_full_for_good() -> bool:
         with ThreadPoolExecutor(WRITERS) as pool:
-            [*pool.map(write_until_refused, range(WRITERS))]
+            [*pool.map(lambda _: write_until_refused(), range(WRITERS))]
         # With segments this small, the writes in flight can take the space of a snapshot. Deletions must still help.
         return stays_full(medium) or "a snapshot could not be taken" in medium.log_text()
 
@@ -70,6 +77,7 @@ def test_full_cluster_serves_reads_and_recovers_after_deletions(
             return True
         return False
 
+    eventually(has_warned, "the node warns that its space is low", every_s=0.01)
     eventually(is_full_for_good, "no quorum has space")
     assert any("the disk is full; delete data" in refusal for refusal in refusals), refusals
     assert 0 <= medium.log_text().find("disk space is low") < medium.log_text().find("the disk is full")
