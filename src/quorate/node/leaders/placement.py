@@ -13,6 +13,9 @@ The rules cannot undo each other. The first only moves leaders away from nodes w
 nodes. The others only move leaders to nodes without one. If a link flaps, or a node keeps handing a leadership back,
 the time between two moves doubles. If several links fail in turn, as those of a node with heavy packet loss do, the
 leaders stop moving for short breaks. Each move restarts the timeouts of leases, which would otherwise never expire.
+
+A node can be willing to lead but unable to, for example if its network is so slow that it loses every election. The
+last two rules then skip that node for growing periods.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from quorate.consensus.api.replica import NodeId
 from quorate.node.config.protocols import CLUSTER_GROUP
@@ -55,6 +58,10 @@ ABDICATION_MS: Final = 60_000
 """A node that has given up a leadership, because of a fault or on request, receives none for this long."""
 MAX_ABDICATION_MS: Final = 600_000
 """That time doubles up to this limit while the fault persists, so that leases with a long TTL can still expire."""
+FAILED_TRANSFER_GROWTH: Final = 4
+"""The pause after a failed transfer starts short, for a node that is catching up, and grows by this factor."""
+LOST_ELECTION_GROWTH: Final = 16
+"""It grows faster if the transfer has deposed the leader, because clients then wait for another election."""
 _FAULT_TRIGGERS: Final = ("disk", "full", "loop", "code")
 
 
@@ -70,7 +77,7 @@ class _HostedRouter(Protocol):
 
 @dataclass(slots=True)
 class _Hold:
-    """A period without leadership transfers, which is twice as long each time if it is soon needed again."""
+    """A period without leadership transfers, which is longer each time if it is soon needed again."""
 
     min_duration_ms: int
     max_duration_ms: int = MAX_HOLD_MS
@@ -79,16 +86,23 @@ class _Hold:
     count: int = 0
     """The number of periods so far. Each attempt uses it to choose another target."""
 
-    def start(self, now_ms: int) -> None:
+    def start(self, now_ms: int, growth: int = 2) -> None:
         """Start the period, or restart it with the same duration if it is still running."""
         if now_ms >= self.until_ms:
-            doubled_ms = 2 * self.duration_ms if self.is_recent(now_ms) else 0
-            self.duration_ms = min(max(doubled_ms, self.min_duration_ms), self.max_duration_ms)
+            grown_ms = growth * self.duration_ms if self.is_recent(now_ms) else 0
+            self.duration_ms = min(max(grown_ms, self.min_duration_ms), self.max_duration_ms)
             self.count += 1
         self.until_ms = now_ms + self.duration_ms
 
     def is_recent(self, now_ms: int) -> bool:
         return now_ms < self.until_ms + self.max_duration_ms // 2
+
+
+class _PendingTransfer(NamedTuple):
+    """A requested transfer whose outcome has not been checked yet."""
+
+    request: BalanceLeader
+    deadline_ms: int
 
 
 class LeaderPlacement:
@@ -135,6 +149,9 @@ class LeaderPlacement:
         """Paces each group's transfers to a better-connected node, while the ranks stay the same."""
         self._balance_holds: dict[int, _Hold] = {}
         """Paces each group's other transfers, in case the target cannot win or keep the leadership."""
+        self._pending_transfers: dict[int, _PendingTransfer] = {}
+        self._target_holds: dict[NodeId, _Hold] = {}
+        """Keeps leaderships away from the nodes that did not take over the last ones."""
         self._fault_hold = _Hold(ABDICATION_MS, MAX_ABDICATION_MS)
         """Keeps leaderships away from this node after a fault has made it give one up."""
         self._next_balance_ms = self._abdicated_until_ms = 0
@@ -250,14 +267,43 @@ class LeaderPlacement:
         # A deposed leader may not know it yet, so the highest term wins.
         claims = sorted((group, term, node) for node, report in reports.items() for group, term in report.terms.items())
         leaders = {group: node for group, _, node in claims}
+        terms = {group: term for group, term, _ in claims}
+        self._check_transfers(leaders, terms, willing, now_ms)
+        willing -= {node for node, hold in self._target_holds.items() if now_ms < hold.until_ms}
         for group, target in self._plan(leaders, willing, now_ms).items():
             if target != (leader := leaders[group]):
                 self._balance_holds.setdefault(group, _Hold(MIN_HOLD_MS)).start(now_ms)
-                request = BalanceLeader(group, reports[leader].terms[group], target)
+                request = BalanceLeader(group, terms[group], target)
+                self._pending_transfers[group] = _PendingTransfer(request, now_ms + MIN_HOLD_MS)
                 if leader == self._node_id:
                     self.on_request(request)
                 elif self._outbox.send(CLUSTER_GROUP, leader, request):
                     self._driver.schedule()
+
+    def _check_transfers(
+        self, leaders: Mapping[int, NodeId], terms: Mapping[int, int], willing: Collection[NodeId], now_ms: int
+    ) -> None:
+        """Start a hold for each willing node that has taken over none of the leaderships that are now due.
+
+        A group's own hold is not enough. The next plan would offer the node another shard, and would move leaders
+        between healthy nodes to prepare for that.
+        """
+        succeeded, growths = set[NodeId](), dict[NodeId, int]()
+        for group, (request, deadline_ms) in [*self._pending_transfers.items()]:
+            if group not in self._balance_holds:  # The group was removed, or another node has balanced meanwhile.
+                del self._pending_transfers[group]
+            elif now_ms >= deadline_ms and group in leaders:
+                del self._pending_transfers[group]
+                if leaders[group] == request.target:
+                    succeeded.add(request.target)
+                elif terms[group] > request.term:
+                    growths[request.target] = LOST_ELECTION_GROWTH
+                else:
+                    growths.setdefault(request.target, FAILED_TRANSFER_GROWTH)
+        holds = self._target_holds
+        for node in growths.keys() & willing:
+            holds.setdefault(node, _Hold(MIN_HOLD_MS, MAX_ABDICATION_MS)).start(now_ms, growths[node])
+        self._target_holds = {node: hold for node, hold in holds.items() if node not in succeeded}
 
     def _plan(self, leaders: Mapping[int, NodeId], willing: Collection[NodeId], now_ms: int) -> dict[int, NodeId]:
         """Return the next leaders by group. Only shards are spread, because the other groups differ in their load."""

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import NodeConfig, PlacementConfig, ReplicationConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import HostedService
@@ -248,6 +249,38 @@ def test_leaders_are_balanced_after_a_failure_and_then_left_asleep() -> None:
     assert terms == [group.leadership.term for group in groups]
     cluster.request(lambda operations: operations.set_leader_zone("c"))
     cluster.wait_for(lambda: cluster.leaders() == {2: 6} or None)
+
+
+@pytest.mark.parametrize(
+    ("has_writes", "settle_s"), [(False, 25), (True, 45)], ids=["loses the elections", "is never caught up"]
+)
+def test_leaders_stop_moving_while_a_slow_node_cannot_take_its_share(has_writes: bool, settle_s: int) -> None:
+    cluster = PlacedCluster(5, 6)
+    groups = cluster.shard_groups()
+
+    def set_delay(delay_s: float) -> None:
+        for peer in (0, 2, 3, 4):
+            for link in (1, peer), (peer, 1):
+                cluster.simulation.network.link(*map(node_host, link)).delay_s = (0.9 * delay_s, delay_s)
+
+    def terms_after(duration_s: float) -> list[int]:
+        end_s = cluster.simulation.now_s + duration_s
+        while cluster.simulation.now_s < end_s:
+            cluster.pass_time(0.3)
+            for group in groups if has_writes else ():
+                cluster.append(group, b"data")
+        return [group.leadership.term for node in (0, 2, 3, 4) for group in cluster.nodes[node].groups()]
+
+    cluster.pass_time(8)
+    cluster.kill(1)
+    cluster.pass_time(5)
+    set_delay(0.8)
+    cluster.start(1)
+    terms = terms_after(settle_s)
+    assert terms_after(30) == terms
+    assert 1 not in cluster.leaders()
+    set_delay(0.001)
+    cluster.wait_for(lambda: 1 in cluster.leaders() or None, 30)
 
 
 def test_learner_without_a_replica_is_not_promoted_automatically() -> None:
