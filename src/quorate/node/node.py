@@ -528,6 +528,7 @@ class Node:
                 self.connectivity.update()
             elif not is_renewal:
                 self.connectivity.on_incoming_closed(peer)
+                self.leader_placement.reset_target_hold(peer)
             for group_id, group in self._groups.items():
                 group.on_peer_lost(peer, direction)
                 # When a connection is replaced (`is_renewal`), a leader must resend messages that may have been

@@ -20,6 +20,7 @@ last two rules then skip that node for growing periods.
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -41,6 +42,8 @@ from quorate.services.membership.leader_balance import plan_transfers
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.sharded import Router
+
+_log = logging.getLogger(__name__)
 
 CONFIRM_MS: Final = 300
 """A leader acts on a broken link after this time, in which the reports of all nodes catch up with the fault."""
@@ -268,7 +271,7 @@ class LeaderPlacement:
         claims = sorted((group, term, node) for node, report in reports.items() for group, term in report.terms.items())
         leaders = {group: node for group, _, node in claims}
         terms = {group: term for group, term, _ in claims}
-        self._check_transfers(leaders, terms, willing, now_ms)
+        self._check_transfers(leaders, terms, now_ms)
         willing -= {node for node, hold in self._target_holds.items() if now_ms < hold.until_ms}
         for group, target in self._plan(leaders, willing, now_ms).items():
             if target != (leader := leaders[group]):
@@ -280,10 +283,8 @@ class LeaderPlacement:
                 elif self._outbox.send(CLUSTER_GROUP, leader, request):
                     self._driver.schedule()
 
-    def _check_transfers(
-        self, leaders: Mapping[int, NodeId], terms: Mapping[int, int], willing: Collection[NodeId], now_ms: int
-    ) -> None:
-        """Start a hold for each willing node that has taken over none of the leaderships that are now due.
+    def _check_transfers(self, leaders: Mapping[int, NodeId], terms: Mapping[int, int], now_ms: int) -> None:
+        """Start a hold for each node that has taken over none of the leaderships that are now due.
 
         A group's own hold is not enough. The next plan would offer the node another shard, and would move leaders
         between healthy nodes to prepare for that.
@@ -300,10 +301,18 @@ class LeaderPlacement:
                     growths[request.target] = LOST_ELECTION_GROWTH
                 else:
                     growths.setdefault(request.target, FAILED_TRANSFER_GROWTH)
-        holds = self._target_holds
-        for node in growths.keys() & willing:
-            holds.setdefault(node, _Hold(MIN_HOLD_MS, MAX_ABDICATION_MS)).start(now_ms, growths[node])
-        self._target_holds = {node: hold for node, hold in holds.items() if node not in succeeded}
+        for node in succeeded:
+            self.reset_target_hold(node)
+        for node in sorted(growths.keys() - succeeded):
+            hold = self._target_holds.setdefault(node, _Hold(MIN_HOLD_MS, MAX_ABDICATION_MS))
+            hold.start(now_ms, growths[node])
+            _log.info(
+                "node %d did not take over as leader: balancing skips it for %d s", node, hold.duration_ms // 1000
+            )
+
+    def reset_target_hold(self, node: NodeId) -> None:
+        """Forget the failed transfers to a node, because one has succeeded, or because it may be restarting."""
+        self._target_holds.pop(node, None)
 
     def _plan(self, leaders: Mapping[int, NodeId], willing: Collection[NodeId], now_ms: int) -> dict[int, NodeId]:
         """Return the next leaders by group. Only shards are spread, because the other groups differ in their load."""

@@ -251,36 +251,52 @@ def test_leaders_are_balanced_after_a_failure_and_then_left_asleep() -> None:
     cluster.wait_for(lambda: cluster.leaders() == {2: 6} or None)
 
 
+class SlowNodeCluster(PlacedCluster):
+    """A cluster in which node 1 has lost its leaderships, and has restarted with packet delays in the given range."""
+
+    def __init__(self, delay_s: tuple[float, float]) -> None:
+        super().__init__(5, 6)
+        self.pass_time(8)
+        self.kill(1)
+        self.pass_time(5)
+        self.set_delay(delay_s)
+        self.start(1)
+
+    def set_delay(self, delay_s: tuple[float, float]) -> None:
+        for peer in (0, 2, 3, 4):
+            for link in (1, peer), (peer, 1):
+                self.simulation.network.link(*map(node_host, link)).delay_s = delay_s
+
+    def terms_after(self, duration_s: float, *, has_writes: bool = False) -> list[int]:
+        end_s = self.simulation.now_s + duration_s
+        while self.simulation.now_s < end_s:
+            self.pass_time(0.3)
+            for group in self.shard_groups() if has_writes else ():
+                self.append(group, b"data")
+        return [group.leadership.term for node in (0, 2, 3, 4) for group in self.nodes[node].groups()]
+
+
 @pytest.mark.parametrize(
     ("has_writes", "settle_s"), [(False, 25), (True, 45)], ids=["loses the elections", "is never caught up"]
 )
 def test_leaders_stop_moving_while_a_slow_node_cannot_take_its_share(has_writes: bool, settle_s: int) -> None:
-    cluster = PlacedCluster(5, 6)
-    groups = cluster.shard_groups()
-
-    def set_delay(delay_s: float) -> None:
-        for peer in (0, 2, 3, 4):
-            for link in (1, peer), (peer, 1):
-                cluster.simulation.network.link(*map(node_host, link)).delay_s = (0.9 * delay_s, delay_s)
-
-    def terms_after(duration_s: float) -> list[int]:
-        end_s = cluster.simulation.now_s + duration_s
-        while cluster.simulation.now_s < end_s:
-            cluster.pass_time(0.3)
-            for group in groups if has_writes else ():
-                cluster.append(group, b"data")
-        return [group.leadership.term for node in (0, 2, 3, 4) for group in cluster.nodes[node].groups()]
-
-    cluster.pass_time(8)
-    cluster.kill(1)
-    cluster.pass_time(5)
-    set_delay(0.8)
-    cluster.start(1)
-    terms = terms_after(settle_s)
-    assert terms_after(30) == terms
+    cluster = SlowNodeCluster((0.72, 0.8))
+    terms = cluster.terms_after(settle_s, has_writes=has_writes)
+    assert cluster.terms_after(30, has_writes=has_writes) == terms
     assert 1 not in cluster.leaders()
-    set_delay(0.001)
+    cluster.set_delay((0.001, 0.001))
     cluster.wait_for(lambda: 1 in cluster.leaders() or None, 30)
+
+
+def test_leaders_avoid_a_node_with_heavy_jitter_until_it_restarts() -> None:
+    """The node's heartbeats are often late, so it seldom counts as stable at the moment at which a transfer fails."""
+    cluster = SlowNodeCluster((0.09, 0.45))
+    terms = cluster.terms_after(130)
+    assert cluster.terms_after(60) == terms
+    cluster.kill(1)
+    cluster.set_delay((0.001, 0.001))
+    cluster.start_and_wait(1)
+    cluster.wait_for(lambda: 1 in cluster.leaders() or None, 10)
 
 
 def test_learner_without_a_replica_is_not_promoted_automatically() -> None:
