@@ -236,7 +236,7 @@ class TreeReplay:
         """Return the possible owners of a known node, and of the nodes that may have replaced it by `zxid`."""
         node = self._nodes[path]
         owners = node.possible_owners or frozenset({node.session})
-        if path not in self._writes.uncertain:
+        if not any(write.kind is CallType.CREATE for write in self._writes.uncertain.get(path, ())):
             return owners  # A sequential create, which is listed under its prefix, never reuses a path.
         return owners | self._uncertain_owners(path, self._present_at(path, zxid), zxid)
 

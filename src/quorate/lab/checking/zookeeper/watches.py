@@ -94,6 +94,11 @@ class _ChangeIndex:
 
     def may_have_changed(self, watch: Watch, until: int) -> bool:
         """Return whether a write with an unknown outcome may have triggered the watch by the zxid `until`."""
+        if watch.event_type == EventType.DELETED and not self.lifetimes.get(watch.path):
+            # The node may have ended with its session. `ephemeral_paths` has only the prefix of a sequential create.
+            creates = self._writes.find_uncertain(watch.path, frozenset({CallType.CREATE}), 0, watch.set_zxid)
+            if any(create.call.ephemeral for create in creates):
+                return True
         if watch.kind is not WatchKind.CHILD:
             return self._writes.has_uncertain(watch.path, _ALL_WRITE_TYPES, watch.set_zxid, until)
         uncertain_writes = self.uncertain_child_writes.get(watch.path, ())

@@ -71,7 +71,8 @@ class ResolvedWrites:
 
     def find_uncertain(self, path: str, kinds: frozenset[CallType], after: int, until: int) -> Iterator[UncertainWrite]:
         """Yield each uncertain write of one of `kinds` that may have changed `path` with `after < zxid <= until`."""
-        for write in self.uncertain.get(path) or self.uncertain.get(path[:-SEQUENCE_DIGITS]) or []:
+        sequential = [write for write in self.uncertain.get(path[:-SEQUENCE_DIGITS], ()) if write.call.sequential]
+        for write in self.uncertain.get(path, []) + sequential:
             if write.kind in kinds and max(after, write.after) < min(until, write.until):
                 yield write
 
