@@ -65,13 +65,16 @@ class ResolvedWrites:
     """In zxid order. A multi has one change per operation."""
     uncertain: dict[str, list[UncertainWrite]] = field(default_factory=dict)
     """By path. A sequential create is listed under the requested prefix."""
+    sequential_paths: set[str] = field(default_factory=set)
+    """The paths that successful sequential creates have returned. No other sequential create can have used them."""
     closes: list[Call] = field(default_factory=list)
     """Acknowledged session closes."""
     violations: list[ZooKeeperViolation] = field(default_factory=list)
 
     def find_uncertain(self, path: str, kinds: frozenset[CallType], after: int, until: int) -> Iterator[UncertainWrite]:
         """Yield each uncertain write of one of `kinds` that may have changed `path` with `after < zxid <= until`."""
-        sequential = [write for write in self.uncertain.get(path[:-SEQUENCE_DIGITS], ()) if write.call.sequential]
+        by_prefix = () if path in self.sequential_paths else self.uncertain.get(path[:-SEQUENCE_DIGITS], ())
+        sequential = [write for write in by_prefix if write.call.sequential]
         for write in self.uncertain.get(path, []) + sequential:
             if write.kind in kinds and max(after, write.after) < min(until, write.until):
                 yield write
@@ -82,7 +85,7 @@ class ResolvedWrites:
 
 def resolve_writes(history: History) -> ResolvedWrites:
     """Determine the zxid of each write from its reply, or from a read that returned its value."""
-    writes = ResolvedWrites()
+    writes = ResolvedWrites(sequential_paths={call.path for call in history.calls if call.sequential and call.is_ok()})
     lower_bounds = zxid_lower_bounds(history)
     upper_bounds = zxid_upper_bounds(history)
     first_reads = _match_reads(history, writes.violations)
