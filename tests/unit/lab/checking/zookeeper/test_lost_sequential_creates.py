@@ -64,3 +64,14 @@ def test_lost_ephemeral_create_does_not_explain_deletion_of_persistent_sibling()
     builder.create(session, PATH, "b", 3, sequential=True)
     builder.fire(builder.watch(builder.exists(session, PATH, (3, 3, 0), 3), WatchKind.DATA), EventType.DELETED)
     assert builder.failed_checks() == {"watches"}
+
+
+@pytest.mark.parametrize(("listed", "failed"), [("a0000000000", {"reads"}), ("a0000000001", set())])
+def test_lost_create_does_not_explain_name_that_another_create_returned(listed: str, failed: set[str]) -> None:
+    builder = ZooKeeperHistoryBuilder()
+    creator, other = builder.session(), builder.session()
+    builder.create(creator, PATH, "a", 2, sequential=True)
+    builder.delete(creator, PATH, 3)
+    builder.create(other, PREFIX, "b", None, sequential=True)
+    builder.children(creator, "/s", (listed,), 4)
+    assert builder.failed_checks() == failed
