@@ -61,10 +61,8 @@ ABDICATION_MS: Final = 60_000
 """A node that has given up a leadership, because of a fault or on request, receives none for this long."""
 MAX_ABDICATION_MS: Final = 600_000
 """That time doubles up to this limit while the fault persists, so that leases with a long TTL can still expire."""
-FAILED_TRANSFER_GROWTH: Final = 4
-"""The pause after a failed transfer starts short, for a node that is catching up, and grows by this factor."""
 LOST_ELECTION_GROWTH: Final = 16
-"""It grows faster if the transfer has deposed the leader, because clients then wait for another election."""
+"""The pause for a target that loses its election grows by this factor, because each attempt makes clients wait."""
 _FAULT_TRIGGERS: Final = ("disk", "full", "loop", "code")
 
 
@@ -284,28 +282,23 @@ class LeaderPlacement:
                     self._driver.schedule()
 
     def _check_transfers(self, leaders: Mapping[int, NodeId], terms: Mapping[int, int], now_ms: int) -> None:
-        """Start a hold for each node that has taken over none of the leaderships that are now due.
+        """Start a hold for each target that has lost its elections.
 
-        A group's own hold is not enough. The next plan would offer the node another shard, and would move leaders
-        between healthy nodes to prepare for that.
+        A group's own hold is not enough, because the next plan would offer the node another shard. A request that the
+        leader declines does not count: it disturbs no client, and is common for a healthy node in a distant zone.
         """
-        succeeded, growths = set[NodeId](), dict[NodeId, int]()
+        winners, losers = set[NodeId](), set[NodeId]()
         for group, (request, deadline_ms) in [*self._pending_transfers.items()]:
-            if group not in self._balance_holds:  # The group was removed, or another node has balanced meanwhile.
+            if group not in self._balance_holds:  # The request is too old to explain an election.
                 del self._pending_transfers[group]
-            elif now_ms >= deadline_ms and group in leaders:
+            elif now_ms >= deadline_ms and terms.get(group, 0) > request.term:
                 del self._pending_transfers[group]
-                if leaders[group] == request.target:
-                    succeeded.add(request.target)
-                elif terms[group] > request.term:
-                    growths[request.target] = LOST_ELECTION_GROWTH
-                else:
-                    growths.setdefault(request.target, FAILED_TRANSFER_GROWTH)
-        for node in succeeded:
+                (winners if leaders[group] == request.target else losers).add(request.target)
+        for node in winners:
             self.reset_target_hold(node)
-        for node in sorted(growths.keys() - succeeded):
+        for node in sorted(losers - winners):
             hold = self._target_holds.setdefault(node, _Hold(MIN_HOLD_MS, MAX_ABDICATION_MS))
-            hold.start(now_ms, growths[node])
+            hold.start(now_ms, LOST_ELECTION_GROWTH)
             _log.info(
                 "node %d did not take over as leader: balancing skips it for %d s", node, hold.duration_ms // 1000
             )
@@ -331,7 +324,9 @@ class LeaderPlacement:
             elif eligible and leader not in eligible:
                 targets[group] = eligible[0 if hold is None else hold.count % len(eligible)]
         for chain in plan_transfers({group: leaders[group] for group in candidates}, candidates):
-            targets |= chain
+            # If the last step fails, the earlier ones would only move the imbalance, so they wait for later rounds.
+            last_group = next(reversed(chain))
+            targets[last_group] = chain[last_group]
             if len(targets) >= TRANSFERS_PER_ROUND:
                 break
         return targets

@@ -18,7 +18,7 @@ from quorate.services.common.shard_map import ShardId
 def plan_transfers(
     leaders: Mapping[ShardId, int], candidates: Mapping[ShardId, Sequence[int]]
 ) -> Iterator[dict[ShardId, int]]:
-    """Yield chains of transfers, each as the new leaders by shard.
+    """Yield chains of transfers, each as the new leaders by shard, in order from the busiest node to the least busy.
 
     Args:
         leaders: The current leader of each shard that has one.

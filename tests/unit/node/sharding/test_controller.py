@@ -276,16 +276,21 @@ class SlowNodeCluster(PlacedCluster):
         return [group.leadership.term for node in (0, 2, 3, 4) for group in self.nodes[node].groups()]
 
 
-@pytest.mark.parametrize(
-    ("has_writes", "settle_s"), [(False, 25), (True, 45)], ids=["loses the elections", "is never caught up"]
-)
-def test_leaders_stop_moving_while_a_slow_node_cannot_take_its_share(has_writes: bool, settle_s: int) -> None:
+@pytest.mark.parametrize("has_writes", [False, True], ids=["loses the elections", "is never caught up"])
+def test_leaders_stop_moving_while_a_slow_node_cannot_take_its_share(has_writes: bool) -> None:
     cluster = SlowNodeCluster((0.72, 0.8))
-    terms = cluster.terms_after(settle_s, has_writes=has_writes)
+    terms = cluster.terms_after(25, has_writes=has_writes)
     assert cluster.terms_after(30, has_writes=has_writes) == terms
     assert 1 not in cluster.leaders()
     cluster.set_delay((0.001, 0.001))
-    cluster.wait_for(lambda: 1 in cluster.leaders() or None, 30)
+    cluster.wait_for(lambda: 1 in cluster.leaders() or None, 60)
+
+
+def test_declined_transfers_delay_a_node_by_at_most_a_minute() -> None:
+    cluster = SlowNodeCluster((0.72, 0.8))
+    cluster.terms_after(100, has_writes=True)
+    cluster.set_delay((0.001, 0.001))
+    cluster.wait_for(lambda: 1 in cluster.leaders() or None, 65)
 
 
 def test_leaders_avoid_a_node_with_heavy_jitter_until_it_restarts() -> None:
