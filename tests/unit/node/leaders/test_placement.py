@@ -193,6 +193,7 @@ def test_node_that_keeps_giving_up_the_leadership_gets_it_back_less_often(monkey
     node = cluster.nodes[0]
     group = node.groups()[0]
     for trigger, pause_s in ("disk", 10), ("disk", 20), ("request", 10):
+        cluster.pass_time(5)  # Giving it up at once would also count as a lost election, which has its own pause.
         cluster.simulation.run(cluster.machine(0), node.leader_transfer.transfer(group, trigger, "a test"))
         cluster.pass_time(pause_s - 1)
         assert not group.is_ready_leader()
