@@ -102,6 +102,7 @@ class _Hold:
 class _PendingTransfer(NamedTuple):
     """A requested transfer whose outcome has not been checked yet."""
 
+    source: NodeId
     request: BalanceLeader
     deadline_ms: int
 
@@ -151,6 +152,8 @@ class LeaderPlacement:
         self._balance_holds: dict[int, _Hold] = {}
         """Paces each group's other transfers, in case the target cannot win or keep the leadership."""
         self._pending_transfers: dict[int, _PendingTransfer] = {}
+        self._declined_pairs: set[tuple[NodeId, NodeId]] = set()
+        """The pairs of source and target for which the last requested transfer did not start."""
         self._target_holds: dict[NodeId, _Hold] = {}
         """Keeps leaderships away from the nodes that did not take over the last ones."""
         self._fault_hold = _Hold(ABDICATION_MS, MAX_ABDICATION_MS)
@@ -275,25 +278,28 @@ class LeaderPlacement:
             if target != (leader := leaders[group]):
                 self._balance_holds.setdefault(group, _Hold(MIN_HOLD_MS)).start(now_ms)
                 request = BalanceLeader(group, terms[group], target)
-                self._pending_transfers[group] = _PendingTransfer(request, now_ms + MIN_HOLD_MS)
+                self._pending_transfers[group] = _PendingTransfer(leader, request, now_ms + MIN_HOLD_MS)
                 if leader == self._node_id:
                     self.on_request(request)
                 elif self._outbox.send(CLUSTER_GROUP, leader, request):
                     self._driver.schedule()
 
     def _check_transfers(self, leaders: Mapping[int, NodeId], terms: Mapping[int, int], now_ms: int) -> None:
-        """Start a hold for each target that has lost its elections.
+        """Note the declined requests, and start a hold for each target that has lost its elections.
 
         A group's own hold is not enough, because the next plan would offer the node another shard. A request that the
-        leader declines does not count: it disturbs no client, and is common for a healthy node in a distant zone.
+        leader declines starts no hold: it disturbs no client, and is common for a healthy node in a distant zone.
         """
         winners, losers = set[NodeId](), set[NodeId]()
-        for group, (request, deadline_ms) in [*self._pending_transfers.items()]:
+        for group, (source, request, deadline_ms) in [*self._pending_transfers.items()]:
             if group not in self._balance_holds:  # The request is too old to explain an election.
                 del self._pending_transfers[group]
             elif now_ms >= deadline_ms and terms.get(group, 0) > request.term:
                 del self._pending_transfers[group]
                 (winners if leaders[group] == request.target else losers).add(request.target)
+                self._declined_pairs.discard((source, request.target))
+            elif now_ms >= deadline_ms:
+                self._declined_pairs.add((source, request.target))
         for node in winners:
             self.reset_target_hold(node)
         for node in sorted(losers - winners):
@@ -324,9 +330,11 @@ class LeaderPlacement:
             elif eligible and leader not in eligible:
                 targets[group] = eligible[0 if hold is None else hold.count % len(eligible)]
         for chain in plan_transfers({group: leaders[group] for group in candidates}, candidates):
-            # If the last step fails, the earlier ones would only move the imbalance, so they wait for later rounds.
-            last_group = next(reversed(chain))
-            targets[last_group] = chain[last_group]
+            # If one step fails, the others only move the imbalance. So request just the one that is most likely to
+            # fail: one that was declined before, or else the last, whose target may lead little because of a fault.
+            declined = [group for group in chain if (leaders[group], chain[group]) in self._declined_pairs]
+            next_group = (declined or [*chain])[-1]
+            targets[next_group] = chain[next_group]
             if len(targets) >= TRANSFERS_PER_ROUND:
                 break
         return targets

@@ -14,6 +14,7 @@ from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import NodeConfig, PlacementConfig, ReplicationConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import HostedService
+from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
 from quorate.services.api import ClusterChangeError
@@ -302,6 +303,26 @@ def test_leaders_avoid_a_node_with_heavy_jitter_until_it_restarts() -> None:
     cluster.set_delay((0.001, 0.001))
     cluster.start_and_wait(1)
     cluster.wait_for(lambda: 1 in cluster.leaders() or None, 10)
+
+
+def test_leaders_stop_moving_if_transfers_between_two_zones_are_declined(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Under steady writes, a replica in a distant zone is never caught up. The patch saves simulating those writes."""
+    cluster, zone, can_take_over = PlacedCluster(7, 7), {2, 3, 4}, LeaderPlacement._can_take_over
+    cluster.pass_time(8)
+    cluster.kill(2)
+    cluster.pass_time(5)
+    monkeypatch.setattr(
+        LeaderPlacement,
+        "_can_take_over",
+        lambda self, group, node: (group.node_id in zone) == (node in zone) and can_take_over(self, group, node),
+    )
+    cluster.start(2)
+    cluster.pass_time(45)
+    leaders = cluster.leaders()
+    assert len(leaders) < 7
+    for _ in range(60):
+        cluster.pass_time(1)
+        assert cluster.leaders() == leaders
 
 
 def test_learner_without_a_replica_is_not_promoted_automatically() -> None:
