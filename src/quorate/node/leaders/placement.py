@@ -38,7 +38,7 @@ from quorate.node.replication.outbox import Outbox
 from quorate.node.runtime import NodeRuntime
 from quorate.node.storage.disk_space import DiskSpace
 from quorate.services.membership.commands import NodeLabels
-from quorate.services.membership.leader_balance import plan_transfers
+from quorate.services.membership.leader_balance import next_transfers
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.sharded import Router
@@ -329,12 +329,9 @@ class LeaderPlacement:
                 candidates[group] = eligible
             elif eligible and leader not in eligible:
                 targets[group] = eligible[0 if hold is None else hold.count % len(eligible)]
-        for chain in plan_transfers({group: leaders[group] for group in candidates}, candidates):
-            # If one step fails, the others only move the imbalance. So request just the one that is most likely to
-            # fail: one that was declined before, or else the last, whose target may lead little because of a fault.
-            declined = [group for group in chain if (leaders[group], chain[group]) in self._declined_pairs]
-            next_group = (declined or [*chain])[-1]
-            targets[next_group] = chain[next_group]
+        shard_leaders = {group: leaders[group] for group in candidates}
+        for group, target in next_transfers(shard_leaders, candidates, self._declined_pairs):
+            targets[group] = target
             if len(targets) >= TRANSFERS_PER_ROUND:
                 break
         return targets

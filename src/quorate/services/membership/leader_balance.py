@@ -1,4 +1,4 @@
-"""Plans leadership transfers that spread the leaders of the shards evenly. The function has no side effects.
+"""Plans leadership transfers that spread the leaders of the shards evenly. The functions have no side effects.
 
 A node can only lead shards of which it holds a replica, so a single transfer is not always enough: the busiest node may
 share no shard with the least busy one. The plan therefore follows chains of transfers, in which each node in the middle
@@ -10,9 +10,36 @@ the sum of the squared counts, so leaders cannot move in circles.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from quorate.services.common.shard_map import ShardId
+
+
+def next_transfers(
+    leaders: Mapping[ShardId, int], candidates: Mapping[ShardId, Sequence[int]], declined: Collection[tuple[int, int]]
+) -> Iterator[tuple[ShardId, int]]:
+    """Yield the transfers to request in this round, each as a shard and its new leader.
+
+    If one step of a chain fails, the others only move the imbalance. A round therefore has just the step that is most
+    likely to fail, which is the last: its target may lead few shards because of a fault. Transfers that were declined
+    before are retried only when no other chain is left, and no other step relies on their success.
+
+    Args:
+        leaders: See `plan_transfers`.
+        candidates: See `plan_transfers`.
+        declined: The pairs of source and target for which the last requested transfer did not start.
+    """
+    reliable = {
+        shard: [node for node in nodes if (leaders[shard], node) not in declined] for shard, nodes in candidates.items()
+    }
+    is_balanced = True
+    for chain in plan_transfers(leaders, reliable):
+        is_balanced = False
+        yield [*chain.items()][-1]
+    if is_balanced and declined:
+        for chain in plan_transfers(leaders, candidates):
+            if retries := [(shard, node) for shard, node in chain.items() if node not in reliable[shard]]:
+                yield retries[-1]
 
 
 def plan_transfers(

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from itertools import combinations, product
+from random import Random
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.services.membership.commands import NodeLabels
-from quorate.services.membership.leader_balance import plan_transfers
+from quorate.services.membership.leader_balance import next_transfers, plan_transfers
 from quorate.services.membership.placement import (
     Layout,
     Placement,
@@ -124,3 +125,17 @@ def test_leader_balance_is_optimal_and_stable(shards: list[tuple[int, set[int]]]
     assert all(leader in candidates[shard] for shard, leader in leaders.items())
     assert cost(leaders.values()) == min(map(cost, product(*candidates.values())))
     assert not [*plan_transfers(leaders, candidates)]
+
+
+def test_leaders_come_to_rest_if_some_transfers_are_always_declined() -> None:
+    for seed in range(300):
+        random = Random(seed)
+        candidates = {shard: random.sample(range(7), 3) for shard in range(random.randint(6, 14))}
+        leaders = {shard: nodes[0] for shard, nodes in candidates.items()}
+        declined = {pair for pair in product(range(7), repeat=2) if (pair[0] < 3) != (pair[1] < 3)}
+        for _ in range(10):
+            requests = dict(next_transfers(leaders, candidates, declined))
+            moves = {shard: node for shard, node in requests.items() if (leaders[shard], node) not in declined}
+            leaders |= moves
+        assert not moves, seed
+        assert bool(requests) == any(plan_transfers(leaders, candidates)), seed
