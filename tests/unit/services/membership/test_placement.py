@@ -132,7 +132,7 @@ def test_leaders_come_to_rest_if_some_transfers_are_always_declined() -> None:
         random = Random(seed)
         candidates = {shard: random.sample(range(7), 3) for shard in range(random.randint(6, 14))}
         leaders = {shard: nodes[0] for shard, nodes in candidates.items()}
-        declined = {pair for pair in product(range(7), repeat=2) if (pair[0] < 3) != (pair[1] < 3)}
+        declined = {(source, target) for source, target in product(range(7), repeat=2) if (source < 3) != (target < 3)}
         for _ in range(10):
             requests = dict(next_transfers(leaders, candidates, declined))
             moves = {shard: node for shard, node in requests.items() if (leaders[shard], node) not in declined}
