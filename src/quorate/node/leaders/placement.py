@@ -268,33 +268,35 @@ class LeaderPlacement:
             for node in {*self._store.shard_voters}.difference(self._store.sharding.draining)
             if now_ms - live_since_ms.get(node, now_ms) >= STABLE_MS and node in reports and reports[node].can_lead
         }
-        # A deposed leader may not know it yet, so the highest term wins.
-        claims = sorted((group, term, node) for node, report in reports.items() for group, term in report.terms.items())
-        leaders = {group: node for group, _, node in claims}
-        terms = {group: term for group, term, _ in claims}
-        self._check_transfers(leaders, terms, now_ms)
+        leaders = _reported_leaders(reports)
         willing -= {node for node, hold in self._target_holds.items() if now_ms < hold.until_ms}
         for group, target in self._plan(leaders, willing, now_ms).items():
             if target != (leader := leaders[group]):
                 self._balance_holds.setdefault(group, _Hold(MIN_HOLD_MS)).start(now_ms)
-                request = BalanceLeader(group, terms[group], target)
+                request = BalanceLeader(group, reports[leader].terms[group], target)
                 self._pending_transfers[group] = _PendingTransfer(leader, request, now_ms + MIN_HOLD_MS)
                 if leader == self._node_id:
                     self.on_request(request)
                 elif self._outbox.send(CLUSTER_GROUP, leader, request):
                     self._driver.schedule()
 
-    def _check_transfers(self, leaders: Mapping[int, NodeId], terms: Mapping[int, int], now_ms: int) -> None:
+    def check_transfers(self, reports: Mapping[NodeId, ShardReport], now_ms: int) -> None:
         """Note the declined requests, and start a hold for each target that has lost its elections.
 
         A group's own hold is not enough, because the next plan would offer the node another shard. A request that the
         leader declines starts no hold: it disturbs no client, and is common for a healthy node in a distant zone.
+
+        Call this on every node, because a request may have moved the leadership of the cluster group itself.
         """
+        if not self._pending_transfers:
+            return
+        leaders = _reported_leaders(reports)
         winners, losers = set[NodeId](), set[NodeId]()
         for group, (source, request, deadline_ms) in [*self._pending_transfers.items()]:
-            if group not in self._balance_holds:  # The request is too old to explain an election.
+            hold = self._balance_holds.get(group)
+            if hold is None or not hold.is_recent(now_ms):  # The request is too old to explain an election.
                 del self._pending_transfers[group]
-            elif now_ms >= deadline_ms and terms.get(group, 0) > request.term:
+            elif now_ms >= deadline_ms and group in leaders and reports[leaders[group]].terms[group] > request.term:
                 del self._pending_transfers[group]
                 (winners if leaders[group] == request.target else losers).add(request.target)
                 self._declined_pairs.discard((source, request.target))
@@ -367,3 +369,9 @@ class LeaderPlacement:
                 await self._leader_transfer.transfer(group, trigger, reason, target)
 
         self._runtime.spawn(transfer(), "leader-transfer")
+
+
+def _reported_leaders(reports: Mapping[NodeId, ShardReport]) -> dict[int, NodeId]:
+    """Return the leaders by group. A deposed leader may not know it yet, so the highest term wins."""
+    claims = sorted((group, term, node) for node, report in reports.items() for group, term in report.terms.items())
+    return {group: node for group, _, node in claims}

@@ -110,6 +110,7 @@ class PlacementController:
         if now_ms >= self._next_report_ms:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
             self._send_report(now_ms)
+        self._leader_placement.check_transfers(self._reports, now_ms)
         if frontend.leadership.role is Role.LEADER and frontend.leadership.ready:
             self._move_replicas(frontend, now_ms)
             self._leader_placement.balance(self._reports, self._live_since_ms, now_ms)

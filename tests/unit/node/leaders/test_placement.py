@@ -171,6 +171,17 @@ def test_flapping_link_soon_stops_moving_the_leaders() -> None:
     assert terms[0] != terms[2] == cluster.terms()
 
 
+def test_successful_transfer_of_the_cluster_group_does_not_count_as_a_lost_election_later() -> None:
+    cluster = ZonedCluster()
+    cluster.prefer(0)
+    for _ in range(2):
+        cluster.pass_time(5)
+        cluster.partition(0, 1)
+        cluster.wait_for_leaders({2}, 10)
+        cluster.heal(0, 1)
+        cluster.wait_for_leaders({0}, 20)
+
+
 def test_links_that_fail_in_turn_stop_moving_the_leaders_until_one_stays_broken() -> None:
     cluster = ZonedCluster()
     terms = []
