@@ -81,6 +81,11 @@ def run_zookeeper(directory: Path, snap_count: int, compression: str = "", preal
         ports.release()
         process.kill()
         process.wait()
+    # The kill can leave a new log that has at most its header of 16 bytes, and so no transaction. The import refuses
+    # such a file, because an interrupted copy looks the same.
+    for log_file in [*directory.glob("log/version-2/log.*")]:
+        if log_file.stat().st_size <= 16:
+            log_file.unlink()
 
 
 async def _wait_until_serving(endpoint: str, process: subprocess.Popen[bytes]) -> None:
