@@ -1,8 +1,11 @@
 """The storage quota of a service on one node, which bounds the memory of the service's data.
 
-A frontend rejects writes that add data exactly while the quota is reached. The node's log, status and metrics report
-the same condition, so no service can reject writes silently. A store must never read the quota in `apply`, because it
-may differ between nodes and may have changed when the log is replayed.
+A frontend rejects new work exactly while the quota is reached. The node's log, status and metrics report the same
+condition, so no service can reject writes silently. Writes that finish admitted work, such as taking a lock or claiming
+a job, may use the *headroom* between the quota and the *hard limit*.
+
+A store must never read the quota in `apply`, because it may differ between nodes and may have changed when the log is
+replayed.
 """
 
 from __future__ import annotations
@@ -12,6 +15,8 @@ from typing import Any, Final, TypeVar, cast
 
 MAX_DEFAULT_QUOTA_BYTES: Final = 2 << 30
 """This is etcd's default. More data takes longer to snapshot and to load, so an operator has to ask for it."""
+SMALL_WRITE_BYTES: Final = 4096
+"""The most by which one write may grow the data if its small size is the reason to admit it into the headroom."""
 
 _Container = TypeVar("_Container", bound="dict[bytes, Any] | set[bytes]")
 
@@ -39,8 +44,16 @@ class StorageQuota:
         self.repack: Callable[[], Awaitable[None]] | None = None
         """Moves the data together in memory. The node calls it after the usage has fallen."""
 
+    @property
+    def hard_limit_bytes(self) -> int:
+        """The usage at which the headroom ends, which is an eighth above the quota."""
+        return self.limit_bytes + self.limit_bytes // 8
+
     def is_reached(self) -> bool:
         return self.measure() >= self.limit_bytes
+
+    def has_headroom(self) -> bool:
+        return self.measure() < self.hard_limit_bytes
 
 
 def shrink(container: _Container) -> _Container:
