@@ -17,8 +17,8 @@ import msgspec
 from quorate._version import __version__
 from quorate.common.docs_links import docs_link
 
-OLDEST: Final = 22
-NEWEST: Final = 22
+OLDEST: Final = 23
+NEWEST: Final = 23
 """A released format never changes, and `OLDEST` is at most the previous release's `NEWEST`. Never reuse a number."""
 
 
