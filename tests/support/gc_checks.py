@@ -7,7 +7,7 @@ which can hold large buffers, should not form any.
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 
@@ -23,6 +23,14 @@ def gc_disabled() -> Iterator[None]:
         yield
     finally:
         gc.enable()
+
+
+def count_traversed_after(change: Callable[[], object]) -> int:
+    """Collect and freeze as a node does, call `change`, and count the references that the next collection follows."""
+    gc.collect()
+    with gc_disabled():
+        change()
+        return len(gc.get_referents(*gc.get_objects()))
 
 
 def count_instances(*classes: type) -> int:

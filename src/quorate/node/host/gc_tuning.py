@@ -5,7 +5,8 @@ A collection takes about 0.2 microseconds per object, and a node may hold millio
 1. The two young generations are collected automatically, and are kept small.
 2. The old generation is collected after objects were promoted to it, and every few seconds.  When that takes more than
    `FREEZE_AFTER_S`, the survivors are frozen (`gc.freeze`), and later collections skip them.  The pause therefore does
-   not depend on the size of the store.
+   not depend on the size of the store, provided that the store keeps its large containers instead of replacing them,
+   and uses a `TrackedDict` for tuples.
 3. Frozen objects are still freed by reference counting, but a cycle that dies after it was frozen needs a full
    collection.  That is the only pause that grows with the heap, so it becomes rarer as it gets longer.  A long one
    waits for the heap to grow, and the node first transfers its leadership, so that the cluster keeps serving.
@@ -68,7 +69,9 @@ class GcScheduler:
         self._before_pause = before_pause
         self._cpu_clock = cpu_clock
         self._full_pause_s = 0.0
-        """Expected duration of a full collection: that of the last one, plus the cost of everything frozen since."""
+        """Expected duration of a full collection: at least that of the last one, plus all that was frozen since."""
+        self._pause_per_block_s = 0.0
+        """The duration of the last full collection, divided by `_block_count`."""
         self._block_count = 0
         """The number of allocated blocks after the last full collection."""
         self._trimmer = HeapTrimmer()
@@ -84,7 +87,7 @@ class GcScheduler:
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             has_promoted = gc.get_count()[2] > 0
-            if loop.time() - last_considered_s >= self._full_interval_s():
+            if self._is_full_collection_due(loop.time() - last_considered_s):
                 if not self._can_postpone(loop.time() - last_full_s):
                     await self._before_pause(self._full_pause_s)
                     self.collect_all()
@@ -112,6 +115,7 @@ class GcScheduler:
             if has_settled and peak_bytes - used_bytes >= max(MIN_RELEASED_BYTES, peak_bytes // 4):
                 if quota.repack is not None:
                     await quota.repack()
+                self._account_for_growth()
                 await self._before_pause(self._full_pause_s)
                 self.collect_all()
                 self._trimmer.trim()
@@ -132,7 +136,17 @@ class GcScheduler:
         gc.unfreeze()
         self._full_pause_s = self._collect()
         gc.freeze()
-        self._block_count = sys.getallocatedblocks()
+        self._block_count = sys.getallocatedblocks()  # This is 0 with PYTHONMALLOC=malloc.
+        self._pause_per_block_s = self._full_pause_s / max(self._block_count, 1)
+
+    def _is_full_collection_due(self, elapsed_s: float) -> bool:
+        if elapsed_s >= self._full_interval_s():  # Counting the blocks is too slow for every check.
+            self._account_for_growth()
+        return elapsed_s >= self._full_interval_s()
+
+    def _account_for_growth(self) -> None:
+        """Scale the expected pause with the heap, because no routine collection notices that frozen containers grow."""
+        self._full_pause_s = max(self._full_pause_s, self._pause_per_block_s * sys.getallocatedblocks())
 
     def _can_postpone(self, since_full_s: float) -> bool:
         """Return whether a full collection would be long, and would probably free little."""

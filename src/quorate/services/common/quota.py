@@ -11,7 +11,7 @@ replayed.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 MAX_DEFAULT_QUOTA_BYTES: Final = 2 << 30
 """This is etcd's default. More data takes longer to snapshot and to load, so an operator has to ask for it."""
@@ -57,9 +57,13 @@ class StorageQuota:
 
 
 def shrink(container: _Container) -> _Container:
-    """Return a dict or set from which items were removed, or a copy if most of its memory is now unused.
+    """Rebuild a dict or set from which items were removed if most of its memory is now unused, and return it.
 
-    Python frees no memory when items are removed, and a quota counts only those that remain.
+    Python frees no memory when items are removed, and a quota counts only those that remain. A copy cannot take the
+    container's place, because it would not be frozen, so the next garbage collections would visit all of its items.
     """
-    is_sparse = container.__sizeof__() > 256 + 160 * len(container)
-    return cast("_Container", container.copy()) if is_sparse else container
+    if container.__sizeof__() > 256 + 160 * len(container):
+        items: Any = container.copy()
+        container.clear()
+        container.update(items)
+    return container

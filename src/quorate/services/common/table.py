@@ -15,6 +15,7 @@ import msgspec
 
 from quorate.services.common.quota import shrink
 from quorate.services.common.sorted_keys import SortedKeys
+from quorate.services.common.tracked_dict import TrackedDict
 
 Row: TypeAlias = tuple[int, bytes]
 """The revision of the commit that wrote the row, and the row's data."""
@@ -49,7 +50,7 @@ class Table:
     )
 
     def __init__(self) -> None:
-        self._buckets: list[dict[bytes, Row]] = [{} for _ in range(BUCKET_COUNT)]
+        self._buckets: list[dict[bytes, Row]] = [TrackedDict() for _ in range(BUCKET_COUNT)]
         self._keys = SortedKeys()
         self._preimages: dict[bytes, Row | None] | None = None
         """The original versions of changed rows, while a snapshot is open. A value of None means that the row did not
@@ -146,9 +147,9 @@ class Table:
             for key, row in copies:
                 self._buckets[crc32(key) % BUCKET_COUNT][key] = row
             yield 4 * len(keys) + 50
-        for number in range(BUCKET_COUNT):
-            self._buckets[number] = shrink(self._buckets[number])
-            yield len(self._buckets[number]) // 50
+        for bucket in self._buckets:
+            shrink(bucket)
+            yield len(bucket) // 50
 
     def _save_preimage(self, key: bytes, old_row: Row | None) -> None:
         assert self._preimages is not None
@@ -160,7 +161,7 @@ class Table:
     def begin_snapshot(self) -> None:
         """Start saving pre-images, until `end_snapshot` is called."""
         assert self._preimages is None, "one snapshot at a time"
-        self._preimages = {}
+        self._preimages = TrackedDict()
         self._snapshot_cursor = b""
 
     def end_snapshot(self) -> dict[bytes, Row | None]:

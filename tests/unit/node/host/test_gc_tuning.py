@@ -105,6 +105,33 @@ def test_long_collection_waits_for_the_heap_to_grow(monkeypatch: pytest.MonkeyPa
     simulation.run(simulation.boot("10.0.0.1"), scenario())
 
 
+@pytest.mark.usefixtures("manual_gc")
+@needs_tested_interpreter
+def test_announced_pause_includes_the_growth_of_frozen_containers(monkeypatch: pytest.MonkeyPatch) -> None:
+    block_counts, announced = [1_000], list[float]()
+    monkeypatch.setattr("sys.getallocatedblocks", lambda: block_counts[-1])
+    monkeypatch.setattr("gc.collect", lambda: 0)
+    monkeypatch.setattr("quorate.node.host.gc_tuning.MAX_FULL_INTERVAL_S", 2 * MIN_FULL_INTERVAL_S)
+
+    async def before_pause(pause_s: float) -> None:
+        announced.append(pause_s)
+
+    async def scenario() -> None:
+        # Only the first collection takes any time.
+        scheduler = GcScheduler(before_pause, itertools.chain([0.0], itertools.repeat(0.02)).__next__)
+        scheduler.collect_all()
+        block_counts.append(20_000)
+        running = asyncio.create_task(scheduler.run())
+        await asyncio.sleep(MIN_FULL_INTERVAL_S + 1)
+        assert not announced, "a longer collection is also rarer"
+        await asyncio.sleep(MIN_FULL_INTERVAL_S)
+        assert announced == [pytest.approx(0.4)]
+        running.cancel()
+
+    simulation = Simulation()
+    simulation.run(simulation.boot("10.0.0.1"), scenario())
+
+
 @pytest.mark.integration
 def test_young_generations_stay_small_when_allocations_balance_frees() -> None:
     before = gc.get_threshold()

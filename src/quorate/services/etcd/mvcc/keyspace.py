@@ -2,8 +2,8 @@
 
 The index is sharded over 256 dicts, which keeps the pause for resizing one of them short even with a million keys.
 These dicts hold only the latest version of each key. Older versions are kept in lists in a second set of dicts, and
-only for keys that have any. Versions are not tracked by the garbage collector, so it does not track the first set of
-dicts either, however large they grow.
+only for keys that have any. Versions are not tracked by the garbage collector, so before Python 3.14 it does not
+track the first set of dicts either, however large they grow.
 
 Two sorted sets order the keys: one for live keys, and one for deleted keys that still have history. A range read at the
 current revision therefore never visits deleted keys.
@@ -21,6 +21,7 @@ from operator import attrgetter
 from typing import Final, TypeVar
 from zlib import crc32
 
+from quorate.services.common.quota import shrink
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion, tombstone
 from quorate.services.etcd.mvcc.lease_table import LEASE_OVERHEAD_BYTES, Lease, WritePermission
@@ -556,12 +557,8 @@ class Keyspace:
 
 
 def _remove_from_shard(shards: list[dict[bytes, _V]], shard_index: int, key: bytes) -> None:
-    """Remove a key, and replace its dict with a compact copy once it is nearly empty, because dicts do not shrink.
-
-    All shards reach that point at about the same time, and the next garbage collection visits every copy. Copies of
-    half-empty dicts made it take 100 ms with 1.5 million keys.
-    """
+    """Remove a key, and shrink its dict once it is nearly empty."""
     shard = shards[shard_index]
     del shard[key]
     if shard.__sizeof__() > _MAX_DICT_BYTES_PER_KEY * (len(shard) + 4):
-        shards[shard_index] = dict(shard.items())
+        shrink(shard)

@@ -47,7 +47,7 @@ class Lease:
 
     def detach(self, key: bytes) -> None:
         self.keys.discard(key)
-        self.keys = shrink(self.keys)
+        shrink(self.keys)
 
 
 class LeaseChange(NamedTuple):

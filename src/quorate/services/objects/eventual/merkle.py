@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 from zlib import crc32
 
 from quorate.objects.protocol.eventual import fingerprint
+from quorate.services.common.tracked_dict import TrackedDict
 from quorate.services.objects.store.commands import object_slot
 
 KEY_HASH_BITS: Final = 30
@@ -67,7 +68,7 @@ class _Node:
         """Identifies the tree that may change this node in place."""
         self.hash = 0
         self.count = 0
-        self.rows: dict[bytes, Row] = {}
+        self.rows: dict[bytes, Row] = TrackedDict()
         self.children: list[_Node] = []
 
 
@@ -119,7 +120,8 @@ class MerkleTree:
         if node.owner is self._owner:
             return node
         copy = _Node(self._owner)
-        copy.hash, copy.count, copy.rows, copy.children = node.hash, node.count, node.rows.copy(), node.children.copy()
+        copy.hash, copy.count, copy.children = node.hash, node.count, node.children.copy()
+        copy.rows.update(node.rows)
         return copy
 
     def _split(self, leaf: _Node, child_bits: int) -> None:
@@ -129,7 +131,7 @@ class MerkleTree:
             child.rows[key] = row
             child.hash ^= row[2]
             child.count += 1
-        leaf.rows = {}
+        leaf.rows.clear()
 
     def summarize(self, span: Span) -> tuple[int, int]:
         """Return the hash and the number of the rows in a span."""

@@ -172,7 +172,7 @@ def delete_siblings(tree: ZnodeTree, paths: list[bytes], zxid: int) -> int:
     if nodes:
         parent.children = shrink(siblings) or NO_CHILDREN
         if session_paths:
-            tree.ephemerals[owner] = shrink(session_paths)
+            shrink(session_paths)
         tree.node_count -= len(nodes)
         tree.data_bytes -= total_bytes
         tree.metadata_bytes -= sum([len(gone.acl) for gone in nodes]) + sum(map(len, paths[: len(nodes)]))

@@ -3,8 +3,8 @@
 Layout. Each znode has its own dict of children, because resizing one dict for the whole tree would stall the event
 loop. The stat is stored in its 68-byte wire encoding and the data as a Jute buffer, so a getData reply is the
 concatenation of the two. Each mutation repacks the stat, which is cheaper than the memory for eleven integers per
-znode. Znodes have no cycles and are not tracked by the garbage collector. Neither are dicts that contain only znodes,
-so a full collection does not traverse a million objects.
+znode. Znodes have no cycles and are not tracked by the garbage collector. Before Python 3.14, neither are dicts that
+contain only znodes, so a full collection does not traverse a million objects.
 
 Containers. Recipes create their parent znodes as containers, which the server deletes some time after their last child.
 A stat does not show that a znode is a container, so container paths are stored separately. The leader decides which
@@ -36,6 +36,7 @@ from typing import Final, TypeAlias
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import STAT, EventType
 from quorate.services.common.quota import shrink
+from quorate.services.common.tracked_dict import TrackedDict
 from quorate.services.zookeeper.store.acls import READ_ONLY_ACL
 from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, MIN_LONG_ACL_BYTES, WORK_PER_APPLY
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, SUPERUSER, Identities, Permission
@@ -352,7 +353,7 @@ class ZnodeTree:
             for path in paths:
                 del session_paths[path]
             if session_paths:
-                self.ephemerals[owner] = shrink(session_paths)
+                shrink(session_paths)
             else:
                 del self.ephemerals[owner]
         for path in paths:
@@ -367,7 +368,7 @@ class ZnodeTree:
     def start_overlay(self, zxid: int) -> None:
         """Start saving the first preimage of each znode that exists now, that is, whose czxid is at most `zxid`."""
         assert self.overlay is None and self.undo is None, "a snapshot must start between commands"
-        self.overlay = {}
+        self.overlay = TrackedDict()
         self._overlay_zxid = zxid.to_bytes(8, "big")
         self.is_recording = True
 
@@ -696,7 +697,7 @@ class ZnodeTree:
             session_paths = self.ephemerals[owner]
             del session_paths[path]
             if session_paths:
-                self.ephemerals[owner] = shrink(session_paths)
+                shrink(session_paths)
             else:
                 del self.ephemerals[owner]
 
