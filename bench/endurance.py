@@ -1,7 +1,10 @@
-"""Measures how three Quorate nodes with many etcd keys of 1 KiB behave over several snapshots and compactions.
+"""Measures how three Quorate nodes behave under a lasting etcd load, over several snapshots and compactions.
 
     python bench/endurance.py writes --keys 100000   # bytes written to disk per client byte, and the slowest restart
     python bench/endurance.py mixed                  # 30 minutes of mixed load, during which one node loses its disk
+    python bench/endurance.py queue                  # 15 minutes of jobs, then a backlog that fills the quota
+
+The first two use many keys of 1 KiB and a raised quota. The queue has the default quota of the Helm chart.
 
 Exit code: 0 if all targets are met, 1 if one is not.
 """
@@ -9,11 +12,13 @@ Exit code: 0 if all targets are met, 1 if one is not.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import re
 import shutil
 import subprocess
 import tempfile
 import time
+from collections.abc import Awaitable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -21,6 +26,7 @@ from harness.cluster import BenchmarkError, QuorateNodes, exit_on_error
 from harness.etcd_cluster import COMPACT, UnaryClient, etcd_mode, get_status, translate_rpc_errors
 from harness.report import MIB, Metric, Report, memory_mib, written_bytes
 from loadgen.etcdload import KEY_BYTES, VALUE_BYTES, EtcdLoadGenerator
+from loadgen.queueload import QueueLoad
 from production import QUOTA_SETTINGS
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.storage.wal.log import DEFAULT_SEGMENT_BYTES
@@ -39,6 +45,9 @@ MIXED_LOADS: dict[str, dict[str, object]] = {
 COMPACTION_INTERVAL_S = 300
 MAX_MEMORY_GROWTH = 1.1
 """The peak memory in the last compaction interval, relative to that in the interval before it."""
+CHART_QUOTA_MIB = 256
+"""The default quota with the chart's memory limit of 4 GiB."""
+MIN_QUOTAS_OF_HISTORY = 5
 
 
 class LargeCluster:
@@ -158,12 +167,48 @@ def measure_mixed_load(cluster: LargeCluster, minutes: float) -> None:
         )
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("load", choices=("writes", "mixed"))
-    parser.add_argument("--keys", type=int, default=1_500_000, help="default 1500000")
-    parser.add_argument("--minutes", type=float, default=30, help="length of the mixed load (default 30)")
-    options = parser.parse_args()
+def measure_queue(minutes: float, job_bytes: int, quota_bytes: int) -> Report:
+    """Run a queue at full speed, then fill the quota and drain it. Any failed job or lock ends the benchmark."""
+    settings, report = f"[limits]\nquota_bytes = {quota_bytes}\n", Report()
+    with (
+        tempfile.TemporaryDirectory(prefix="quorate-bench-") as name,
+        QuorateNodes(Path(name), 3, "etcd", etcd_mode, lambda _: settings) as nodes,
+    ):
+        load, first_term = QueueLoad(nodes.endpoints, job_bytes), get_status(nodes.endpoints[0]).raftTerm
+        peaks_mib = []
+        for third in (1, 2, 3):
+            peaks_mib.append(asyncio.run(_peak_memory_mib(nodes, load.run_steadily(20 * minutes))))
+            peaks = ", ".join(f"{peak:,.0f}" for peak in peaks_mib[-1])
+            print(f"{third * minutes / 3:g} min: {load.added_count:,} jobs; peak memory {peaks} MiB", flush=True)
+        history_quotas = 2 * load.added_count * job_bytes / quota_bytes  # Adding and taking a job each write it.
+        report.add(Metric(0, "jobs per second", load.added_count / (60 * minutes), ""))
+        report.add(Metric(0, "history written", history_quotas, "quotas"))
+        report.add(Metric(0, "shortfall of the history", max(0, MIN_QUOTAS_OF_HISTORY - history_quotas), "quotas", 0))
+        for node in range(3):
+            growth = 100 * peaks_mib[2][node] / peaks_mib[1][node]
+            report.add(Metric(node, "last memory peak, relative", growth, "%", 100 * MAX_MEMORY_GROWTH))
+        asyncio.run(load.fill())
+        backlog, start_s = len(load.pending), time.monotonic()
+        asyncio.run(load.drain())
+        report.add(Metric(0, f"draining a full quota of {backlog:,} jobs", time.monotonic() - start_s, "s"))
+        report.add(Metric(0, "elections", get_status(nodes.endpoints[0]).raftTerm - first_term, ""))
+        for node, process in enumerate(nodes.processes):
+            report.add(Metric(node, "peak memory", memory_mib(process.pid, "VmHWM"), "MiB"))
+        print(f"no job failed, and none of {load.lock_count:,} locks")
+    return report
+
+
+async def _peak_memory_mib(nodes: QuorateNodes, work: Awaitable[None]) -> list[float]:
+    """Run `work`, and return the peak memory of each node meanwhile."""
+    task, samples = asyncio.ensure_future(work), []
+    while not task.done():
+        await asyncio.wait([task], timeout=POLL_S)
+        samples.append([memory_mib(process.pid, "RssAnon") for process in nodes.processes])
+    task.result()
+    return [max(column) for column in zip(*samples, strict=True)]
+
+
+def measure_large_cluster(options: argparse.Namespace) -> Report:
     with (
         tempfile.TemporaryDirectory(prefix="quorate-bench-") as name,
         QuorateNodes(Path(name), 3, "etcd", etcd_mode, lambda _: QUOTA_SETTINGS) as nodes,
@@ -178,11 +223,26 @@ def main() -> None:
             if options.load == "writes":
                 measure_writes(cluster)
             else:
-                measure_mixed_load(cluster, options.minutes)
+                measure_mixed_load(cluster, options.minutes or 30)
         finally:
             cluster.stop_loads()
             cluster.print_stalls()
-    if any(metric.target is not None and metric.value > metric.target for metric in cluster.report.metrics):
+    return cluster.report
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("load", choices=("writes", "mixed", "queue"))
+    parser.add_argument("--keys", type=int, default=1_500_000, help="default 1500000")
+    parser.add_argument("--minutes", type=float, help="length of the load (default 30 for mixed, 15 for queue)")
+    parser.add_argument("--job-bytes", type=int, default=10_000, help="size of the queue's jobs (default 10000)")
+    parser.add_argument("--quota-mib", type=int, default=CHART_QUOTA_MIB, help="the queue's quota (default 256)")
+    options = parser.parse_args()
+    if options.load == "queue":
+        report = measure_queue(options.minutes or 15, options.job_bytes, options.quota_mib * MIB)
+    else:
+        report = measure_large_cluster(options)
+    if any(metric.target is not None and metric.value > metric.target for metric in report.metrics):
         raise BenchmarkError("a target was missed")
 
 

@@ -40,3 +40,8 @@ def test_benchmark_refuses_nodes_of_another_build(monkeypatch: pytest.MonkeyPatc
 def test_endurance_benchmark_reports_failures_elections_and_the_catch_up() -> None:
     output = run_benchmark("endurance.py", "mixed", "--minutes=0.1")
     assert re.search(r"(?s)failed txn requests.*elections.*catch-up after losing the disk", output)
+
+
+def test_endurance_benchmark_fills_and_drains_a_queue() -> None:
+    output = run_benchmark("endurance.py", "queue", "--minutes=0.03", "--quota-mib=4")
+    assert re.search(r"(?s)history written.*draining a full quota.*no job failed", output)

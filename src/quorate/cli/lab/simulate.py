@@ -228,6 +228,7 @@ class CountRange(RangeType):
     help="Comma-separated services that the cluster hosts together: zookeeper, etcd, consul, objects, recipes "
     "(quorate.AsyncClient on the etcd service), eventual (eventually consistent objects on the objects service), "
     "releases (deployments of object code; it runs alone, and needs pydantic), "
+    "small-quota (a queue that fills the storage quota; it runs alone), "
     "or small-disks (objects that fill disks of a fixed size; it runs alone). "
     "`all` selects every service.",
 )
@@ -484,8 +485,8 @@ def _validate_plan(plan: Plan, simulator: SimulatorApi) -> str:
     for name in services:
         if name not in simulator.services:
             return f"unknown service {name!r}; expected one of: {', '.join(simulator.services)}"
-    if "small-disks" in services and len(services) > 1:
-        return "the small-disks workload must run alone, because other workloads never delete their data"
+        if name in ("small-disks", "small-quota") and len(services) > 1:
+            return f"the {name} workload must run alone, because other workloads never delete their data"
     if "releases" in services and len(services) > 1:
         return "the releases workload must run alone, because it restarts nodes after the faults have ended"
     if "releases" in services and (plan.nodes < 3 or ":" in (plan.protocol or "")):

@@ -109,7 +109,10 @@ def error_for(error: GrpcError, operation: str) -> EtcdClientError:
     etcd_error = _BY_STATUS.get((error.code, error.message))
     message = f"{operation}: {error.message}"
     if etcd_error is EtcdError.NO_SPACE:
-        message += "; the quota or a disk is full: delete keys and compact the history, or see `quorate doctor`"
+        message += (
+            "; the storage quota (limits.quota_bytes) or a disk is full, and `quorate doctor` shows which: drain "
+            "queues, delete keys, compact the history if automatic compaction is off, or raise the quota"
+        )
     if etcd_error is None and error.code in _PERMANENT_CODES:
         return Rejected(message)
     is_definite = isinstance(error, NotSentError) or (etcd_error is not None and etcd_error not in AMBIGUOUS_ERRORS)

@@ -38,6 +38,7 @@ from quorate.common.duration import Duration, to_seconds
 from quorate.common.retry_policy import RetryPolicy
 from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import ClientClosed, LockLost, QuorateError
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
 T = TypeVar("T")
@@ -142,12 +143,15 @@ class QueuePolicy:
     def dead_key(self, job_id: bytes) -> bytes:
         return self.root + b"dead/" + job_id
 
-    def fail_job_op(self, job: KeyValue, error: str) -> RequestOp:
-        """Return an operation that requeues a failed job, or makes it a dead letter if it has no attempts left."""
+    def fail_job_ops(self, job: KeyValue, error: str) -> tuple[RequestOp, RequestOp]:
+        """Return two operations that each requeue a failed job, or make it a dead letter if it has no attempts left.
+
+        The second omits the error. It is for a full quota, whose headroom cannot hold the errors of a whole backlog.
+        """
         record = replace(JobRecord.decode(job.value), error=error[:MAX_ERROR_LENGTH])
-        if (delay_s := self._retries.delay_s(record.attempts, self._random)) is None:
-            return move_job_op(job, self.dead_key(job_id_of(job)), record)
-        return move_job_op(job, self.waiting_key(job_id_of(job), delay_s), record)
+        delay_s = self._retries.delay_s(record.attempts, self._random)
+        key = self.dead_key(job_id_of(job)) if delay_s is None else self.waiting_key(job_id_of(job), delay_s)
+        return move_job_op(job, key, record), move_job_op(job, key, replace(record, error=""))
 
 
 class AsyncJob:
@@ -254,13 +258,15 @@ class AsyncJob:
         record = replace(self._record, attempts=self._record.attempts - 1)
         await self._finish(move_job_op(self._item, self._policy.waiting_key(job_id_of(self._item), delay), record))
 
-    async def _finish(self, operation: RequestOp) -> None:
+    async def _finish(self, operation: RequestOp, if_full: RequestOp | None = None) -> None:
+        """Commit `operation`, or the smaller `if_full` once the cluster has rejected it for lack of space."""
         if not self.held:
             raise self._lost_error()
         self._is_finished = True
         self._stop_watching()
 
         async def commit_with_retries() -> None:
+            nonlocal operation, if_full
             while True:
                 try:
                     commit = await self._session.exactly_once.commit([operation], [compare_unchanged(self._item)])
@@ -269,6 +275,10 @@ class AsyncJob:
                 except ClientClosed:
                     return
                 except EtcdClientError as error:
+                    if if_full is not None and error.error is EtcdError.NO_SPACE:
+                        LOG.warning("cannot store the error of job %s in %r: %s", self.id, self._policy.name, error)
+                        operation, if_full = if_full, None
+                        continue
                     # Keep retrying. A full disk may be freed later, and no other worker can take the job while this
                     # session lives.
                     LOG.warning("cannot finish job %s of queue %r yet: %s", self.id, self._policy.name, error)
@@ -327,7 +337,7 @@ class AsyncJob:
             if isinstance(error, KeyboardInterrupt):
                 await self.requeue()
             else:
-                await self._finish(self._policy.fail_job_op(self._item, _describe(error)))
+                await self._finish(*self._policy.fail_job_ops(self._item, _describe(error)))
 
 
 class Job(SyncWrapper[AsyncJob]):

@@ -20,6 +20,7 @@ from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.session import SESSIONS_PREFIX
 from quorate.client.shared.values import decode_key, prefix_range_end
 from quorate.errors import Refused, Unavailable
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import (
     Compare,
     KeyValue,
@@ -301,8 +302,13 @@ class JobConsumer:
             response = await self._context.etcd.txn(TxnRequest(success=reads))
             orphan_reads = [response.response_txn for response in response.responses if response.response_txn.succeeded]
             for job in (job for txn in orphan_reads for job in txn.responses[0].response_range.kvs):
-                fail_op = self._policy.fail_job_op(job, "its worker disappeared")
-                await self._context.etcd.txn(TxnRequest(success=[fail_op]))
+                fail_op, if_full = self._policy.fail_job_ops(job, "its worker disappeared")
+                try:
+                    await self._context.etcd.txn(TxnRequest(success=[fail_op]))
+                except EtcdClientError as error:
+                    if error.error is not EtcdError.NO_SPACE:
+                        raise
+                    await self._context.etcd.txn(TxnRequest(success=[if_full]))
 
     def _read_orphans_op(self, lease: bytes) -> RequestOp:
         """Return an operation that reads a session's jobs only if it has ended. A live session always has keys."""

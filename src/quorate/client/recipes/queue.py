@@ -115,7 +115,7 @@ class DeadLetter:
     value: Any
     attempts: int
     error: str
-    """The error of the last attempt."""
+    """The error of the last attempt. It is empty if a full storage quota left no room for it."""
     _item: KeyValue = field(repr=False)
     """The stored key, which `retry` and `discard` use to detect concurrent changes."""
 

@@ -156,9 +156,10 @@ class LimitsConfig(ClientLimits):
     """The `[limits]` section: resource limits at which a node applies backpressure or rejects requests."""
 
     quota_bytes: int | None = memory_setting(1 << 20)
-    """The storage quota, in bytes, which applies to each service separately. Once a service reaches it, writes that add
-    data are rejected. For etcd it includes the history, like `--quota-backend-bytes`. Defaults to a sixteenth of the
-    memory limit of the cgroup or machine, up to 2 GiB. If the nodes differ, the smallest quota applies.
+    """The storage quota, in bytes, which applies to each service separately. Once a service reaches it, new data is
+    rejected, but locks and small updates may use another eighth. etcd compacts its history early to stay below it.
+    Defaults to a sixteenth of the memory limit of the cgroup or machine, up to 2 GiB. If the nodes differ, the
+    smallest quota applies.
     """
     memory_bytes: int | None = memory_setting(MIN_MEMORY_BYTES)
     """The memory that the node may hold for its clients, in bytes: buffered requests and responses, watches, and

@@ -36,6 +36,7 @@ from quorate.services.etcd.gateway.http_endpoints import HttpEndpoints
 from quorate.services.etcd.gateway.metrics import EtcdMetrics
 from quorate.services.etcd.lease import Lessor
 from quorate.services.etcd.pipeline.proposer import Waiter
+from quorate.services.etcd.pipeline.quota_policy import QuotaPolicy
 from quorate.services.etcd.pipeline.range_streams import RANGE_STREAM_PATH, RangeStreams
 from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.pipeline.write_queue import WriteQueue
@@ -84,7 +85,10 @@ class EtcdFrontend:
         self._store = store
         self._config = config
         self._options = options
-        config.quota.measure = lambda: store.size_bytes
+        self._quota_policy = QuotaPolicy(
+            store, config.quota, has_auto_compaction=options.auto_compaction_retention_s > 0
+        )
+        config.quota.measure = self._quota_policy.used_bytes
         self._flush_scheduled = False
         self._checked_auth_changes = store.auth_store.change_count
         """The auth store's change count when the permissions of open streams were last checked."""
@@ -119,7 +123,7 @@ class EtcdFrontend:
             self._header,
             self._authenticator,
             config.quota,
-            store.is_cleanup,
+            self._quota_policy.admits_when_full,
             self._max_request_bytes,
             timeout_ms,
             self._schedule_flush,
@@ -317,6 +321,7 @@ class EtcdFrontend:
         self._watch_manager.tick(now_ms)
         self._require_leader.tick(now_ms)
         self._health.tick()
+        self._maintenance.abort_outdated_exports()
         self._auto_compactor.tick(now_ms)
         if not self._compactor.is_active and self._store.compact_step(COMPACTION_BATCH_SIZE):
             self._compactor.wake()
@@ -365,6 +370,7 @@ class EtcdFrontend:
     # --- called by the consensus group ---------------------------------------------------------
 
     def on_applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
+        self._quota_policy.on_applied(len(results))
         if waiters is not None:
             self._write_queue.on_applied(results, waiters)
         if self._checked_auth_changes != self._store.auth_store.change_count:
@@ -372,6 +378,7 @@ class EtcdFrontend:
         self._watch_manager.on_applied()
         self.lessor.on_applied()
         self._revision_times.record(self._store.revision, self._store.time_ms)
+        self._auto_compactor.compact_by_size()
 
     def _recheck_streams(self) -> None:
         """End the watches and streams that have lost their permission, before they receive any further event."""
@@ -386,6 +393,7 @@ class EtcdFrontend:
         self._write_queue.on_outcome_unknown(waiters)
 
     def on_restored(self) -> None:
+        self._quota_policy.on_applied(0)
         self._recheck_streams()
         self._watch_manager.on_restored()
         self.lessor.on_restored()

@@ -20,6 +20,7 @@ from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.node.config.address import Address
 from quorate.node.config.config import (
     MAX_CORE_NODES,
+    LimitsConfig,
     ListenConfig,
     NodeConfig,
     PlacementConfig,
@@ -97,6 +98,7 @@ class ClusterSettings:
     """Number of data nodes that join at the start. If there are any, the first spare is a data node too."""
     zones: int = 0
     """Number of zones of an unsharded cluster. With 0, the nodes name no zone."""
+    quota_bytes: int | None = None
 
 
 class SimulatedCluster:
@@ -175,6 +177,7 @@ class SimulatedCluster:
             advertise=advertise,
             replication=self.settings.replication,
             storage=self.settings.storage,
+            limits=LimitsConfig(quota_bytes=self.settings.quota_bytes),
             placement=self._placement(node),
             role="data" if node in self.data_nodes else "core",
         )

@@ -185,6 +185,8 @@ class SimulatedService:
     """Like `create`, but with other settings. It takes the place of `create` if `is_variant_seed` says so."""
     storage: StorageConfig | None = None
     """The nodes' storage settings, if the workload depends on them."""
+    quota_bytes: int | None = None
+    """The nodes' storage quota, if the workload is meant to reach it."""
 
 
 def is_variant_seed(seed: int) -> bool:

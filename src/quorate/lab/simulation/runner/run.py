@@ -426,7 +426,7 @@ class _Run:
         if self._has_slow_disks and self._has_tasks:
             settings = replace(settings, storage=SLOW_OBJECTS_STORAGE)
         for service in services:
-            settings = replace(settings, storage=service.storage or settings.storage)
+            settings = replace(settings, storage=service.storage or settings.storage, quota_bytes=service.quota_bytes)
         self._cluster = SimulatedCluster(
             simulation, settings, protocols=self._observed_protocols, services=self._create_services
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from types import MappingProxyType
 
 from quorate.lab.simulation.harness.workload import SimulatedService
@@ -12,11 +13,13 @@ from quorate.lab.simulation.workloads.etcd.observed_store import make_observed_e
 from quorate.lab.simulation.workloads.etcd.workload import EtcdClients
 from quorate.lab.simulation.workloads.eventual.workload import EVENTUAL
 from quorate.lab.simulation.workloads.objects.workload import OBJECTS
+from quorate.lab.simulation.workloads.recipes import small_quota
 from quorate.lab.simulation.workloads.recipes import workload as recipes
 from quorate.lab.simulation.workloads.releases.workload import RELEASES
 from quorate.lab.simulation.workloads.small_disks import SMALL_DISKS
 from quorate.lab.simulation.workloads.zookeeper.observed_store import make_observed_zookeeper
 from quorate.lab.simulation.workloads.zookeeper.workload import ZooKeeperClients
+from quorate.node.config.config import StorageConfig
 
 _ZOOKEEPER = SimulatedService(
     "zookeeper",
@@ -108,6 +111,16 @@ _ETCD = SimulatedService(
 _RECIPES = SimulatedService(
     _ETCD.name, _ETCD.create, _ETCD.describe, recipes.create_scenario, required_coverage=recipes.REQUIRED_COVERAGE
 )
+_SMALL_QUOTA = replace(
+    _RECIPES,
+    create=lambda node, checker: replace(
+        make_observed_etcd(checker, node), create_store=lambda: small_quota.BoundedStore(checker, node)
+    ),
+    create_scenario=lambda workload: small_quota.SmallQuotaClients(workload).scenario(),
+    required_coverage=small_quota.REQUIRED_COVERAGE,
+    storage=StorageConfig(segment_bytes=1 << 18),
+    quota_bytes=small_quota.QUOTA_BYTES,
+)
 
 SERVICES: Mapping[str, SimulatedService] = MappingProxyType(
     {
@@ -118,6 +131,7 @@ SERVICES: Mapping[str, SimulatedService] = MappingProxyType(
         "eventual": EVENTUAL,
         "releases": RELEASES,
         "small-disks": SMALL_DISKS,
+        "small-quota": _SMALL_QUOTA,
         "consul": CONSUL,
     }
 )

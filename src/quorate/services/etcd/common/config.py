@@ -50,7 +50,8 @@ class EtcdConfig(ServiceConfig):
     """The bcrypt cost factor for hashing passwords. Each increment doubles the time that a hash or a login takes."""
     auto_compaction_retention_s: int = int_setting(3_600, 0, 86_400 * 3_650)
     """Seconds of key history to keep. Older revisions are compacted automatically and can no longer be read or watched.
-    0, which is etcd's default, keeps the history until a client compacts it.
+    Near the storage quota, the oldest history is compacted earlier. 0, which is etcd's default, keeps the history until
+    a client compacts it.
     """
     request_timeout_ms: int = internal(5_000)
     """A request times out after this long plus two election timeouts."""

@@ -84,7 +84,7 @@ class EtcdMetrics:
             "server_proposals_pending": ("Number of writes waiting for a response.", self._write_queue.pending_count()),
             "server_quota_backend_bytes": ("Storage quota in bytes.", self._quota.limit_bytes),
             "mvcc_db_total_size_in_bytes": (
-                "Size of the data in bytes, as counted against the quota.",
+                "Size of the data in bytes, including its history.",
                 store.size_bytes,
             ),
             "mvcc_db_total_size_in_use_in_bytes": (

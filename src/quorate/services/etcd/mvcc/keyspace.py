@@ -90,6 +90,14 @@ class SizeTracker:
         assert not self._reclaimable_by_revision
         self._base_revision = revision + 1
 
+    def live_bytes(self) -> int:
+        """Return the total that a compaction at the current revision would leave."""
+        return self.total_bytes - (self.reclaimable_bytes - self._reclaimed_bytes)
+
+    def revision_keeping(self, history_bytes: int) -> int:
+        """Return the first revision at which a compaction leaves at most `history_bytes` to be reclaimed later."""
+        return self._base_revision + bisect_left(self._reclaimable_by_revision, self.reclaimable_bytes - history_bytes)
+
     def compact(self, revision: int) -> None:
         """Subtract the bytes that a compaction at `revision` reclaims from the total."""
         revision_count = revision - self._base_revision + 1

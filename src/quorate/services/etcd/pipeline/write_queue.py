@@ -53,7 +53,7 @@ class WriteQueue:
         header: HeaderWriter,
         authenticator: Authenticator,
         quota: StorageQuota,
-        is_cleanup: Callable[[bytes], bool],
+        admits_when_full: Callable[[bytes], bool],
         max_command_bytes: int,
         timeout_ms: int,
         schedule_flush: Callable[[], None],
@@ -64,7 +64,7 @@ class WriteQueue:
         self._authenticator = authenticator
         self._auth_store = authenticator.auth_store
         self._quota = quota
-        self._is_cleanup = is_cleanup
+        self._admits_when_full = admits_when_full
         """Selects the commands that a full quota still accepts."""
         self._max_command_bytes = max_command_bytes
         self._timeout_ms = timeout_ms
@@ -103,8 +103,8 @@ class WriteQueue:
         if self._has_stopped:
             _fail(waiter, EtcdError.STOPPED)
             return
-        if self._quota.is_reached() and not self._is_cleanup(command):
-            _fail(waiter, EtcdError.NO_SPACE)
+        if self._quota.is_reached() and (error := self._error_when_full(command)) is not None:
+            _fail(waiter, error)
             return
         if not self._commands:
             self._schedule_flush()
@@ -118,6 +118,12 @@ class WriteQueue:
             self._waiters.append(waiter)
         else:
             self._submit_expensive(command, waiter, cost)
+
+    def _error_when_full(self, command: bytes) -> EtcdError | None:
+        try:
+            return None if self._admits_when_full(command) else EtcdError.NO_SPACE
+        except EtcdRequestError as rejection:
+            return rejection.error
 
     def _submit_expensive(self, command: bytes, waiter: Waiter, cost: Cost) -> None:
         flows = self._scan_flows if cost.scanned else self._bulk_flows
@@ -178,8 +184,8 @@ class WriteQueue:
             self._pending_count -= 1
             self._deadlines_ms.pop(waiter, None)
             return False
-        if self._quota.is_reached() and not self._is_cleanup(command):
-            self._fail_all([waiter], EtcdError.NO_SPACE)
+        if self._quota.is_reached() and (error := self._error_when_full(command)) is not None:
+            self._fail_all([waiter], error)
             return False
         return True
 

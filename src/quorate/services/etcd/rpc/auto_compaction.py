@@ -1,4 +1,4 @@
-"""Automatically compacts history that is older than the configured retention period.
+"""Automatically compacts history that is older than the retention period, or that would fill the storage quota.
 
 Without it, a workload that writes constantly would reach the quota within hours; each job in a queue, for example,
 takes several writes. etcd's equivalent is `--auto-compaction-retention`.
@@ -16,6 +16,7 @@ from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import Group
 from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.pipeline.proposer import Proposal, Proposer
+from quorate.services.etcd.pipeline.quota_policy import COMPACTION_RATIO
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.auth_records import ROOT
 from quorate.services.etcd.store.result import Result
@@ -23,12 +24,16 @@ from quorate.services.etcd.store.store import EtcdStore
 
 SAMPLES_PER_RETENTION: Final = 10
 """Sampling this often keeps history at most a tenth longer than the retention period."""
-SHORT_RETENTION_RATIO: Final = 0.9
-"""History is given up before it would make the store reject writes."""
+MIN_HISTORY_RATIO: Final = 1 / 16
+"""Compaction by size keeps this share of the quota as history, so that paged reads and new watches can finish."""
+MIN_RECLAIMED_RATIO: Final = 1 / 64
+"""A compaction by size waits until it reclaims this share of the quota, so that not every write causes one."""
+MAX_ROUNDING_BYTES: Final = 2 << 20
+"""The kept history is rounded up to a whole revision, but by at most this, because one deletion can cover every key."""
 
 
 class AutoCompactor(Proposal):
-    """Periodically proposes a compaction up to the revision that was current one retention period ago.
+    """Proposes compactions of the history that has outlived the retention period, or that exceeds its size limit.
 
     It is the waiter of its own proposals. A failed proposal is not retried, because the next one covers its revisions.
     """
@@ -43,7 +48,7 @@ class AutoCompactor(Proposal):
             group: Tells whether this node is the leader.
             proposer: Replicates the compactions.
             retention_ms: How long history is kept. 0 keeps it forever.
-            quota: While `SHORT_RETENTION_RATIO` of it is used, the retention drops to a tenth.
+            quota: Limits the size of the history, unless it is kept forever.
         """
         self._store = store
         self._group = group
@@ -62,11 +67,24 @@ class AutoCompactor(Proposal):
         if not samples or now_ms - samples[-1][0] >= interval_ms:
             samples.append((now_ms, self._store.revision))
         sampled_ms, revision = samples[0]
-        is_nearly_full = self._store.size_bytes >= SHORT_RETENTION_RATIO * self._quota.limit_bytes
-        retention_ms = interval_ms if is_nearly_full else self._retention_ms
-        if now_ms - sampled_ms >= retention_ms and not self._is_in_flight:
+        if now_ms - sampled_ms >= self._retention_ms and not self._is_in_flight:
             samples.popleft()
             self._compact(revision)
+        self.compact_by_size()
+
+    def compact_by_size(self) -> None:
+        """Compact the oldest history if the store is near its quota.
+
+        The frontend calls this after every batch, because large values can fill a small quota between two ticks.
+        """
+        store, limit_bytes = self._store, self._quota.limit_bytes
+        if store.size_bytes <= COMPACTION_RATIO * limit_bytes or self._is_in_flight or not self._retention_ms:
+            return
+        kept_bytes = int(max(COMPACTION_RATIO * limit_bytes - store.live_bytes, MIN_HISTORY_RATIO * limit_bytes))
+        if store.size_bytes - store.live_bytes - kept_bytes >= MIN_RECLAIMED_RATIO * limit_bytes:
+            self._compact(
+                max(store.revision_keeping(kept_bytes) - 1, store.revision_keeping(kept_bytes + MAX_ROUNDING_BYTES))
+            )
 
     def _compact(self, revision: int) -> None:
         """Propose a compaction if this node is the leader and there is history to discard.
@@ -75,7 +93,7 @@ class AutoCompactor(Proposal):
         """
         leadership = self._group.leadership
         is_leader = leadership.ready and leadership.leader == self._group.node_id
-        if not is_leader or revision <= max(self._store.compacted_revision, 1):
+        if not is_leader or self._store.is_halted or revision <= max(self._store.compacted_revision, 1):
             return
         auth_store = self._store.auth_store
         user_prefix = commands.encode_user_prefix(ROOT, auth_store.revision) if auth_store.enabled else b""

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
 from hashlib import sha256
 from typing import Final, TypeVar
 
@@ -78,8 +78,8 @@ class MaintenanceServer:
         self._header = header
         self._quota = quota
         self._scheduler = scheduler
-        self._export_count = 0
-        """Number of exports in progress."""
+        self._exports: dict[asyncio.Timeout, int] = {}
+        """The timeout of each export in progress, with the value of `EtcdStore.released_bytes` at its start."""
 
     def unary_methods(self) -> Mapping[str, UnaryHandler]:
         return {
@@ -199,20 +199,31 @@ class MaintenanceServer:
 
     # --- snapshots and hashes ----------------------------------------------------------------
 
-    @contextmanager
-    def _export(self) -> Iterator[StoreExport]:
-        """Provide a consistent export of the store. Raises `RpcError` if too many exports are in progress."""
-        if self._export_count >= MAX_EXPORTS:
+    @asynccontextmanager
+    async def _export(self) -> AsyncIterator[StoreExport]:
+        """Provide a consistent export of the store. Raises `RpcError` if there are too many, or it is aborted."""
+        if len(self._exports) >= MAX_EXPORTS:
             raise RpcError.from_etcd_error(EtcdError.TOO_MANY_REQUESTS)
-        self._export_count += 1
+        timeout = asyncio.timeout(None)
+        self._exports[timeout] = self._store.released_bytes
         try:
-            yield self._store.export()
+            async with timeout:
+                yield self._store.export()
+        except TimeoutError:
+            raise RpcError.from_etcd_error(EtcdError.TIMEOUT) from None
         finally:
-            self._export_count -= 1
+            del self._exports[timeout]
+
+    def abort_outdated_exports(self) -> None:
+        """Abort each export that keeps more compacted history in memory than the quota allows for the store."""
+        for timeout, released_bytes in self._exports.items():
+            if self._store.released_bytes - released_bytes > self._quota.limit_bytes and timeout.when() is None:
+                _log.warning("aborting an etcd snapshot or hash: more than limits.quota_bytes was compacted during it")
+                timeout.reschedule(0)
 
     async def _snapshot(self, call: AsyncCall, request: pb.SnapshotRequest) -> None:
         """Stream the store as a bbolt file, followed by the SHA-256 with which etcd's tools verify it."""
-        with self._export() as export:
+        async with self._export() as export:
             index = self._group.describe().applied_index
             writer = DatabaseWriter(await self._run_steps(build_buckets(export, index, self._header.term)))
             await self._run_steps(writer.measure())
@@ -226,24 +237,21 @@ class MaintenanceServer:
             for start in range(0, len(pages), SNAPSHOT_CHUNK_BYTES):
                 blob = pages[start : start + SNAPSHOT_CHUNK_BYTES]
                 remaining_bytes -= len(blob)
-                try:
-                    sent_bytes = writer.size_bytes - remaining_bytes
-                    async with asyncio.timeout_at(started_s + SNAPSHOT_GRACE_S + sent_bytes / MIN_SNAPSHOT_BYTES_PER_S):
-                        await call.send(
-                            pb.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob, version=STORAGE_VERSION)
-                        )
-                except TimeoutError:
-                    raise RpcError.from_etcd_error(EtcdError.TIMEOUT) from None
+                sent_bytes = writer.size_bytes - remaining_bytes
+                async with asyncio.timeout_at(started_s + SNAPSHOT_GRACE_S + sent_bytes / MIN_SNAPSHOT_BYTES_PER_S):
+                    await call.send(
+                        pb.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob, version=STORAGE_VERSION)
+                    )
             await self._scheduler.turn(Priority.BACKGROUND, self)
         await call.send(pb.SnapshotResponse(blob=digest.digest(), version=STORAGE_VERSION))
 
     async def _hash(self, call: AsyncCall, request: pb.HashRequest) -> pb.HashResponse:
-        with self._export() as export:
+        async with self._export() as export:
             checksum = await self._run_steps(hash_all(export))
         return pb.HashResponse(header=self._header.message(export.revision), hash=checksum)
 
     async def _hash_kv(self, call: AsyncCall, request: pb.HashKVRequest) -> pb.HashKVResponse:
-        with self._export() as export:
+        async with self._export() as export:
             compacted_revision = export.compacted_revision
             error = revision_error(request.revision, export.revision, compacted_revision)
             if error is not None:

@@ -47,6 +47,7 @@ from quorate.services.etcd.store import commands as command
 from quorate.services.etcd.store.auth_store import AuthStore
 from quorate.services.etcd.store.checksum import PartKind, encode_data, history_part, key_parts, lease_parts
 from quorate.services.etcd.store.export import StoreExport
+from quorate.services.etcd.store.growth import Growth, GrowthEstimator
 from quorate.services.etcd.store.lazy_response import LazyResponse, TxnResult, WriteResult, write_response
 from quorate.services.etcd.store.pinned_read import PinnedRead, RevisionPin, RevisionPins
 from quorate.services.etcd.store.result import Result
@@ -223,7 +224,7 @@ class EtcdStore:
         return results
 
     def is_cleanup(self, raw_command: bytes) -> bool:
-        """Implement `ShrinkableStore`. A full quota accepts the same commands.
+        """Implement `ShrinkableStore`. A quota accepts these commands even at its hard limit.
 
         As in etcd, they include changes to permissions and alarms, which an operator may need before deleting keys.
         """
@@ -388,8 +389,17 @@ class EtcdStore:
 
     @property
     def size_bytes(self) -> int:
-        """The size that counts against the quota, including history and overhead. It is the same on every replica."""
+        """The size of the keys and leases, including history and overhead. It is the same on every replica."""
         return self._keyspace.sizes.total_bytes
+
+    @property
+    def live_bytes(self) -> int:
+        """The size without history. It includes the values of a large deletion until the key index has caught up."""
+        return self._keyspace.sizes.live_bytes()
+
+    def revision_keeping(self, history_bytes: int) -> int:
+        """Return the first revision at which a compaction leaves at most `history_bytes` of history."""
+        return min(self._keyspace.sizes.revision_keeping(history_bytes), self.revision)
 
     @property
     def version_count(self) -> int:
@@ -399,6 +409,14 @@ class EtcdStore:
     def estimate_cost(self, request: pb.TxnRequest) -> Cost | None:
         """Estimate the cost of applying a transaction now (see `txn.estimate_cost`)."""
         return estimate_cost(self._keyspace, request)
+
+    def estimate_growth(self, raw_command: bytes) -> Growth:
+        """Estimate the growth by a command that is not a cleanup. Raises `EtcdRequestError` if it is forbidden."""
+        permissions, data = self.auth_store.unwrap_command(raw_command)
+        if permissions is not None and self.auth_store.enabled:
+            # Otherwise the quota's decision would reveal the existence and size of a forbidden key.
+            permissions.check_command(data, self.has_unwritable_key)
+        return GrowthEstimator(self._keyspace).estimate(data)
 
     def get(self, key: bytes) -> Result:
         """Read one key at the current revision with no options. This is the fast path for the most common read."""

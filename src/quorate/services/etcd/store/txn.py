@@ -119,6 +119,14 @@ def has_puts(request: pb.TxnRequest) -> bool:
     )
 
 
+def requires_missing_key(keyspace: Keyspace, request: pb.TxnRequest) -> bool:
+    """Return whether one of the transaction's compares would fail now because its key does not exist."""
+    return any(
+        not compare.range_end and keyspace.latest(compare.key) is None and not _Predicate(compare).holds_if_absent()
+        for compare in request.compare[:]
+    )
+
+
 def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost | None:
     """Estimate the cost of both branches if the transaction were applied now. Return None if it is negligible.
 

@@ -19,7 +19,7 @@ from tests.support.e2e.cluster import eventually
 from tests.support.etcd.auth_client import AuthClient
 from tests.support.etcd.frontend_cluster import running_frontends
 from tests.support.etcd.frontend_fakes import PipelineHarness
-from tests.support.etcd.store_helpers import apply_all, put
+from tests.support.etcd.store_helpers import apply, apply_all, put
 
 HISTORY_S = 3_600
 
@@ -95,6 +95,34 @@ def test_history_is_compacted_before_quota_is_exceeded() -> None:
     for _ in range(300):
         harness.write(1, bytes(500))
         assert harness.store.size_bytes < 30_000
+
+
+@pytest.mark.parametrize(("live_bytes", "kept_bytes"), [(0, 748_000), (500_000, 248_000), (950_000, 62_500)])
+def test_compaction_by_size_keeps_the_newest_history(live_bytes: int, kept_bytes: int) -> None:
+    harness = CompactorHarness(quota_bytes=1_000_000)
+    put(harness.store, b"live", bytes(live_bytes))
+    for number in range(2_000):
+        put(harness.store, b"key", bytes(741))  # This counts as 1,000 bytes.
+        harness.compactor.compact_by_size()
+        history_bytes = 1_000 * (harness.store.revision - max(harness.store.compacted_revision, 3))
+        assert min(1_000 * number, kept_bytes) <= history_bytes < kept_bytes + 18_000
+    assert harness.proposer.proposals < 130
+
+
+def test_one_deletion_of_a_whole_quota_is_compacted() -> None:
+    harness = CompactorHarness(quota_bytes=16 << 20)
+    put(harness.store, b"key", bytes(16 << 20))
+    apply(harness.store, pb.DeleteRangeRequest(key=b"key"))
+    harness.idle(1)
+    assert harness.store.size_bytes == 0
+
+
+def test_history_is_not_compacted_by_size_if_automatic_compaction_is_off() -> None:
+    harness = CompactorHarness()
+    harness.compactor = AutoCompactor(harness.store, harness.group, harness.proposer, 0, StorageQuota(1_000))
+    harness.write(100)
+    harness.compactor.compact_by_size()
+    assert harness.proposer.proposals == 0
 
 
 def test_lost_compaction_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:

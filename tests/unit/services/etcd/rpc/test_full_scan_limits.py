@@ -18,7 +18,7 @@ from quorate.services.etcd.rpc.maintenance import MAX_EXPORTS, MaintenanceServer
 from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.frontend_fakes import PipelineHarness
 from tests.support.etcd.recorded_call import RecordedCall
-from tests.support.etcd.store_helpers import put
+from tests.support.etcd.store_helpers import apply, finish_compaction, put
 
 unused: Any = None
 
@@ -30,14 +30,14 @@ class MaintenanceHarness:
         self.store = EtcdStore()
         pipeline: Any = PipelineHarness()
         pipeline.describe = lambda: SimpleNamespace(applied_index=1)
-        self._maintenance = MaintenanceServer(
-            self.store, pipeline, unused, unused, unused, HeaderWriter(1, 2), StorageQuota(), Scheduler()
+        self.server = MaintenanceServer(
+            self.store, pipeline, unused, unused, unused, HeaderWriter(1, 2), StorageQuota(1 << 20), Scheduler()
         )
 
     def start_call(self, method: str, *, reads: bool = True) -> RecordedCall:
         call = RecordedCall()
         call.is_reading = reads
-        call.handler = self._maintenance.streaming_methods()[f"/etcdserverpb.Maintenance/{method}"](call)
+        call.handler = self.server.streaming_methods()[f"/etcdserverpb.Maintenance/{method}"](call)
         call.handler.on_message(b"")
         return call
 
@@ -72,5 +72,25 @@ def test_snapshot_times_out_when_client_reads_too_slowly(monkeypatch: pytest.Mon
             call.read_all()
         assert call.failure == EtcdError.TIMEOUT.value
         assert sum(map(len, call.sent)) < 5_000_000
+
+    asyncio.run(run())
+
+
+def test_stalled_snapshot_keeps_at_most_one_quota_of_compacted_history() -> None:
+    async def run() -> None:
+        harness = MaintenanceHarness()
+        put(harness.store, b"key", bytes(400_000))
+        call = harness.start_call("Snapshot", reads=False)
+        while not call.unsent_bytes():  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        for _ in range(3):
+            assert not call.is_done
+            apply(harness.store, pb.CompactionRequest(revision=put(harness.store, b"key", bytes(400_000))))
+            for _ in range(10):
+                harness.server.abort_outdated_exports()
+                await asyncio.sleep(0)
+        assert call.failure == EtcdError.TIMEOUT.value
+        finish_compaction(harness.store)
+        assert harness.store.version_count == 1
 
     asyncio.run(run())

@@ -63,7 +63,6 @@ def test_nospace_alarm_is_raised_and_puts_fail_until_space_is_freed() -> None:
             (PUT, put),
             (txn, pb.TxnRequest(failure=[pb.RequestOp(request_put=put)])),
             (txn, pb.TxnRequest(success=[nested])),
-            ("/etcdserverpb.Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=10)),
         ):
             with pytest.raises(grpc.RpcError, match="database space exceeded"):
                 frontends.call(path, request, pb.PutResponse)
