@@ -21,7 +21,7 @@ QUOTA_BYTES = 1 << 20
 def address(make_cluster: Callable[..., Cluster]) -> str:
     cluster = make_cluster(1, {"limits": {"quota_bytes": QUOTA_BYTES}}, services=("etcd",))
     cluster.start()
-    return str(cluster.nodes[0].config.listen.services["etcd"])
+    return str(cluster.nodes[0].config.listen.clients["etcd"])
 
 
 def fill(jobs: quorate.Queue, size_bytes: int) -> int:

@@ -96,6 +96,8 @@ class SizeTracker:
 
     def revision_keeping(self, history_bytes: int) -> int:
         """Return the first revision at which a compaction leaves at most `history_bytes` to be reclaimed later."""
+        if self.reclaimable_bytes - self._reclaimed_bytes <= history_bytes:
+            return self._base_revision - 1
         return self._base_revision + bisect_left(self._reclaimable_by_revision, self.reclaimable_bytes - history_bytes)
 
     def compact(self, revision: int) -> None:
