@@ -88,20 +88,21 @@ class LocalClient:
         assert isinstance(method, UnaryMethod)
         method.handle(call, request.SerializeToString())
 
-    def watch(self, request: pb.WatchCreateRequest) -> LocalWatch:
-        """Start a watch, which the caller must close."""
+    def watch(self, *requests: pb.WatchCreateRequest) -> LocalWatch:
+        """Start a watch of one or more key ranges, which the caller must close."""
         method = self._methods[WATCH_PATH]
         assert isinstance(method, StreamingMethod) and self._memory is not None
-        return LocalWatch(method, _StreamingCall(self._caller, self._memory), request)
+        return LocalWatch(method, _StreamingCall(self._caller, self._memory), *requests)
 
 
 class LocalWatch:
     """An in-process watch through which the server waits for changes to keys. It must be closed after use."""
 
-    def __init__(self, method: StreamingMethod, call: _StreamingCall, create: pb.WatchCreateRequest) -> None:
+    def __init__(self, method: StreamingMethod, call: _StreamingCall, *creates: pb.WatchCreateRequest) -> None:
         self._call = call
         self._handler = method.open(call)
-        self._handler.on_message(pb.WatchRequest(create_request=create).SerializeToString())
+        for create in creates:
+            self._handler.on_message(pb.WatchRequest(create_request=create).SerializeToString())
 
     async def next_response(self) -> pb.WatchResponse | None:
         """Return the next response that has events, or None if they were compacted. Raises `RpcError` on failure."""

@@ -4,16 +4,18 @@ A client that wants a lock creates a key NAME/LEASE, called its claim. The oldes
 claim waits for the deletion of its predecessor. An election works the same way, but its claims have values. Client-side
 locks such as `etcdctl lock` use the same keys, so the two kinds exclude each other.
 
-If a client disconnects while it waits, its claim is deleted.
+If a client disconnects while it waits, its claim is deleted. All calls with one lease use the same key, so a retry can
+overlap with the call that it replaces. The retry then takes the claim over, and the earlier call no longer deletes it.
 
-Source: `client/v3/concurrency` in etcd 3.5. There are two differences. A campaign whose lease expires while it waits
-fails here, whereas etcd reports that it won. And a waiter reads the local state, whereas etcd's needs a read index.
+Source: `client/v3/concurrency` in etcd 3.5. There are three differences. A call fails as soon as its claim is deleted,
+whereas etcd's keeps waiting, and can even succeed (etcd issue 19597). A failed call never deletes the claim of a later
+call (compare etcd issue 22082). And a waiter reads the local state, whereas etcd's needs a read index.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
@@ -48,6 +50,10 @@ class Claim(NamedTuple):
     key: bytes
     revision: int
     """The key's create revision, which determines its position in the queue."""
+    mod_revision: int
+    """The key's mod revision, which changes when a later call takes the claim over."""
+    is_new: bool
+    """Whether this call created the key."""
     requested_s: float
     """When this call submitted the claim, on the event loop's clock."""
 
@@ -95,34 +101,37 @@ class LockElectionServer:
         A local read is sufficient. This node has applied the claim and every deletion that its watch reports, and a
         claim that is the oldest at one revision remains so until it is deleted.
 
-        Raises `RpcError` with `lost_message` if the claim has been deleted.
+        Raises `RpcError` with `lost_message` if the claim has been deleted. A call that fails withdraws its claim.
         """
         # The node may be behind already, but by no more than the time that it took to apply the claim.
         baseline_ms = self._lag_ms() - (asyncio.get_running_loop().time() - claim.requested_s) * 1000
-        while True:
-            # A node that catches up after an outage replays old releases, and the waiter's lease may have expired
-            # since. Granting the lock would be as safe as a delayed response, but the caller is better off knowing.
-            is_recent = self._lag_ms() - baseline_ms <= MAX_LAG_MS
-            request = _queue_request(claim, serializable=is_recent)
-            txn_response = await local_client.call(TXN_PATH, request, pb.TxnResponse)
-            predecessors, own_kvs = (response.response_range.kvs for response in txn_response.responses)
-            if not own_kvs or own_kvs[0].create_revision != claim.revision:
-                raise RpcError(Code.UNKNOWN, lost_message)
-            if not predecessors:
-                return txn_response.header
-            await _next_event(local_client, predecessors[0].key, b"", txn_response.header, pb.Event.DELETE)
+        has_waited = False
+        try:
+            while True:
+                # A node that catches up after an outage replays old releases, and the waiter's lease may have expired
+                # since. Granting the lock would be as safe as a delayed response, but the caller is better off knowing.
+                is_recent = self._lag_ms() - baseline_ms <= MAX_LAG_MS
+                request = _queue_request(claim, serializable=is_recent)
+                txn_response = await local_client.call(TXN_PATH, request, pb.TxnResponse)
+                predecessors, own_kvs = (response.response_range.kvs for response in txn_response.responses)
+                if not own_kvs or own_kvs[0].create_revision != claim.revision:
+                    raise RpcError(Code.UNKNOWN, lost_message)
+                if not predecessors:
+                    return txn_response.header
+                has_waited = True
+                ranges = (predecessors[0].key, b""), (claim.key, b"")
+                await _next_event(local_client, ranges, txn_response.header, pb.Event.DELETE)
+        except BaseException:
+            local_client.call_nowait(TXN_PATH, _withdraw_request(claim, has_waited=has_waited))
+            raise
 
     # --- Lock --------------------------------------------------------------------------------
 
     async def _lock(self, stream: AsyncCall, request: pb.LockRequest) -> pb.LockResponse:
         with self._waiting_client(stream, request) as local_client:
             lease = await _ensure_lease(local_client, request.lease)
-            claim, _, _ = await _create_claim(local_client, request.name, lease, b"")
-            try:
-                header = await self._wait_until_first(local_client, claim, SESSION_EXPIRED)
-            except BaseException:
-                local_client.call_nowait(DELETE_RANGE_PATH, pb.DeleteRangeRequest(key=claim.key))
-                raise
+            claim, _ = await _create_claim(local_client, request.name, lease, None)
+            header = await self._wait_until_first(local_client, claim, SESSION_EXPIRED)
         return pb.LockResponse(header=header, key=claim.key)
 
     async def _unlock(self, stream: AsyncCall, request: pb.UnlockRequest) -> pb.UnlockResponse:
@@ -137,14 +146,8 @@ class LockElectionServer:
     async def _campaign(self, stream: AsyncCall, request: pb.CampaignRequest) -> pb.CampaignResponse:
         with self._waiting_client(stream, request) as local_client:
             lease = await _ensure_lease(local_client, request.lease)
-            claim, value, header = await _create_claim(local_client, request.name, lease, request.value)
-            try:
-                if value != request.value:
-                    await _update_claim(local_client, claim.key, claim.revision, request.value, lease)
-                await self._wait_until_first(local_client, claim, NOT_LEADER)
-            except BaseException:
-                local_client.call_nowait(TXN_PATH, _resign_request(claim.key, claim.revision))
-                raise
+            claim, header = await _create_claim(local_client, request.name, lease, request.value)
+            await self._wait_until_first(local_client, claim, NOT_LEADER)
         leader = pb.LeaderKey(name=request.name, key=claim.key, rev=claim.revision, lease=lease)
         return pb.CampaignResponse(header=header, leader=leader)
 
@@ -153,9 +156,10 @@ class LockElectionServer:
             raise RpcError(Code.UNKNOWN, MISSING_LEADER_KEY)
         local_client, leader = LocalClient(self._base_methods, stream.call), request.leader
         lease = await _ensure_lease(local_client, leader.lease)
-        return pb.ProclaimResponse(
-            header=await _update_claim(local_client, leader.key, leader.rev, request.value, lease)
-        )
+        txn_response = await _update_claim(local_client, leader.key, leader.rev, request.value, lease)
+        if not txn_response.succeeded:
+            raise RpcError(Code.UNKNOWN, NOT_LEADER)
+        return pb.ProclaimResponse(header=txn_response.header)
 
     async def _resign(self, stream: AsyncCall, request: pb.ResignRequest) -> pb.ResignResponse:
         """Delete the leader's key. The call also succeeds, with no effect, if that key is already gone."""
@@ -184,7 +188,7 @@ class LockElectionServer:
                     response = pb.LeaderResponse(header=range_response.header, kv=range_response.kvs[0])
                 else:
                     event = await _next_event(
-                        local_client, prefix, _prefix_end(prefix), range_response.header, pb.Event.PUT
+                        local_client, [(prefix, _prefix_end(prefix))], range_response.header, pb.Event.PUT
                     )
                     if event is None:
                         continue
@@ -208,34 +212,64 @@ async def _ensure_lease(local_client: LocalClient, lease: int) -> int:
 
 
 async def _create_claim(
-    local_client: LocalClient, name: bytes, lease: int, value: bytes
-) -> tuple[Claim, bytes, pb.ResponseHeader]:
-    """Create a claim and return it with its value and the response header.
+    local_client: LocalClient, name: bytes, lease: int, value: bytes | None
+) -> tuple[Claim, pb.ResponseHeader]:
+    """Create a claim and return it with the response header.
 
-    If the lease already has a claim under `name`, that claim keeps its position and value.
+    If the lease already has a claim under `name`, this call takes it over. The claim keeps its position, and also its
+    value if `value` is None.
     """
     prefix = _prefix(name)
     key = b"%b%x" % (prefix, lease)
     request = pb.TxnRequest(
         compare=[pb.Compare(target=pb.Compare.CREATE, key=key, create_revision=0)],
-        success=[pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease))],
+        success=[pb.RequestOp(request_put=pb.PutRequest(key=key, value=value or b"", lease=lease))],
         failure=[pb.RequestOp(request_range=pb.RangeRequest(key=key))],
     )
-    requested_s = asyncio.get_running_loop().time()
-    txn_response = await local_client.call(TXN_PATH, request, pb.TxnResponse)
-    if txn_response.succeeded:
-        return Claim(prefix, key, txn_response.header.revision, requested_s), value, txn_response.header
-    [existing] = txn_response.responses[0].response_range.kvs
-    return Claim(prefix, key, existing.create_revision, requested_s), existing.value, txn_response.header
+    while True:
+        requested_s = asyncio.get_running_loop().time()
+        txn_response = await local_client.call(TXN_PATH, request, pb.TxnResponse)
+        header = txn_response.header
+        if txn_response.succeeded:
+            return Claim(prefix, key, header.revision, header.revision, True, requested_s), header
+        [existing] = txn_response.responses[0].response_range.kvs
+        claim = Claim(prefix, key, existing.create_revision, existing.mod_revision, False, requested_s)
+        new_value = existing.value if value is None else value
+        if new_value == existing.value and await _was_always_first(local_client, claim):
+            return claim, header  # No call withdraws such a claim, so as in etcd, nothing is written.
+        update = await _update_claim(local_client, key, claim.revision, new_value, lease)
+        if update.succeeded:  # Otherwise, the earlier call has just withdrawn the claim.
+            return claim._replace(mod_revision=update.header.revision), header
+
+
+async def _was_always_first(local_client: LocalClient, claim: Claim) -> bool:
+    """Return whether the history shows that `claim` had no predecessor when it was created."""
+    request = pb.RangeRequest(
+        key=claim.prefix,
+        range_end=_prefix_end(claim.prefix),
+        revision=claim.revision,
+        count_only=True,
+        serializable=True,
+    )
+    try:
+        return (await local_client.call(RANGE_PATH, request, pb.RangeResponse)).count == 1
+    except RpcError:  # The revision may have been compacted.
+        return False
 
 
 async def _next_event(
-    local_client: LocalClient, key: bytes, range_end: bytes, header: pb.ResponseHeader, event_type: pb.Event.EventType
+    local_client: LocalClient,
+    ranges: Iterable[tuple[bytes, bytes]],
+    header: pb.ResponseHeader,
+    event_type: pb.Event.EventType,
 ) -> pb.Event | None:
     """Return the first event of `event_type` after the revision of `header`, or None if that revision was compacted."""
     other_type = pb.WatchCreateRequest.NOPUT if event_type == pb.Event.DELETE else pb.WatchCreateRequest.NODELETE
     watch = local_client.watch(
-        pb.WatchCreateRequest(key=key, range_end=range_end, start_revision=header.revision + 1, filters=[other_type])
+        *(
+            pb.WatchCreateRequest(key=key, range_end=end, start_revision=header.revision + 1, filters=[other_type])
+            for key, end in ranges
+        )
     )
     try:
         response = await watch.next_response()
@@ -259,16 +293,13 @@ async def _stream_leader_updates(stream: AsyncCall, local_client: LocalClient, c
 
 async def _update_claim(
     local_client: LocalClient, key: bytes, revision: int, value: bytes, lease: int
-) -> pb.ResponseHeader:
-    """Set the value of an existing claim. Raises `RpcError` if the claim is gone."""
+) -> pb.TxnResponse:
+    """Set the value of an existing claim. The transaction does not succeed if the claim is gone."""
     request = pb.TxnRequest(
         compare=[pb.Compare(target=pb.Compare.CREATE, key=key, create_revision=revision)],
         success=[pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease))],
     )
-    txn_response = await local_client.call(TXN_PATH, request, pb.TxnResponse)
-    if not txn_response.succeeded:
-        raise RpcError(Code.UNKNOWN, NOT_LEADER)
-    return txn_response.header
+    return await local_client.call(TXN_PATH, request, pb.TxnResponse)
 
 
 def _queue_request(claim: Claim, *, serializable: bool) -> pb.TxnRequest:
@@ -285,6 +316,25 @@ def _queue_request(claim: Claim, *, serializable: bool) -> pb.TxnRequest:
     )
     own = pb.RangeRequest(key=claim.key, keys_only=True, serializable=serializable)
     return pb.TxnRequest(success=[pb.RequestOp(request_range=predecessor), pb.RequestOp(request_range=own)])
+
+
+def _withdraw_request(claim: Claim, *, has_waited: bool) -> pb.TxnRequest:
+    """Return a transaction that deletes the claim of a failed call, unless a later call has written its key."""
+    delete = pb.TxnRequest(
+        compare=[pb.Compare(target=pb.Compare.MOD, key=claim.key, mod_revision=claim.mod_revision)],
+        success=[pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=claim.key))],
+    )
+    if claim.is_new and has_waited:
+        return delete
+    # Another call may have been granted this claim without changing the key, so keep it if it holds the lock.
+    is_first = pb.Compare(
+        target=pb.Compare.CREATE,
+        key=claim.prefix,
+        range_end=_prefix_end(claim.prefix),
+        result=pb.Compare.GREATER,
+        create_revision=claim.revision - 1,
+    )
+    return pb.TxnRequest(compare=[is_first], failure=[pb.RequestOp(request_txn=delete)])
 
 
 def _resign_request(key: bytes, revision: int) -> pb.TxnRequest:

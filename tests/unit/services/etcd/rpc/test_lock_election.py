@@ -257,3 +257,28 @@ def run_all_calls(client: RecordingClient) -> list[str]:
 @pytest.mark.processes
 def test_lock_and_election_responses_match_etcd(etcd: EtcdApiCluster, quorate: EtcdApiCluster) -> None:
     assert run_all_calls(RecordingClient(quorate)) == run_all_calls(RecordingClient(etcd))
+
+
+def succeeds_with_recreated_key(peer: EtcdApiCluster, method: str) -> bool:
+    """Return whether a waiting call succeeds although its key was deleted and then created behind another waiter."""
+    client, name = RecordingClient(peer), method.encode()
+    lease = client.invoke(GRANT, pb.LeaseGrantRequest(TTL=600), pb.LeaseGrantResponse).ID
+    holder, key = client.invoke(LOCK, pb.LockRequest(name=name), pb.LockResponse).key, b"%b/%x" % (name, lease)
+    request = (pb.LockRequest if method == LOCK else pb.CampaignRequest)(name=name, lease=lease)
+    with grpc.insecure_channel(peer.endpoints[0]) as channel:
+        call: Any = channel.unary_unary(method).future(request.SerializeToString(), timeout=scaled(20))
+        read = pb.RangeRequest(key=key)
+        eventually(lambda: client.invoke(lock_election.RANGE_PATH, read, pb.RangeResponse).count, "the call waits")
+        client.invoke(UNLOCK, pb.UnlockRequest(key=key), pb.UnlockResponse)
+        for each in name + b"/other", key:
+            client.invoke("/etcdserverpb.KV/Put", pb.PutRequest(key=each, lease=lease), pb.PutResponse)
+        client.invoke(UNLOCK, pb.UnlockRequest(key=holder), pb.UnlockResponse)
+        return call.exception() is None
+
+
+@pytest.mark.integration
+@pytest.mark.processes
+def test_only_etcd_grants_a_recreated_key_out_of_turn(etcd: EtcdApiCluster, quorate: EtcdApiCluster) -> None:
+    for method in LOCK, CAMPAIGN:
+        assert succeeds_with_recreated_key(etcd, method)
+        assert not succeeds_with_recreated_key(quorate, method)
