@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from itertools import permutations
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, Self, TypeVar
 
 import pytest
 
@@ -16,6 +16,7 @@ from quorate.client.etcd.client import EtcdClient
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.lock import AsyncZnodeLock
+from quorate.errors import LockLost
 from quorate.lab.simulation.harness.cluster import (
     CLIENT_PORT,
     ClusterSettings,
@@ -110,7 +111,26 @@ class Cluster:
 
     def newest_claim(self) -> pb.KeyValue:
         keys = self.run(self.etcd(self.leader).range(pb.RangeRequest(key=b"\0", range_end=b"\0"))).kvs
-        return max((each for each in keys if b"/name/" in each.key), key=lambda each: each.create_revision)
+        return max((each for each in keys if b"name/" in each.key), key=lambda each: each.create_revision)
+
+    def delete(self, claim: pb.KeyValue) -> None:
+        self.run(self.etcd(self.leader).delete_range(pb.DeleteRangeRequest(key=claim.key)))
+
+    def recreate(self, claim: pb.KeyValue) -> None:
+        self.delete(claim)
+        self.run(self.etcd(self.leader).put(pb.PutRequest(key=claim.key, lease=claim.lease)))
+
+    @contextmanager
+    def unnoticed_by(self, client: AsyncClient) -> Iterator[None]:
+        """Disconnect a client during the block, and compact the block's changes before it reconnects."""
+        self.machine.loop.call_soon(client._context.etcd.suspend)
+        self.sleep()
+        yield
+        operator = self.etcd(self.leader)
+        revision = self.run(operator.put(pb.PutRequest(key=b"other"))).header.revision
+        self.run(operator.compact(pb.CompactionRequest(revision=revision)))
+        self.machine.loop.call_soon(client._context.etcd.resume)
+        self.sleep(1)
 
 
 class RpcLock:
@@ -129,6 +149,12 @@ class RpcLock:
     async def release(self) -> None:
         request = pb.UnlockRequest(key=b"name/%x" % self._lease)
         await self._channel.unary("/v3lockpb.Lock/Unlock", request.SerializeToString())
+
+    def retry_on(self, cluster: Cluster, host: str) -> Self:
+        """Return a caller with the same lease, and therefore the same key."""
+        retry = type(self)(cluster, host)
+        retry._lease = self._lease
+        return retry
 
     async def revoke(self) -> None:
         await self._etcd.lease_revoke(pb.LeaseRevokeRequest(ID=self._lease))
@@ -352,3 +378,166 @@ def test_rpc_fails_if_its_lease_ended_before_its_node_applied_the_claim(
     cluster.set_round_trip(0.001)
     with pytest.raises(GrpcError, match=r"session is expired|election: not leader"):
         cluster.finish(waiting)
+
+
+# --- keys that are deleted and created again -------------------------------------------------
+
+
+@pytest.mark.parametrize("create", [lock, election, writer, last_permit, RpcLock, RpcElection])
+def test_recreated_predecessor_is_behind_the_waiter(cluster: Cluster, create: LockFactory) -> None:
+    hold(cluster, create)
+    claim = cluster.newest_claim()
+    waiting = cluster.start(create(cluster, cluster.follower).acquire())
+    cluster.network.cut(cluster.leader, cluster.follower)
+    cluster.recreate(claim)
+    cluster.network.heal(cluster.leader, cluster.follower)
+    cluster.finish(waiting)
+
+
+@pytest.mark.parametrize("create", [lock, election, writer, last_permit])
+def test_waiter_whose_claim_was_recreated_rejoins_at_the_back(cluster: Cluster, create: LockFactory) -> None:
+    holder, successor = hold(cluster, create), create(cluster, cluster.leader)
+    waiting = cluster.start(create(cluster, cluster.follower).acquire())
+    claim = cluster.newest_claim()
+    successor_waiting = cluster.start(successor.acquire())
+    cluster.network.cut(cluster.leader, cluster.follower)
+    cluster.recreate(claim)
+    cluster.network.heal(cluster.leader, cluster.follower)
+    cluster.run(holder.release())
+    cluster.sleep(1)
+    assert successor_waiting.done() and not waiting.done()
+    cluster.run(successor.release())
+    cluster.finish(waiting)
+
+
+def test_holder_notices_that_its_claim_was_recreated_before_a_compaction(cluster: Cluster) -> None:
+    client = cluster.client(cluster.leader)
+    cluster.run((holder := client.lock("name")).acquire())
+    with cluster.unnoticed_by(client):
+        cluster.recreate(cluster.newest_claim())
+    assert not holder.held
+
+
+def test_recreated_claim_does_not_satisfy_a_transaction(cluster: Cluster) -> None:
+    client = cluster.client(cluster.leader)
+    cluster.run((holder := client.lock("name")).acquire())
+    (transaction := client.transaction()).require(holder)
+    cluster.recreate(cluster.newest_claim())
+    with pytest.raises(LockLost):
+        cluster.run(transaction.commit())
+
+
+def test_barrier_that_was_closed_again_before_a_compaction_releases_its_waiter(cluster: Cluster) -> None:
+    client, barrier = cluster.client(cluster.leader), cluster.client(cluster.leader).barrier("name")
+    cluster.run(barrier.close())
+    waiting = cluster.start(client.barrier("name").wait())
+    with cluster.unnoticed_by(client):
+        cluster.run(barrier.close())
+    assert not waiting.done()
+    with cluster.unnoticed_by(client):
+        cluster.run(barrier.open())
+        cluster.run(barrier.close())
+    assert waiting.done()
+
+
+def test_double_barrier_participant_rejoins_and_keeps_the_lowest_count(cluster: Cluster) -> None:
+    client = cluster.client(cluster.leader)
+    waiting = cluster.start(client.double_barrier("name", count=2).enter())
+    cluster.delete(cluster.newest_claim())
+    assert cluster.run(client.double_barrier("name", count=10).enter()) == cluster.finish(waiting)
+
+
+@pytest.mark.parametrize("create", [RpcLock, RpcElection])
+def test_rpc_whose_claim_was_recreated_fails_and_keeps_the_new_claim(cluster: Cluster, create: type[RpcLock]) -> None:
+    holder, old = hold(cluster, create), create(cluster, cluster.follower)
+    new = old.retry_on(cluster, cluster.leader)
+    old_call = cluster.start(old.acquire())
+    cluster.network.cut(cluster.leader, cluster.follower)
+    cluster.delete(cluster.newest_claim())
+    new_call = cluster.start(new.acquire())
+    cluster.network.heal(cluster.leader, cluster.follower)
+    with pytest.raises(GrpcError, match=r"session is expired|election: not leader"):
+        cluster.finish(old_call)
+    cluster.sleep()
+    cluster.run(holder.release())
+    cluster.finish(new_call)
+
+
+@pytest.mark.parametrize("create", [RpcLock, RpcElection])
+@pytest.mark.parametrize("retry", ["waits", "is granted", "recreates the key", "is cancelled"])
+def test_cancelled_rpc_does_not_release_the_lock_of_another_call(
+    cluster: Cluster, create: type[RpcLock], retry: str
+) -> None:
+    holder, lagging = hold(cluster, create), create(cluster, cluster.follower)
+    winner = lagging.retry_on(cluster, cluster.leader)
+    calls = [cluster.start(winner.acquire())] if retry == "is cancelled" else []
+    cancelled = cluster.start(lagging.acquire())
+    if retry == "waits":
+        calls.append(cluster.start(winner.acquire()))
+    cluster.network.cut(cluster.leader, cluster.follower)
+    if retry == "recreates the key":
+        cluster.delete(cluster.newest_claim())
+    cluster.run(holder.release())
+    cluster.run(asyncio.wait_for(calls[0], None) if calls else winner.acquire())
+    cancelled.cancel()
+    cluster.sleep()
+    cluster.network.heal(cluster.leader, cluster.follower)
+    cluster.sleep(1)
+    waiting = cluster.start(create(cluster, cluster.leader).acquire())
+    cluster.run(winner.release())
+    cluster.finish(waiting)
+
+
+@pytest.mark.parametrize("create", [RpcLock, RpcElection])
+def test_claim_is_withdrawn_when_an_rpc_and_its_retry_are_cancelled(cluster: Cluster, create: type[RpcLock]) -> None:
+    holder, waiter = hold(cluster, create), create(cluster, cluster.follower)
+    for call in [cluster.start(waiter.acquire()) for _ in range(2)]:
+        assert not call.done()
+        call.cancel()
+        cluster.sleep()
+    cluster.run(holder.release())
+    hold(cluster, create)
+
+
+# --- semaphores and queues -------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_semaphore_grants_exactly_the_claims_within_their_limit(cluster: Cluster, seed: int) -> None:
+    random, clients = Random(seed), [cluster.client(host) for host in cluster.hosts]
+    queue: list[tuple[AsyncBaseLock, int, asyncio.Task[int]]] = []
+    for step in range(80):
+        if not queue or random.random() < (0.8 if step < 40 else 0.2):
+            limit = random.randint(3 - seed, 3)
+            permit: AsyncBaseLock = random.choice(clients).semaphore("name", limit=limit).permit()
+            queue.append((permit, limit, cluster.simulation.start(cluster.machine, permit.acquire())))
+        else:
+            permit, _, task = queue.pop(random.randrange(min(len(queue), random.choice([3, 99]))))
+            if not task.cancel():
+                cluster.run(permit.release())
+        cluster.sleep()
+        assert [each.held for each, _, _ in queue] == [index < limit for index, (_, limit, _) in enumerate(queue)]
+    for _, _, task in queue:
+        task.cancel()
+
+
+def test_disconnected_waiter_occupies_only_its_own_permit(cluster: Cluster) -> None:
+    absent, client = cluster.client(cluster.leader), cluster.client(cluster.leader)
+    holders = [hold(cluster, lambda *_: client.semaphore("name", limit=2).permit()) for _ in range(2)]
+    first, second = (cluster.start(each.semaphore("name", limit=2).permit().acquire()) for each in (absent, client))
+    with cluster.unnoticed_by(absent):
+        for holder in holders:
+            cluster.run(holder.release())
+        cluster.sleep()
+        assert second.done() and not first.done()
+    assert first.result() < second.result()
+
+
+def test_slow_promotion_of_due_jobs_is_not_reported_as_an_outage(cluster: Cluster) -> None:
+    queue = cluster.client(cluster.follower).queue("name")
+    queue._policy._wall_clock = lambda: cluster.simulation.now_s
+    cluster.run(queue.put_many(range(600), delay=1))
+    cluster.run(queue.put("urgent", priority=1, delay=1))
+    cluster.sleep(2)
+    cluster.set_round_trip(0.1)
+    assert cluster.run(queue._next_job(timeout=0)).value == "urgent"

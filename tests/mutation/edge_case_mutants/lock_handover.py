@@ -24,7 +24,7 @@ MUTANTS: Final = (
     _handover(
         "semaphore_waiter_ignores_own_claim",
         "A semaphore never exceeds its limit: a waiter gets a permit although its claim was deleted",
-        Change(_CLIENT, "if self.key in deleted_keys:", "if False:"),
+        Change("quorate.client.recipes.permit_queue", " if position in window else 0", ""),
         "test_waiter_whose_claim_was_deleted_rejoins_at_the_back",
     ),
     _handover(
@@ -32,10 +32,10 @@ MUTANTS: Final = (
         "Mutual exclusion: the read after a deletion checks only the waiter's own claim",
         Change(
             _CLIENT,
-            "if len(predecessors) < self._capacity or not wait:",
+            "if not predecessors or not wait:",
             """if self._min_read_revision != self.token:
             return True
-        if len(predecessors) < self._capacity or not wait:""",
+        if not predecessors or not wait:""",
         ),
         "test_waiter_keeps_waiting_when_its_predecessor_gives_up",
     ),

@@ -59,7 +59,7 @@ MUTANTS: Final = (
         "A holder is notified when its key is deleted: it ignores a deletion during a gap in its watch",
         Change(
             _SESSION,
-            """                if not response.count:
+            """                if not response.kvs or response.kvs[0].create_revision > revision:
                     break
 """,
             "",
@@ -69,7 +69,7 @@ MUTANTS: Final = (
     _recipe(
         "waiter_acquires_without_recheck",
         "Mutual exclusion: when its predecessor gives up, a waiter takes the lock without checking for others",
-        Change(_WAIT_QUEUE, "return not is_exclusive and ", "return "),
+        Change(_WAIT_QUEUE, "self.seen_revision)\n        return False", "self.seen_revision)\n        return True"),
         check="mutual exclusion",
     ),
     _recipe(
@@ -77,8 +77,8 @@ MUTANTS: Final = (
         "Every waiter eventually acquires: a release between the waiter's read and its watch is missed",
         Change(
             _WAIT_QUEUE,
-            "wait_for_deletions(self._etcd, key, range_end, self.seen_revision, has_capacity)",
-            "wait_for_deletions(self._etcd, key, range_end, self.seen_revision + 2, has_capacity)",
+            'b"", self.seen_revision)',
+            'b"", self.seen_revision + 2)',
         ),
         check="liveness",
     ),
@@ -97,8 +97,8 @@ MUTANTS: Final = (
         "A semaphore never exceeds its limit: it grants one permit too many",
         Change(
             _SEMAPHORE,
-            "capacity=self._limit,",
-            "capacity=self._limit + 1,",
+            "capacity=self._limit)",
+            "capacity=self._limit + 1)",
         ),
         check="mutual exclusion",
     ),

@@ -16,6 +16,9 @@ from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, PutReque
 class LockLike(Protocol):
     """A lock, permit or leadership that a transaction can require to be held at commit."""
 
+    @property
+    def token(self) -> int: ...
+
     def _lock_key(self) -> bytes: ...
 
     def _lost_error(self) -> LockLost: ...
@@ -43,7 +46,8 @@ class AsyncKVTransaction:
         self._expected_revisions: dict[tuple[bytes, int], None] = {}
         """Each key with a revision that it must have at commit; 0 if it must be missing.  A key can appear twice."""
         self._writes: dict[bytes, RequestOp] = {}
-        self._required_locks: dict[bytes, LockLike] = {}
+        self._required_locks: dict[bytes, tuple[LockLike, int]] = {}
+        """Each required lock and its token, by key."""
         self.revision: int = 0
         """The revision of the commit, or 0 before the transaction has committed."""
 
@@ -87,7 +91,7 @@ class AsyncKVTransaction:
         if isinstance(what, Entry):
             self._expect(encode_key(what.key), what)
         else:
-            self._required_locks[what._lock_key()] = what
+            self._required_locks[what._lock_key()] = what, what.token
 
     def require_missing(self, key: Key) -> None:
         """Require that a key does not exist when the transaction commits.
@@ -140,19 +144,20 @@ class AsyncKVTransaction:
             Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)
             for key, revision in self._expected_revisions
         ]
-        # Lock keys are never reused, so a lock is still held if its key exists.
-        conditions += [
-            Compare(key=lock_key, target=Compare.CREATE, result=Compare.GREATER, create_revision=0)
-            for lock_key in self._required_locks
-        ]
-        lock_reads = [
-            RequestOp(request_range=RangeRequest(key=lock_key, count_only=True)) for lock_key in self._required_locks
-        ]
+        lock_reads = []
+        for lock_key, (_, token) in self._required_locks.items():
+            # A lock is still held if its key exists, and has not been created again since the lock was granted.
+            conditions += [
+                Compare(key=lock_key, target=Compare.CREATE, result=Compare.GREATER, create_revision=0),
+                Compare(key=lock_key, target=Compare.CREATE, result=Compare.LESS, create_revision=token + 1),
+            ]
+            read = RangeRequest(key=lock_key, max_create_revision=token, keys_only=True)
+            lock_reads.append(RequestOp(request_range=read))
         request = TxnRequest(compare=conditions, success=list(self._writes.values()), failure=lock_reads)
         result = await self._context.etcd.txn(request)
         if not result.succeeded:
-            for lock, response in zip(self._required_locks.values(), result.responses, strict=True):
-                if not response.response_range.count:
+            for (lock, _), response in zip(self._required_locks.values(), result.responses, strict=True):
+                if not response.response_range.kvs:
                     raise lock._lost_error()
             keys = ", ".join(repr(decode_key(key)) for key in self._read_set)
             raise Conflict(f"nothing was changed: {keys} changed during the transaction")

@@ -13,7 +13,7 @@ from __future__ import annotations
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.context import ClientContext
-from quorate.client.shared.prefix_cache import wait_for_prefix
+from quorate.client.shared.prefix_cache import Keys, wait_for_prefix
 from quorate.common.duration import Duration, to_seconds
 from quorate.errors import NotAcquired
 from quorate.net.wire.etcd.etcd_pb2 import DeleteRangeRequest, PutRequest, RequestOp
@@ -72,8 +72,18 @@ class AsyncBarrier:
             Unavailable: The cluster did not respond.
         """
         timeout = to_seconds(timeout)
+        closed_revision = 0
+
+        def has_opened(keys: Keys) -> bool:
+            nonlocal closed_revision
+            if self._key not in keys:
+                return True
+            # A compaction can hide the deletion, but the key of a barrier that was closed again is newer.
+            closed_revision = closed_revision or keys[self._key].create_revision
+            return keys[self._key].create_revision > closed_revision
+
         try:
-            await wait_for_prefix(self._context.etcd, self._prefix, lambda keys: not keys, timeout)
+            await wait_for_prefix(self._context.etcd, self._prefix, has_opened, timeout)
             return True
         except TimeoutError:
             raise NotAcquired(f"barrier {self._name!r} was still closed after {timeout:g} s") from None

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
+from math import inf
 from typing import Final, NamedTuple, TypeAlias
 
 from quorate.client.etcd.errors import EtcdClientError
@@ -162,6 +163,8 @@ class JobConsumer:
         """When the earliest delayed job is due, in Unix milliseconds, or 0 if there is none."""
         self._worker_count = 1
         self._last_recovery_s = 0.0
+        self.last_move_s = -inf
+        """The loop time at which the cluster last responded to a move of due jobs."""
 
     async def take(self, *, is_first_waiter: bool = False) -> TakeResult:
         """Take the first ready job, or return the revision at which there was none.
@@ -228,18 +231,29 @@ class JobConsumer:
         return _limit_to_txn_size(jobs), response.header.revision
 
     async def _move_due(self) -> None:
-        """Move one batch of due jobs from the delayed state to the waiting state."""
-        range_end = self._delayed_prefix + b"%015d/" % (self._policy.now_ms() + 1)
-        due = (
-            await self._context.etcd.range(
-                RangeRequest(key=self._delayed_prefix, range_end=range_end, limit=TAKE_BATCH_SIZE)
-            )
-        ).kvs
-        moves = [
-            move_job_op(job, self._waiting_prefix + job_id_of(job), JobRecord.decode(job.value))
-            for job in _limit_to_txn_size(due)
-        ]
-        await self._context.etcd.txn(TxnRequest(success=moves))
+        """Move all due jobs to the waiting state, because the last of them may have the highest priority."""
+        key, range_end = self._delayed_prefix, self._delayed_prefix + b"%015d/" % (self._policy.now_ms() + 1)
+        etcd, limit = self._context.etcd, TAKE_BATCH_SIZE
+        backoff = etcd.backoff()
+        while True:
+            page = await etcd.range(RangeRequest(key=key, range_end=range_end, limit=limit))
+            if not (jobs := _limit_to_txn_size(page.kvs)):
+                return
+            moves = [
+                move_job_op(job, self._waiting_prefix + job_id_of(job), JobRecord.decode(job.value)) for job in jobs
+            ]
+            response = await etcd.txn(TxnRequest(success=moves))
+            self.last_move_s = asyncio.get_running_loop().time()
+            if len(jobs) == len(page.kvs) and not page.more:
+                return
+            key = jobs[-1].key + b"\0"
+            if response.responses[-1].response_txn.succeeded:
+                # Few large jobs fit into a transaction, and the rest of a page is read again.
+                limit = min(2 * len(jobs), MAX_TXN_BYTES // JOB_OVERHEAD_BYTES)
+            else:
+                # Another consumer is moving the same jobs. Sending them too would only slow it down.
+                limit = 1
+                await backoff.sleep()
 
     async def _claim_jobs(self, jobs: list[KeyValue], count: int) -> list[AsyncJob]:
         """Take up to `count` of `jobs`, skipping those that other consumers took first. Raises `SessionEnded`."""

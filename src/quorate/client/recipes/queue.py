@@ -21,7 +21,8 @@ clocks determine whether that time has come. If they differ by a minute, the job
 
 **Cost.** A put and a take each need one read and one write, regardless of the number of jobs and workers. A
 deduplication ID adds one lease request. Concurrent calls from one client are batched. Workers that wait on an empty
-queue form a wait queue, so a new job wakes only the first one.
+queue form a wait queue, so a new job wakes only the first one. A take first moves all delayed jobs that are due
+to the waiting state, up to 64 per write. After many thousands have become due at once, that can outlast its timeout.
 """
 
 from __future__ import annotations
@@ -282,7 +283,8 @@ class AsyncQueue:
         """Take the next job. This is the same as `await get(timeout)`, but is a coroutine function."""
         timeout = to_seconds(timeout)
         operation = f"take a job from queue {self._name!r}"
-        async with wait_deadline(timeout, operation, self._context.etcd.failover) as deadline_s:
+        failover = self._context.etcd.failover
+        async with wait_deadline(timeout, operation, failover, lambda: self._consumer.last_move_s) as deadline_s:
             result = await self._consumer.take()
             if not isinstance(result, AsyncJob) and not has_passed(deadline_s):
                 result = await self._wait_for_job(deadline_s)

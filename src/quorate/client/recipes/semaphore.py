@@ -26,12 +26,17 @@ from quorate.client.concurrency.handoff import WithStatement, current_statement,
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, wrapping
 from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
+from quorate.client.recipes.permit_queue import PermitClaim
 from quorate.client.recipes.wait_queue import Contender, recipe_prefix
 from quorate.client.shared.context import ClientContext
+from quorate.client.shared.session import Session
 
 
 class AsyncPermit(AsyncBaseLock):
     """One permit of an `AsyncSemaphore`, which is acquired and released like a lock."""
+
+    def _new_claim(self, session: Session, name: bytes) -> PermitClaim:
+        return PermitClaim(self._context, session, self._prefix, name, self._capacity)
 
 
 class Permit(BaseLock[AsyncPermit]):
@@ -93,11 +98,7 @@ class AsyncSemaphore:
     def permit(self) -> AsyncPermit:
         """Return a new, unacquired permit, for use with `acquire` and `release` or as a context manager."""
         description, prefix = f"a permit of semaphore {self._name!r}", recipe_prefix("semaphores", self._name)
-        # The limit in the key lets the web console tell holders from waiters.
-        tag = f"limit-{self._limit}.".encode()
-        return AsyncPermit(
-            self._context, description, prefix, self._ttl_s, self._timeout_s, capacity=self._limit, claim_tag=tag
-        )
+        return AsyncPermit(self._context, description, prefix, self._ttl_s, self._timeout_s, capacity=self._limit)
 
     async def holders(self) -> list[Contender]:
         """Return the clients that currently hold a permit, according to this client's `limit`.

@@ -15,7 +15,7 @@ queue with ours.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -84,6 +84,28 @@ def range_oldest_first(prefix: bytes, limit: int = 0, *, with_values: bool = Fal
     )
 
 
+def range_predecessors(prefix: bytes, token: int, limit: int) -> RangeRequest:
+    """Return a request that reads the `limit` newest keys under `prefix` that were created before `token`."""
+    request = range_oldest_first(prefix, limit)
+    request.sort_order, request.max_create_revision = RangeRequest.DESCEND, token - 1
+    return request
+
+
+async def read_at_least(
+    etcd: EtcdClient, make_request: Callable[[bool], TxnRequest], min_revision: int | None
+) -> TxnResponse:
+    """Read the member's local state if that has reached `min_revision`, and otherwise the latest state.
+
+    The argument of `make_request` says whether the read is serializable.
+    """
+    if min_revision is not None:
+        response = await etcd.read(etcd.txn, make_request(True))
+        # The client may have switched to a member that lags, and perhaps does not even have the claim yet.
+        if response.header.revision >= min_revision:
+            return response
+    return await etcd.read(etcd.txn, make_request(False))
+
+
 async def revoke_claim(etcd: EtcdClient, claim: KeyValue) -> bool:
     """Remove another client's claim in a way that its owner notices. Return False if the claim is already gone."""
     is_same_claim = Compare(
@@ -107,7 +129,8 @@ async def revoke_claim(etcd: EtcdClient, claim: KeyValue) -> bool:
 class Claim:
     """This client's key in the FIFO wait queue of a distributed lock, semaphore or election.
 
-    Call `enqueue`, then `wait`, and always `withdraw` at the end.
+    Call `enqueue`, then `wait`, and always `withdraw` at the end. This class waits until no older claim exists. For a
+    capacity above 1, a subclass overrides `_check`.
     """
 
     def __init__(self, etcd: EtcdClient, session: Session, key: bytes, conflict_prefix: bytes, capacity: int) -> None:
@@ -182,59 +205,30 @@ class Claim:
     async def _check(self, *, wait: bool) -> bool:
         """Return whether the claim is granted. With `wait`, block until it is granted or needs to be checked again."""
         # A caller that does not wait reports that the lock is taken, which only a linearizable read can show.
-        response = await self._read_queue(self._min_read_revision if wait else None)
+        response = await read_at_least(self._etcd, self._queue_request, self._min_read_revision if wait else None)
         if not response.succeeded:
             raise SessionEnded("the claim was deleted")
         self.seen_revision = response.header.revision
-        predecessors = {claim.key for claim in response.responses[0].response_range.kvs}
-        if len(predecessors) < self._capacity or not wait:
-            return self._is_granted(predecessors)
+        predecessors = response.responses[0].response_range.kvs
+        if not predecessors or not wait:
+            self._require_live_session()
+            return not predecessors
+        # Watch only the immediate predecessor, so that a release does not wake all waiters. Its deletion proves
+        # nothing: it may have given up while an older claim remains, and this claim may be gone too.
+        self._min_read_revision = await wait_for_deletions(self._etcd, predecessors[0].key, b"", self.seen_revision)
+        return False
 
-        def has_capacity(deleted_keys: set[bytes]) -> bool:
-            if self.key in deleted_keys:
-                raise SessionEnded("the claim was deleted")
-            predecessors.difference_update(deleted_keys)
-            return len(predecessors) < self._capacity
-
-        # With several permits, any older claim may free one. With a single permit, watch only the immediate
-        # predecessor, so that a release does not wake all waiters.
-        is_exclusive, prefix = self._capacity == 1, self._conflict_prefix
-        key, range_end = (min(predecessors), b"") if is_exclusive else (prefix, prefix_range_end(prefix))
-        self._min_read_revision = await wait_for_deletions(self._etcd, key, range_end, self.seen_revision, has_capacity)
-        # The events of the whole queue yield a consistent state. The deletion of one predecessor proves nothing: it may
-        # have given up while an older claim remains, and this claim may be gone too.
-        return not is_exclusive and self._is_granted(predecessors)
-
-    def _is_granted(self, predecessors: set[bytes]) -> bool:
-        """Return whether a state that contains this claim and these older ones grants the claim."""
+    def _require_live_session(self) -> None:
         if not self.session.is_live:
-            # The lease may have expired since that state, and after a pause the session's timer may not have run yet.
+            # The lease may have expired since the read, and after a pause the session's timer may not have run yet.
             raise SessionEnded("the session has expired")
-        return len(predecessors) < self._capacity
 
-    async def _read_queue(self, min_revision: int | None) -> TxnResponse:
-        """Read the member's local state if that has reached `min_revision`, and otherwise the latest state."""
-        if min_revision is not None:
-            response = await self._etcd.read(self._etcd.txn, self._queue_request(serializable=True))
-            # The client may have switched to a member that lags, and perhaps does not even have this claim yet.
-            if response.header.revision >= min_revision:
-                return response
-        return await self._etcd.read(self._etcd.txn, self._queue_request(serializable=False))
-
-    def _queue_request(self, *, serializable: bool) -> TxnRequest:
-        """Return a transaction that succeeds if this claim exists, and then reads the older claims to wait for."""
+    def _queue_request(self, serializable: bool) -> TxnRequest:
+        """Return a transaction that succeeds if this claim exists, and then reads its predecessor."""
         is_queued = Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
-        read_predecessors = RangeRequest(
-            key=self._conflict_prefix,
-            range_end=prefix_range_end(self._conflict_prefix),
-            limit=1 if self._capacity == 1 else 0,
-            max_create_revision=self.token - 1,
-            sort_order=RangeRequest.DESCEND,
-            sort_target=RangeRequest.CREATE,
-            keys_only=True,
-            serializable=serializable,
-        )
-        return TxnRequest(compare=[is_queued], success=[RequestOp(request_range=read_predecessors)])
+        read_predecessor = range_predecessors(self._conflict_prefix, self.token, 1)
+        read_predecessor.serializable = serializable
+        return TxnRequest(compare=[is_queued], success=[RequestOp(request_range=read_predecessor)])
 
     async def withdraw(self) -> None:
         """Delete the claim, retrying until that succeeds or the session ends, which also deletes it."""
@@ -244,10 +238,12 @@ class Claim:
             try:
                 if not self.token:
                     await self.session.exactly_once.fence_abandoned()
-                response = await self._etcd.delete_range(DeleteRangeRequest(key=self.key))
+                # No other call uses this key. If another client has recreated it, it would only block the queue.
+                response = await self._etcd.delete_range(DeleteRangeRequest(key=self.key, prev_kv=True))
                 self.session.remove_claim(self.key)
                 # The response can overtake the watch event of another client's deletion.
-                self.is_lost |= is_first_attempt and not response.deleted and self.session.is_live
+                was_intact = any(item.create_revision <= self.token for item in response.prev_kvs)
+                self.is_lost |= is_first_attempt and not was_intact and self.session.is_live
                 return
             except EtcdClientClosed:
                 return

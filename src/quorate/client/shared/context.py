@@ -8,7 +8,7 @@ import socket
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
 from quorate.client.concurrency.task_group import BackgroundTasks
 from quorate.client.shared.config import ClientSettings
@@ -19,6 +19,7 @@ from quorate.errors import OutcomeUnknown
 from quorate.net.wire.etcd.etcd_pb2 import Compare, RequestOp
 
 S = TypeVar("S")
+Ks = TypeVarTuple("Ks")
 SESSION_TTL_S: Final = 10.0
 """TTL of the session that is used for exactly-once writes when the caller does not choose one."""
 CLOSE_TIMEOUT_S: Final = 2.0
@@ -41,7 +42,7 @@ class ClientContext:
         self.tasks = BackgroundTasks()
         """Background tasks that are cancelled when the client is closed."""
         self._sequence = 0
-        self._shared: OrderedDict[tuple[object, bytes], Any] = OrderedDict()
+        self._shared: OrderedDict[tuple[object, object], Any] = OrderedDict()
 
     def next_sequence(self) -> int:
         """Return a number that is unique within this client."""
@@ -69,8 +70,8 @@ class ClientContext:
                 if isinstance(error.__cause__, OutcomeUnknown):
                     raise error.__cause__ from None
 
-    def get_shared(self, factory: Callable[[ClientContext, bytes], S], key: bytes) -> S:
-        """Return the cached result of `factory(context, key)`, so that all users of one key can batch their work.
+    def get_shared(self, factory: Callable[[ClientContext, *Ks], S], *key: *Ks) -> S:
+        """Return the cached result of `factory(context, *key)`, so that all users of one key can batch their work.
 
         The cache evicts the least recently used objects, so correctness must not depend on there being only one object
         per key.
@@ -78,7 +79,7 @@ class ClientContext:
         if (factory, key) in self._shared:
             self._shared.move_to_end((factory, key))
         else:
-            self._shared[factory, key] = factory(self, key)
+            self._shared[factory, key] = factory(self, *key)
             if len(self._shared) > MAX_SHARED_OBJECTS:
                 self._shared.popitem(last=False)
         return cast(S, self._shared[factory, key])

@@ -119,7 +119,7 @@ class Session:
         """Call `callback` once if a key is deleted while the session lives.
 
         Args:
-            key: A key that is never created again.
+            key: The key to watch. Creating it again does not undo its deletion.
             revision: A revision at which the key existed.
             callback: Called on the event loop.
             delay_s: Seconds before the watch starts.  A deletion during the delay is reported after it.
@@ -133,8 +133,8 @@ class Session:
                 await asyncio.sleep(delay_s)
             seen_revision = revision
             while not await wait_for_deletions(self._etcd, key, b"", seen_revision):
-                response = await read_with_retries(self._etcd, RangeRequest(key=key, count_only=True))
-                if not response.count:
+                response = await read_with_retries(self._etcd, RangeRequest(key=key, keys_only=True))
+                if not response.kvs or response.kvs[0].create_revision > revision:
                     break
                 seen_revision = response.header.revision
             callback()

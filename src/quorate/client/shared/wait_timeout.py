@@ -7,8 +7,9 @@ expires, a recipe reads the state once more, and reports `NotAcquired` or `Queue
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from math import inf
 from typing import Any, Final
 
 from quorate.client.etcd.errors import Unavailable
@@ -20,7 +21,10 @@ CONFIRM_TIMEOUT_S: Final = 2.0
 
 @asynccontextmanager
 async def wait_deadline(
-    timeout_s: float | None, operation: str, failover: Failover[Any]
+    timeout_s: float | None,
+    operation: str,
+    failover: Failover[Any],
+    last_progress_s: Callable[[], float] = lambda: -inf,
 ) -> AsyncIterator[float | None]:
     """Yield the deadline for waiting on other clients, and abort the block if the cluster is unresponsive after it.
 
@@ -28,6 +32,8 @@ async def wait_deadline(
         timeout_s: Seconds from now until the deadline. With `None` there is no deadline, and `None` is yielded.
         operation: Names the operation in the error message, for example "acquire lock 'printer'".
         failover: Knows which servers were tried, and whether any responds.
+        last_progress_s: For a block that needs many requests, returns the loop time of the latest response.
+            `CONFIRM_TIMEOUT_S` starts again at that time.
 
     Raises:
         Unavailable: Every server had failed at the deadline, or the block was still running `CONFIRM_TIMEOUT_S` later.
@@ -38,11 +44,23 @@ async def wait_deadline(
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
     timeout = asyncio.timeout(None)
+    timer: asyncio.TimerHandle
 
     def expire() -> None:
+        nonlocal timer
         # A timeout of 0 means "try once", and that attempt may have to reconnect first.
         is_disconnected = timeout_s > 0 and failover.have_all_failed
-        timeout.reschedule(loop.time() + (0 if is_disconnected else CONFIRM_TIMEOUT_S))
+        if is_disconnected:
+            timeout.reschedule(loop.time())
+        else:
+            timer = loop.call_later(CONFIRM_TIMEOUT_S, abort_if_stalled, loop.time())
+
+    def abort_if_stalled(since_s: float) -> None:
+        nonlocal timer
+        if (progress_s := last_progress_s()) > since_s:
+            timer = loop.call_at(progress_s + CONFIRM_TIMEOUT_S, abort_if_stalled, progress_s)
+        else:
+            timeout.reschedule(loop.time())
 
     timer = loop.call_at(deadline_s, expire)
     try:

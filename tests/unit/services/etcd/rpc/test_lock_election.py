@@ -266,7 +266,8 @@ def succeeds_with_recreated_key(peer: EtcdApiCluster, method: str) -> bool:
     holder, key = client.invoke(LOCK, pb.LockRequest(name=name), pb.LockResponse).key, b"%b/%x" % (name, lease)
     request = (pb.LockRequest if method == LOCK else pb.CampaignRequest)(name=name, lease=lease)
     with grpc.insecure_channel(peer.endpoints[0]) as channel:
-        call: Any = channel.unary_unary(method).future(request.SerializeToString(), timeout=scaled(20))
+        stub: Any = channel.unary_unary(method)
+        call = stub.future(request.SerializeToString(), timeout=scaled(20))
         read = pb.RangeRequest(key=key)
         eventually(lambda: client.invoke(lock_election.RANGE_PATH, read, pb.RangeResponse).count, "the call waits")
         client.invoke(UNLOCK, pb.UnlockRequest(key=key), pb.UnlockResponse)
