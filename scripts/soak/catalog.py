@@ -58,7 +58,7 @@ CAMPAIGNS = {
         )
         for protocol in PROTOCOLS
     },
-    "small-quota": Campaign("--service small-quota --nodes 3-5 --duration 15 --no-liveness"),
+    "small-quota": Campaign("--service small-quota --nodes 3-5 --duration 25 --no-liveness"),
 }
 SEEDS = {name: CAMPAIGNS[name].seeds(FIRST_SEED + SEED_STRIDE * i, SOAK_SEEDS) for i, name in enumerate(CAMPAIGNS)}
 

@@ -88,4 +88,43 @@ MUTANTS: Final = (
         Change(_EXPORT, "if revision > self.revision:", "if revision >= self.revision:"),
         check="hashes",
     ),
+    Mutant(
+        "full_quota_refuses_admitted_work",
+        "A full queue can be drained: the quota has no headroom",
+        (
+            Change(
+                "quorate.services.etcd.pipeline.quota_policy",
+                "headroom_bytes = self._quota.hard_limit_bytes - limit_bytes",
+                "headroom_bytes = 0",
+            ),
+        ),
+        "small-quota",
+        check="quota",
+    ),
+    Mutant(
+        "history_is_not_compacted_by_size",
+        "The quota bounds the history: it is only compacted by age",
+        (
+            Change(
+                "quorate.services.etcd.rpc.auto_compaction",
+                "or self._is_in_flight or not self._retention_ms:",
+                "or True:",
+            ),
+        ),
+        "small-quota",
+        check="quota",
+    ),
+    Mutant(
+        "lost_race_for_a_job_counts_as_growth",
+        "Workers are not refused at a full quota: moving a key that is gone counts as adding one",
+        (
+            Change(
+                "quorate.services.etcd.store.growth",
+                "() if requires_missing_key(self._keyspace, txn) else txn.success[:]",
+                "txn.success[:]",
+            ),
+        ),
+        "small-quota",
+        check="quota",
+    ),
 )
