@@ -349,14 +349,14 @@ class EtcdClient:
     # --- watches -----------------------------------------------------------------------------
 
     def watch(self, request: WatchCreateRequest) -> Watch:
-        """Create a watch, which starts as soon as the client is connected. The client assigns `watch_id` itself."""
+        """Create a watch, which starts as soon as the client is connected. The request's `watch_id` is ignored."""
         self.start()
         return self._watches.add(request)
 
     def request_progress(self) -> None:
         """Request a progress notification for all watches, once they have caught up.
 
-        Does nothing while disconnected.
+        Does nothing while disconnected, or behind `etcd grpc-proxy`.
         """
         self._watches.request_progress()
 

@@ -1,4 +1,8 @@
-"""Multiplexes a client's watches over one gRPC stream and resumes them after a reconnection."""
+"""Multiplexes a client's watches over one gRPC stream and resumes them after a reconnection.
+
+The client proposes an ID for each watch. `etcd grpc-proxy` ignores it, assigns its own IDs from 0, and confirms watches
+out of order. A stream therefore has only one create request in flight, until the server has accepted a proposed ID.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,8 @@ REQUIRE_LEADER: Final = (("hasleader", "true"),)
 """Makes a member without a leader reject the request instead of holding it, so that the client can try another."""
 NO_WATCH_ID: Final = -1
 """The watch ID of a response that concerns all watches (progress) or none (a rejected create request)."""
+CREATE_TIMEOUT_S: Final = 5.0
+"""How long one create request may delay the others. The proxy never responds if its server rejects a watch."""
 
 
 class Watch:
@@ -58,7 +64,7 @@ class Watch:
         """Whether the server rejected this watch's token on the previous stream. The next stream uses a new token."""
 
     def cancel(self) -> None:
-        """Cancel the watch. Responses in flight are still delivered. While disconnected, the watch ends immediately."""
+        """Cancel the watch. Responses in flight are still delivered. A watch that was not sent ends at once."""
         self._stream.cancel(self)
 
     def __aiter__(self) -> AsyncIterator[WatchResponse]:
@@ -114,11 +120,18 @@ class WatchStream:
         self._authenticator = authenticator
         self._lacks_token = False
         """Whether the stream was opened after an incomplete login. Its auth errors then do not end a watch."""
-        self._watches_by_id: dict[int, Watch] = {}
-        """The open watches. A watch keeps its ID on every stream."""
-        self._created: dict[int, None] = {}
-        """IDs of the watches that the server has confirmed on the current stream."""
-        self._cancelling: dict[int, None] = {}
+        self._watches: dict[Watch, int | None] = {}
+        """The open watches, each with the ID that the server has confirmed on the current stream."""
+        self._unsent: deque[Watch] = deque()
+        self._creating: dict[int, Watch] = {}
+        """The create requests in flight, by proposed ID."""
+        self._created: dict[int, Watch] = {}
+        self._rejections: list[WatchResponse] = []
+        """Rejections have no ID. They are matched once the other requests in flight have been confirmed."""
+        self._cancelling: dict[Watch, None] = {}
+        self._accepts_ids = False
+        self._wants_progress = False
+        self._create_timeout: asyncio.Timeout
         self._last_watch_id = 0
         self._stream: ClientStream | None = None
         self._has_watches = asyncio.Event()
@@ -130,38 +143,51 @@ class WatchStream:
             raise EtcdClientClosed("the client is closed")
         # Copy the request. This also converts a message of the `protobuf` package to our own class.
         watch = Watch(self, WatchCreateRequest.FromString(request.SerializeToString()))
-        self._last_watch_id += 1
-        self._watches_by_id[self._last_watch_id] = watch
-        self._send_create(self._last_watch_id, watch)
+        self._watches[watch] = None
+        self._unsent.append(watch)
+        self._send_waiting_requests()
         self._has_watches.set()
         return watch
 
-    def _send_create(self, watch_id: int, watch: Watch) -> None:
-        if self._stream is not None:
-            request = copying.replace(watch.request, watch_id=watch_id, start_revision=watch.resume_revision)
-            self._stream.send(WatchRequest(create_request=request).SerializeToString())
-
     def cancel(self, watch: Watch) -> None:
-        """Ask the server to cancel `watch`, or end it immediately if there is no stream."""
-        watch_id = next((watch_id for watch_id, other in self._watches_by_id.items() if other is watch), None)
-        if watch_id is None:
+        """Ask the server to cancel `watch` as soon as its ID is known. End it immediately if it has not been sent."""
+        if watch not in self._watches or watch in self._cancelling:
             return
-        if self._stream is None:
-            del self._watches_by_id[watch_id]
+        if (watch_id := self._watches[watch]) is not None:
+            self._send_cancel(watch_id)
+        elif watch in self._unsent:
+            self._unsent.remove(watch)
+            del self._watches[watch]
             watch.close()
-        else:
-            self._cancelling[watch_id] = None
-            request = WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch_id))
-            self._stream.send(request.SerializeToString())
+            return
+        self._cancelling[watch] = None
 
     def request_progress(self) -> None:
         """Request a progress notification for all watches, which the server sends once they have caught up."""
-        if self._stream is not None:
+        self._wants_progress = self._stream is not None
+        self._send_waiting_requests()
+
+    def _send_waiting_requests(self) -> None:
+        if self._stream is None or self._rejections:
+            return
+        while self._unsent and (self._accepts_ids or not self._creating):
+            self._last_watch_id += 1  # This stays ahead of the proxy's counter, so the two never match by chance.
+            watch = self._creating[self._last_watch_id] = self._unsent.popleft()
+            request = copying.replace(watch.request, watch_id=self._last_watch_id, start_revision=watch.resume_revision)
+            self._stream.send(WatchRequest(create_request=request).SerializeToString())
+        if self._unsent and self._create_timeout.when() is None:
+            self._create_timeout.reschedule(asyncio.get_running_loop().time() + CREATE_TIMEOUT_S)
+        if self._wants_progress and self._accepts_ids:  # The proxy of etcd 3.4 crashes on this request.
+            self._wants_progress = False
             self._stream.send(WatchRequest(progress_request=WatchProgressRequest()).SerializeToString())
+
+    def _send_cancel(self, watch_id: int) -> None:
+        assert self._stream is not None
+        self._stream.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch_id)).SerializeToString())
 
     async def wait_for_watch(self) -> None:
         """Wait until at least one watch is open."""
-        while not self._watches_by_id:
+        while not self._watches:
             self._has_watches.clear()
             await self._has_watches.wait()
 
@@ -171,50 +197,74 @@ class WatchStream:
         self._lacks_token = self._authenticator is not None and self._authenticator.lacks_token(channel)
         self._stream = channel.stream(PATH, REQUIRE_LEADER)
         try:
-            for watch_id, watch in self._watches_by_id.items():
-                self._send_create(watch_id, watch)
-            async for message in self._stream:
-                self._on_response(WatchResponse.FromString(message))
+            async with asyncio.timeout(None) as self._create_timeout:
+                self._send_waiting_requests()
+                async for message in self._stream:
+                    self._on_response(WatchResponse.FromString(message))
+        except TimeoutError:
+            for watch in self._creating.values():
+                self._watches[watch] = self._watches.pop(watch)  # The next stream creates it last.
         finally:
             self._stream.cancel()
             self._stream = None
-            self._created.clear()
-            for watch_id in self._cancelling:
-                self._watches_by_id.pop(watch_id).close()
-            self._cancelling.clear()
-            for watch in self._watches_by_id.values():
-                watch.connection_lost()
+            self._reset()
 
     def _on_response(self, response: WatchResponse) -> None:
         watch_id = response.watch_id
-        if watch_id == NO_WATCH_ID and not response.canceled:
-            for created_id in self._created:
-                self._watches_by_id[created_id].on_response(response)
-            return
-        if watch_id == NO_WATCH_ID:
-            # A create request was rejected. The server responds in order, so it was the oldest unconfirmed one.
-            watch_id = next(
-                (pending_id for pending_id in self._watches_by_id if pending_id not in self._created), NO_WATCH_ID
-            )
-        watch = self._watches_by_id.get(watch_id)
-        if watch is None:
-            return
+        if (watch := self._created.get(watch_id)) is not None:
+            self._deliver(watch, response)
+        elif watch_id == NO_WATCH_ID and not response.canceled:
+            for watch in self._created.values():
+                watch.on_response(response)
+        elif self._creating and (response.created or watch_id == NO_WATCH_ID):
+            self._on_create_response(response)
+
+    def _on_create_response(self, response: WatchResponse) -> None:
+        self._create_timeout.reschedule(None)
+        if (watch_id := response.watch_id) == NO_WATCH_ID:
+            self._rejections.append(response)
+        else:
+            self._accepts_ids = watch_id in self._creating
+            watch = self._creating.pop(watch_id if self._accepts_ids else next(iter(self._creating)))
+            self._watches[watch], self._created[watch_id] = watch_id, watch
+            if watch in self._cancelling:
+                self._send_cancel(watch_id)
+            self._deliver(watch, response)
+        if len(self._rejections) == len(self._creating):
+            for watch, rejection in zip(self._creating.values(), self._rejections, strict=True):
+                self._deliver(watch, rejection)
+            self._creating.clear()
+            self._rejections.clear()
+        self._send_waiting_requests()
+
+    def _deliver(self, watch: Watch, response: WatchResponse) -> None:
         is_final = self._authenticator is None or (watch.was_denied and not self._lacks_token)
         if may_be_token_error(response.cancel_reason) and not is_final:
             watch.was_denied = not self._lacks_token
             raise GrpcError(*EtcdError.INVALID_TOKEN.value)
         watch.was_denied = False
         if response.canceled:
-            del self._watches_by_id[watch_id]
-            self._created.pop(watch_id, None)
-            self._cancelling.pop(watch_id, None)
-        elif response.created:
-            self._created[watch_id] = None
+            if response.compact_revision:
+                # Otherwise, the proxy keeps the ended watch, and attaches later watches of the same keys to it.
+                self.cancel(watch)
+            del self._watches[watch]
+            self._created.pop(response.watch_id, None)
+            self._cancelling.pop(watch, None)
         watch.on_response(response)
+
+    def _reset(self) -> None:
+        """Forget the state of a stream, and end the watches that were being cancelled."""
+        for watch in self._cancelling:
+            del self._watches[watch]
+            watch.close()
+        for watch in self._watches:
+            self._watches[watch] = None
+            watch.connection_lost()
+        self._unsent = deque(self._watches)
+        self._creating, self._created, self._cancelling, self._rejections = {}, {}, {}, []
+        self._accepts_ids = self._wants_progress = False
 
     def close(self) -> None:
         self._closed = True
-        for watch in self._watches_by_id.values():
-            watch.close()
-        self._watches_by_id.clear()
-        self._created.clear()
+        self._cancelling = dict.fromkeys(self._watches)
+        self._reset()

@@ -115,6 +115,10 @@ class CheckedWatch:
         if self._unchecked is None:
             self._unchecked = await anext(self._watch)
         response, header = self._unchecked, self._unchecked.header
+        if response.created and not header.cluster_id:
+            # `etcd grpc-proxy` invents this header for a watch that it merges with another. Its revision may not exist.
+            self._unchecked = None
+            return response
         if response.created and not response.canceled and await self._was_restored(header):
             self._is_broken = True
             self.cancel()
