@@ -560,7 +560,9 @@ class AdminStage:
             ),
         )
         self.router = self._build_router()
-        self.server = AdminListener(self.router, runtime.scheduler, base.memory.child("admin"))
+        self.server = AdminListener(
+            self.router, runtime.scheduler, base.memory.child("admin"), lambda: base.data_dir.identity.cluster_id
+        )
 
     def _build_router(self) -> AdminRouter:
         base, peers, replication = self._base, self._peers, self._replication

@@ -22,7 +22,8 @@ from quorate.cli.common.credentials import Credentials
 from quorate.common.docs_links import docs_link
 from quorate.common.security.ip_addresses import is_loopback
 from quorate.common.security.principal import principal_of
-from quorate.net.http1.client import EmptyResponseError, HttpConnection
+from quorate.net.http1.client import EmptyResponseError, HttpConnection, ServerBusyError
+from quorate.net.http1.cluster_check import WrongClusterError
 from quorate.net.wire.admin import (
     MAX_SCHEMA_CHECK_BYTES,
     ChangeResponse,
@@ -64,6 +65,20 @@ class Endpoints:
 
     addresses: tuple[Address, ...]
     credentials: Credentials
+
+
+class DiscoveredAddress(Address):
+    """An admin address that a node has reported. Requests and tokens go there only if it leads to the same cluster."""
+
+    cluster_id: str
+
+    @classmethod
+    def parse(cls, text: str, known_address: Address, cluster_id: str | None) -> DiscoveredAddress:
+        """Parse `host:port`, and replace a wildcard host with that of `known_address`. Raises `ValueError`."""
+        host, port = parse_address(text)
+        address = cls(known_address.host if host in WILDCARD_HOSTS else host, port)
+        address.cluster_id = cluster_id or ""
+        return address
 
 
 class StatusResponse(msgspec.Struct, frozen=True):
@@ -176,7 +191,7 @@ async def request_change(
     try:
         status, response = await _with_timeout(request, timeout_s, credentials)
     except AdminRequestError as error:
-        if not connected:
+        if not connected or isinstance(error.__cause__, WrongClusterError):
             raise
         raise _unknown_outcome_error(body, ChangeOutcomeUnknownError(str(error))) from error
     _check_authorized(status, response)
@@ -271,25 +286,26 @@ async def discover_admin_address(client_address: Address, credentials: Credentia
     """Return the admin address of the node that serves a client port, or raise `AdminRequestError`."""
     for query in (_query_zookeeper_port, _query_etcd_port):
         with contextlib.suppress(AdminRequestError):
-            if response := await _with_timeout(query(client_address, credentials), timeout_s, credentials):
+            admin, cluster_id = await _with_timeout(query(client_address, credentials), timeout_s, credentials)
+            if admin:
                 break
     else:
         raise AdminRequestError("not an admin listener or client port of a Quorate node")
     try:
-        return resolve_wildcard(parse_address(response), client_address)
+        return DiscoveredAddress.parse(admin, client_address, cluster_id)
     except ValueError as error:
         raise AdminRequestError(f"the node reported an invalid admin address: {error}") from error
 
 
-async def _query_zookeeper_port(address: Address, credentials: Credentials) -> str:
-    """Return the admin address from the output of `conf`, or an empty string if it has none."""
+async def _query_zookeeper_port(address: Address, credentials: Credentials) -> tuple[str, str]:
+    """Return the admin address and the cluster ID from the output of `conf`. A missing value is empty."""
     text = (await _send_four_letter_word(address, credentials, b"conf")).decode("utf-8", "replace")
-    settings = (line.partition("=") for line in text.splitlines())
-    return next((value.strip() for name, _, value in settings if name.strip() == "adminEndpoint"), "")
+    settings = dict(line.split("=", 1) for line in text.splitlines() if "=" in line)
+    return settings.get("adminEndpoint", ""), settings.get("clusterId", "")
 
 
-def _query_etcd_port(address: Address, credentials: Credentials) -> Awaitable[str]:
-    """Return the admin address that an etcd port reports, or raise `AdminRequestError`."""
+def _query_etcd_port(address: Address, credentials: Credentials) -> Awaitable[tuple[str, str]]:
+    """Return the admin address and the cluster ID that an etcd port reports, or raise `AdminRequestError`."""
     # HTTP/2 is slow to import and rarely needed here. That must not use up the query's timeout.
     from quorate.net.grpc.client.channel import Channel
     from quorate.net.grpc.status import GrpcError
@@ -297,22 +313,18 @@ def _query_etcd_port(address: Address, credentials: Credentials) -> Awaitable[st
     if credentials.tls is not None:
         credentials.tls.set_alpn_protocols(["h2"])
 
-    async def query() -> str:
+    async def query() -> tuple[str, str]:
         channel = Channel(*address, credentials.tls)
         try:
             await channel.connect()
-            return (await channel.unary(ADMIN_METHOD, b"")).decode("utf-8", "replace")
+            admin, _, cluster_id = (await channel.unary(ADMIN_METHOD, b"")).decode("utf-8", "replace").partition(" ")
+            return admin, cluster_id
         except GrpcError as error:
             raise AdminRequestError(str(error)) from error
         finally:
             await channel.close()
 
     return query()
-
-
-def resolve_wildcard(address: Address, known_address: Address) -> Address:
-    """Return `address`, replacing a wildcard host such as 0.0.0.0 with the host of `known_address`."""
-    return Address(known_address.host, address.port) if address.host in WILDCARD_HOSTS else address
 
 
 _T = TypeVar("_T")
@@ -362,6 +374,8 @@ async def _translate_errors(request: Awaitable[_T], credentials: Credentials) ->
         return await request
     except TimeoutError:
         raise
+    except (WrongClusterError, ServerBusyError) as error:
+        raise AdminRequestError(str(error)) from error
     except ConnectionRefusedError as error:
         raise AdminRequestError("connection refused") from error
     except ssl.SSLCertVerificationError as error:
@@ -417,6 +431,13 @@ async def _http_request(
         headers["Content-Type"] = "application/json"
     connection = HttpConnection(*await _connect(address, credentials), MAX_RESPONSE_BYTES)
     try:
+        if isinstance(address, DiscoveredAddress):
+            connection.cluster_id = address.cluster_id
+            if "Authorization" in headers and not await connection.confirm_cluster(str(address)):
+                raise AdminRequestError(
+                    "the token was not sent, because the server did not confirm that it belongs to this cluster; if "
+                    f"it is still joining, add --endpoint {address}"
+                )
         on_connected()
         response = await connection.exchange(method, path, headers, body, on_data)
         return response.status, response.body

@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from quorate.cli.common.admin_client import (
     AccessDeniedError,
     AdminRequestError,
+    DiscoveredAddress,
     Endpoints,
     NoTlsError,
     StatusResponse,
     UnreachableError,
     discover_admin_address,
     fetch_status,
-    resolve_wildcard,
 )
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.tables import format_bytes
@@ -673,7 +673,9 @@ async def query_cluster(endpoints: Endpoints) -> ClusterView:
     admin, first = await query_first_endpoint(endpoints)
     cluster_id = first.cluster_id
     credentials, seed_addresses = endpoints.credentials, endpoints.addresses
-    admins = {**admin_addresses(first), first.node: admin}
+    # The user's own addresses need no confirmation, which a node cannot give before it has joined.
+    configured: dict[Address | None, Address] = {address: address for address in seed_addresses}
+    admins = {node: configured.get(each, each) for node, each in admin_addresses(first).items()} | {first.node: admin}
     remaining = Endpoints(tuple(address for address in seed_addresses if address not in admins.values()), credentials)
     view, others = await asyncio.gather(
         query_members(admins, credentials, first.cluster, cluster_id), _query_other_endpoints(remaining, first)
@@ -775,14 +777,14 @@ def admin_addresses(status: NodeStatus) -> dict[int, Address | None]:
         AdminRequestError: The node reported an invalid address.
     """
     try:
-        return {member.node: admin_address(member) for member in status.members}
+        return {member.node: admin_address(member, status.cluster_id) for member in status.members}
     except ValueError as error:
         raise AdminRequestError(f"the node reported an invalid member address: {error}") from error
 
 
-def admin_address(member: MemberStatus) -> Address | None:
+def admin_address(member: MemberStatus, cluster_id: str | None) -> Address | None:
     """Return a member's admin address, if known. Raise `ValueError` if it has an invalid address."""
-    return resolve_wildcard(parse_address(member.admin), parse_address(member.peer)) if member.admin else None
+    return DiscoveredAddress.parse(member.admin, parse_address(member.peer), cluster_id) if member.admin else None
 
 
 async def _query_endpoint(endpoint: Address, credentials: Credentials) -> tuple[Address, NodeStatus]:

@@ -9,7 +9,7 @@ import time
 
 import click
 
-from quorate.cli.common.admin_client import Endpoints, resolve_wildcard
+from quorate.cli.common.admin_client import DiscoveredAddress, Endpoints
 from quorate.cli.common.cluster_status import (
     ClusterView,
     Leadership,
@@ -32,7 +32,7 @@ from quorate.cli.common.errors import EXIT_FAILURE, CliError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.member_change import check_change_response, submit_change
 from quorate.net.wire.admin import ChangeResponse
-from quorate.node.config.address import Address, parse_address
+from quorate.node.config.address import Address
 
 DEFAULT_TIMEOUT_S = 10.0
 POLL_INTERVAL_S = 0.02
@@ -212,7 +212,11 @@ async def _transfer_leadership(
             assert admin is not None
             requested_s = time.monotonic()
             response = await _request_transfer(
-                admin, credentials, {"service": service, "node": to, "dry_run": dry_run}, status_command
+                admin,
+                status.cluster_id,
+                credentials,
+                {"service": service, "node": to, "dry_run": dry_run},
+                status_command,
             )
             if response is not None:
                 break
@@ -246,7 +250,7 @@ async def _transfer_leadership(
 
 
 async def _request_transfer(
-    admin: Address, credentials: Credentials, body: dict[str, object], status_command: str
+    admin: Address, cluster_id: str | None, credentials: Credentials, body: dict[str, object], status_command: str
 ) -> ChangeResponse | None:
     """Send a transfer request to `admin`, following redirects. Return `None` if a node knows of no leader.
 
@@ -261,7 +265,7 @@ async def _request_transfer(
         if not response.leader_admin:
             return None
         try:
-            admin = resolve_wildcard(parse_address(response.leader_admin), admin)
+            admin = DiscoveredAddress.parse(response.leader_admin, admin, cluster_id)
         except ValueError as error:
             raise CliError(f"{admin} reported an invalid leader address: {error}") from error
     raise CliError(f"the nodes disagree about the leader of {body['service']}. Check `{status_command}` and try again.")

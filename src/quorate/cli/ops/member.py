@@ -427,7 +427,7 @@ async def _wait_for_rollback(before: NodeStatus, members: MemberList, options: C
     newest = {node for router in before.routers for each in router.schemas.registered[-1:] for node in each.nodes}
     if not newest or any(map(members.member, newest)):
         return
-    admins = {member.node: admin_address(member) for member in members.members}
+    admins = {member.node: admin_address(member, members.cluster_id) for member in members.members}
     try:
         async with asyncio.timeout(options.timeout_s):
             while True:
@@ -474,7 +474,9 @@ def format_start_instructions(node: int, address: Address, members: MemberList, 
             f"`secret_file`, but with node={node}, join=True, an empty `data_dir`, and itself in `members`."
         )
     peers = {m.node: parse_address(m.peer) for m in members.members if m.node != node and not m.leaving}
-    admins = [admin for m in members.members if m.node != node and (admin := admin_address(m)) is not None]
+    admins = [
+        admin for m in members.members if m.node != node and (admin := admin_address(m, members.cluster_id)) is not None
+    ]
     running = status.services()
     services = [name for name in SERVICES if name in running] if status.directory.groups else template["services"]
     spec = NodeSpec(status.cluster, node, "DIR", status.protocol, services, {**peers, node: address})

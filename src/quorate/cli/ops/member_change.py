@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 import click
@@ -23,7 +23,7 @@ from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import find_node, format_command
 from quorate.cli.common.errors import CliError, CommandInterruptedError, OutcomeUnknownError
 from quorate.cli.common.progress import ProgressDisplay
-from quorate.net.wire.admin import ChangeResponse, MemberList, MemberStatus, NodeStatus
+from quorate.net.wire.admin import ChangeResponse, MemberList, NodeStatus
 from quorate.node.config.address import Address
 
 CHANGE_TIMEOUT_S = 30.0
@@ -174,7 +174,7 @@ class MembershipWaiter:
         self.latest: MemberList | None = None
         """The most recently received member list."""
         self._addresses = [address]
-        self._add_admin_addresses(status.members)
+        self._add_admin_addresses(status)
         self._group_names = {str(group.group): group.name for group in status.groups}
         self._reported_versions: dict[str, int] = {}
         """The version at which each group was last reported as up to date."""
@@ -242,14 +242,14 @@ class MembershipWaiter:
                 self._addresses.append(address)
                 continue
             self.latest = members
-            self._add_admin_addresses(members.members)
+            self._add_admin_addresses(members)
             return members
         return None
 
-    def _add_admin_addresses(self, members: Sequence[MemberStatus]) -> None:
-        for member in members:
+    def _add_admin_addresses(self, source: NodeStatus | MemberList) -> None:
+        for member in source.members:
             try:
-                address = admin_address(member)
+                address = admin_address(member, source.cluster_id)
             except ValueError:
                 continue
             if address is not None and address not in self._addresses:

@@ -2,6 +2,9 @@
 
 A request prefers its shard's leader, a replica, or a node in the client's zone. These are only hints: the client's own
 knowledge of a node (`quorate.net.failover`) comes first, because a leader may be reachable for its peers alone.
+
+The client uses one cluster at a time (`quorate.net.http1.cluster_check`). Only the configured addresses can move it to
+another one, as they must after a restore.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ class _NodeList(msgspec.Struct):
     """The URLs of the cluster's nodes, as the replicated-object client receives them from `/-/nodes`."""
 
     nodes: list[str]
+    cluster: str = ""
     zone: str = ""
     """The zone of the responding node, which the client may know by another URL."""
     zones: dict[str, str] = {}
@@ -56,12 +60,16 @@ class _NodeList(msgspec.Struct):
 class ObjectsNode(HttpNode):
     """A node that serves replicated objects."""
 
-    def __init__(self, client: HttpClient, auth_headers: Mapping[str, str], random: RandomSource) -> None:
+    def __init__(self, client: HttpClient, pool: NodePool) -> None:
         super().__init__(client)
-        self._auth_headers = auth_headers
+        self._pool = pool
+        self._auth_headers = pool.auth_headers
         self.zone = ""
-        self.rechecks: Final = RetryDelays(1.0, MAX_RECHECK_INTERVAL_S, random)
+        self.rechecks: Final = RetryDelays(1.0, MAX_RECHECK_INTERVAL_S, pool.random)
         self.next_recheck_s = -inf
+
+    def follow_cluster(self, cluster_id: str) -> bool:
+        return self._pool.follow_cluster(self, cluster_id)
 
     async def has_leader(self) -> bool:
         response = await self.get_status("/-/nodes", {**self._auth_headers, **REQUIRE_LEADER})
@@ -99,6 +107,7 @@ class NodePool:
         if len(self._configured) == 1:  # There is no choice, so the first request need not wait for a probe.
             self.failover.current = self._configured[0]
             self.failover.current.health = Health.HEALTHY
+        self._cluster_id = ""
         self._zone = ""
         """The zone of the first configured node that has responded, which is taken to be the client's own."""
         self._nearby = self._configured
@@ -215,11 +224,44 @@ class NodePool:
         with contextlib.suppress(OSError, msgspec.DecodeError):
             response = await node.client.probe("/-/nodes", self.auth_headers)
             listing = msgspec.json.decode(response.body, type=_NodeList)
+            if not node.follow_cluster(listing.cluster):
+                return
             members = {self._node_for_url(url): url for url in listing.nodes if node.client.may_refer_to(url)}
             for member, url in members.items():
                 member.zone = listing.zones.get(url, "")
             node.zone = listing.zone
             self._set_nodes([*dict.fromkeys([*self._configured, *members])])
+            if node.client.is_discovered:
+                for configured in self._configured:  # They may lead to a restored cluster while the old one runs.
+                    self.failover.probe(configured)
+
+    def follow_cluster(self, node: ObjectsNode, cluster_id: str) -> bool:
+        """Return whether the client uses the cluster that a node has reported, after moving to it if appropriate.
+
+        The client stays while another configured address leads to its cluster, because one address may just be reused.
+        """
+        previous_id = self._cluster_id
+        if cluster_id == previous_id:
+            return node in self.failover.nodes
+        if node.client.is_discovered:
+            return False
+        healthy = [other for other in self._configured if other is not node and other.health is Health.HEALTHY]
+        if previous_id and healthy:
+            for other in healthy:
+                self.failover.probe(other)
+            return False
+        self._cluster_id = cluster_id
+        for configured in self._configured:
+            configured.client.cluster_id = cluster_id
+        if previous_id:
+            LOG.warning("%s now leads to cluster %s instead of %s", node.name, cluster_id[:8], previous_id[:8])
+            if self._discovery_task is not None:
+                self._discovery_task.cancel()
+            self.slots.forget_all()
+            self._set_nodes(self._configured)
+            self._discoveries.reset()
+            self._next_discovery_s = 0.0
+        return True
 
     def _set_nodes(self, nodes: list[ObjectsNode]) -> None:
         for node in self.failover.nodes:
@@ -236,11 +278,12 @@ class NodePool:
         new = self._make_node(url)
         node = next((node for node in self.failover.nodes if node.client.url == new.client.url), new)
         if node is new:
+            node.client.cluster_id, node.client.is_discovered = self._cluster_id, True
             self.failover.set_nodes([*self.failover.nodes, node])
         return node
 
     def _make_node(self, url: str) -> ObjectsNode:
-        return ObjectsNode(_make_http_client(url, self._tls, self._create_client), self.auth_headers, self.random)
+        return ObjectsNode(_make_http_client(url, self._tls, self._create_client), self)
 
 
 async def next_node(rotation: NodeRotation[ObjectsNode], deadline_s: float) -> ObjectsNode | None:

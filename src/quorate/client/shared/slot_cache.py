@@ -110,6 +110,13 @@ class SlotCache(Generic[N]):
         """Name a node again only after a refresh has reached it, because its address may change or be reused."""
         self._reachable = {number: other for number, other in self._reachable.items() if other is not node}
 
+    def forget_all(self) -> None:
+        """Forget the nodes of a cluster that the client has left. The next response from a shard refreshes the map."""
+        self.close()
+        self._reachable, self._leaders, self._replicas = {}, {}, {}
+        self._shards = -1, frozenset()
+        self._next_refresh_s = 0.0
+
     def close(self) -> None:
         self._next_refresh_s = float("inf")
         if self._refresh_task is not None:
@@ -117,7 +124,7 @@ class SlotCache(Generic[N]):
 
     async def _refresh(self, node: N) -> None:
         before = self._map.version, [*self._reachable]
-        if (slot_map := await self._fetch(node)) is not None:
+        if (slot_map := await self._fetch(node)) is not None and node.follow_cluster(slot_map.cluster):
             self._shards = slot_map.version, frozenset([shard for _, _, shard in slot_map.slots])
             self._map = slot_map
             self._leaders = {**slot_map.leaders, **self._leaders}
@@ -133,7 +140,7 @@ class SlotCache(Generic[N]):
         """Mark a node as reachable if its address leads to this cluster, which may not be so through a tunnel."""
         if number not in self._reachable:
             node = self._node_for_url(url)
-            if (slot_map := await self._fetch(node)) is not None and slot_map.cluster == self._map.cluster:
+            if await self._fetch(node) is not None:
                 self._reachable[number] = node
 
     async def _fetch(self, node: N) -> _SlotMap | None:

@@ -14,6 +14,7 @@ import h11
 import msgspec
 
 from quorate.net.failover import AbandonedError
+from quorate.net.http1.cluster_check import CLUSTER_HEADER, CLUSTER_PATH, WrongClusterError
 from quorate.net.http1.fast_path import encode_head, parse_simple_response
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
 from quorate.net.resolver import AddressRotation, connect_by_name
@@ -33,6 +34,10 @@ MAX_CONNECTIONS: Final = 100
 
 class EmptyResponseError(ConnectionError):
     """The server closed the connection before the first byte of a response. It may have executed the request."""
+
+
+class ServerBusyError(ConnectionRefusedError):
+    """The server works, but has no room for another connection."""
 
 
 class ClientResponse(msgspec.Struct, frozen=True, gc=False):
@@ -74,6 +79,10 @@ class HttpClient:
         self.last_received_s = float("-inf")
         """The loop time at which data last arrived from the server. An error of a proxy resets it."""
         self.addresses = AddressRotation()
+        self.cluster_id = ""
+        """If this is set, a request to any other cluster raises `WrongClusterError`."""
+        self.is_discovered = False
+        """Whether a server has named this address. Each new connection must then confirm `cluster_id` first."""
 
     def may_refer_to(self, url: str) -> bool:
         """Return whether a client may use a URL that this server names, which must not be a downgrade from TLS.
@@ -156,7 +165,8 @@ class HttpClient:
 
     def _take_idle(self) -> BaseConnection | None:
         while (connection := self._pop_idle()) is not None:
-            if not connection.is_closed:
+            if not connection.is_closed and connection.cluster_id in ("", self.cluster_id):
+                connection.cluster_id = self.cluster_id
                 return connection
             connection.close()
         return None
@@ -164,8 +174,18 @@ class HttpClient:
     async def _connect(self) -> BaseConnection:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                return await self._open_connection()
-        except (OSError, UnicodeError) as error:  # UnicodeError is raised for a host like "a..b"
+                connection = await self._open_connection()
+            connection.cluster_id = self.cluster_id
+            try:
+                if self.is_discovered and self.cluster_id and not await connection.confirm_cluster(self.host):
+                    raise ConnectionError(f"the server did not confirm its cluster in response to GET {CLUSTER_PATH}")
+            except BaseException:
+                connection.abort()
+                raise
+            return connection
+        except (WrongClusterError, ServerBusyError):
+            raise
+        except (OSError, h11.RemoteProtocolError, UnicodeError) as error:  # A host like "a..b" causes UnicodeError.
             raise ConnectionRefusedError(f"cannot connect: {str(error) or 'timed out'}") from error
         except asyncio.CancelledError as error:
             raise asyncio.CancelledError(NOT_SENT) from error
@@ -192,6 +212,8 @@ class BaseConnection(ABC):
         """A body that exceeds `max_body_bytes` or breaks off is an error. With `truncate`, its start is returned."""
         self.is_reusable = False
         """Whether the connection can carry another request."""
+        self.cluster_id = ""
+        """If this is set, each request names it, and raises `WrongClusterError` if another cluster responds."""
         self._max_body_bytes = max_body_bytes
         self._truncate = truncate
         self._on_received = on_received
@@ -228,6 +250,13 @@ class BaseConnection(ABC):
     async def _receive(self) -> bytes:
         """Return the next bytes from the server, or none if it has closed the connection."""
 
+    async def confirm_cluster(self, host: str) -> bool:
+        """Ask without credentials whether the next request will reach `cluster_id`. Raises like `exchange`."""
+        response = await self.exchange("GET", CLUSTER_PATH, {"host": host}, b"")
+        if response.body == TOO_MANY_CONNECTIONS.body:
+            raise ServerBusyError("too many connections")
+        return self.is_reusable and bool(self.cluster_id) and response.headers.get(CLUSTER_HEADER) == self.cluster_id
+
     async def exchange(
         self,
         method: str,
@@ -244,6 +273,8 @@ class BaseConnection(ABC):
         """
         self.is_reusable = False
         fields = [*headers.items()]
+        if self.cluster_id:
+            fields.append((CLUSTER_HEADER, self.cluster_id))
         if body or method not in ("GET", "HEAD"):  # Some servers refuse these with a length (RFC 9110, section 8.6).
             fields.append(("content-length", str(len(body))))
         request_line = f"{method} {path} HTTP/1.1"
@@ -262,14 +293,20 @@ class BaseConnection(ABC):
             if on_data is not None and response.status == 200:
                 on_data(response.body)
                 return ClientResponse(response.status, response.headers, b"")
-            return response
+            return self._require_own_cluster(response)
         # h11 can only parse the response if it has seen the request.
         parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=READ_BYTES)
         relevant = tuple([field for field in fields if field[0].lower() in ("connection", "upgrade")])
         for event in _minimal_request(method, relevant):
             parser.send(event)
         parser.receive_data(data)
-        return await self._read_response(parser, on_data, pause_bytes)
+        return self._require_own_cluster(await self._read_response(parser, on_data, pause_bytes))
+
+    def _require_own_cluster(self, response: ClientResponse) -> ClientResponse:
+        if response.status == 421 and self.cluster_id and (other_id := response.headers.get(CLUSTER_HEADER)):
+            self.is_reusable = False
+            raise WrongClusterError(other_id, self.cluster_id)
+        return response
 
     async def _read(self) -> bytes:
         if data := await self._receive():

@@ -17,7 +17,8 @@ from typing import Final, Generic, TypeVar
 
 from quorate.common.backoff import RetryDelays
 from quorate.net.failover import REQUEST_PROBE_TICKS, STAGGER_S, Failover, Health, Node
-from quorate.net.http1.client import ClientResponse, HttpClient, is_proxy_error
+from quorate.net.http1.client import ClientResponse, HttpClient, ServerBusyError, is_proxy_error
+from quorate.net.http1.cluster_check import WrongClusterError
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
 
 MAX_SILENCE_S: Final = 1.0
@@ -57,9 +58,20 @@ class HttpNode(Node):
     async def has_leader(self) -> bool:
         """Ask the node with `get_status`. Raises `OSError` if it cannot be used."""
 
+    def follow_cluster(self, cluster_id: str) -> bool:
+        """Handle the cluster ID that this node has reported, and return whether the client now uses that cluster."""
+        return False
+
     async def get_status(self, path: str, headers: Mapping[str, str]) -> ClientResponse | None:
         """Return the response to a probe's request, or None if the node is alive but too busy. Raises `OSError`."""
-        response = await self.client.probe(path, headers)
+        try:
+            response = await self.client.probe(path, headers)
+        except ServerBusyError:
+            return None
+        except WrongClusterError as error:
+            if not self.follow_cluster(error.cluster_id):
+                raise
+            response = await self.client.probe(path, headers)
         if is_proxy_error(response):
             raise ConnectionError(f"HTTP status {response.status} without a Quorate error body")
         return None if response.body == TOO_MANY_CONNECTIONS.body else response
@@ -191,9 +203,11 @@ class NodeRotation(Generic[N]):
     def on_error(self, node: N, error: Exception) -> None:
         """Record that an attempt has ended without a response."""
         problem = str(error) or "no response"
-        node.client.close_idle()  # Whatever broke this connection may have broken the others.
-        if isinstance(error, ConnectionRefusedError):
-            self._failover.report_failure(node, problem)
+        is_followed = isinstance(error, WrongClusterError) and node.follow_cluster(error.cluster_id)
+        if not is_followed and not isinstance(error, ServerBusyError):
+            node.client.close_idle()  # Whatever broke this connection may have broken the others.
+            if isinstance(error, ConnectionRefusedError):
+                self._failover.report_failure(node, problem)
         self._on_failure(node, problem)
 
     def _on_failure(self, node: N, problem: str) -> None:

@@ -22,6 +22,7 @@ from quorate.common.runtime.memory import BUFFERS, MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
 from quorate.common.security.principal import ANONYMOUS, Principal, principal_of
+from quorate.net.http1.cluster_check import CLUSTER_PATH, check_cluster
 from quorate.net.http1.fast_path import SimpleRequestParser, encode_chunk, encode_chunked_head, encode_simple_response
 from quorate.net.http1.messages import (
     CONNECTION_CLOSE,
@@ -83,6 +84,8 @@ class HttpOptions:
     """Returns header fields for any response to a request, even if the server itself rejects its body."""
     find_operation: Callable[[Request | None], OperationMetrics] | None = None
     """Returns the metrics in which to record a request. It gets None if the server itself rejects the request."""
+    cluster_id: Callable[[], str] | None = None
+    """Returns the ID of the node's cluster, for `quorate.net.http1.cluster_check`."""
 
 
 class HttpServer:
@@ -546,6 +549,9 @@ class HttpConnection(asyncio.Protocol):
         self._server.authorization_checks.pop(self, None)
         if self._options.find_operation is not None:
             self._operation = self._options.find_operation(request)
+        if self._options.cluster_id is not None and (own := check_cluster(request, self._options.cluster_id())):
+            self._send(own)
+            return
         response = self._server.handle(request)
         if isinstance(response, Response):
             self._send(response)
@@ -710,9 +716,14 @@ class HttpConnection(asyncio.Protocol):
         headers = [("content-type", content_type), *extra_headers]
         if length is not None:
             headers.append(("content-length", str(length)))
-        if not self._options.keep_alive_s and CONNECTION_CLOSE not in headers:
+        if not self._options.keep_alive_s and CONNECTION_CLOSE not in headers and not self._is_cluster_check():
             headers.append(CONNECTION_CLOSE)
         return self._h11.send(h11.Response(status_code=status.value, headers=headers, reason=status.phrase)) or b""
+
+    def _is_cluster_check(self) -> bool:
+        """Return whether the client is checking the cluster, and needs this connection for its actual request."""
+        request = self._request
+        return self._stage is Stage.FIRST_REQUEST and request is not None and request.target == CLUSTER_PATH.encode()
 
     def _wants_body(self) -> bool:
         return self._request is None or self._request.method != b"HEAD"
@@ -749,7 +760,7 @@ class HttpConnection(asyncio.Protocol):
         else:
             self._close_after_response()
             return
-        self._set_deadline(self._options.keep_alive_s, self._close)
+        self._set_deadline(self._options.keep_alive_s or self._options.request_timeout_s, self._close)
         if self._pending_response is None and self._has_pending_input:
             self._loop.call_soon(self._serve_next_request)
 

@@ -13,7 +13,7 @@ A handler takes a POST's JSON body, a GET's query parameters, or None, and retur
 stream. Requests are authorized before the handler runs, and again until the response has ended (see
 `node.security.authorizer`). Denied requests and operator
 actions are recorded in the audit log. Admin clients need only one request per connection, so the connection closes
-after each response.
+after each response, except for the check that may precede that request (see `net.http1.cluster_check`).
 """
 
 from __future__ import annotations
@@ -324,9 +324,16 @@ class AdminListener(HttpServer):
     """The HTTP server that listens on a node's admin address and passes requests to an `AdminRouter`."""
 
     def __init__(
-        self, router: AdminRouter, scheduler: Scheduler | None = None, memory: MemoryBudget | None = None
+        self,
+        router: AdminRouter,
+        scheduler: Scheduler | None = None,
+        memory: MemoryBudget | None = None,
+        cluster_id: Callable[[], str] | None = None,
     ) -> None:
         options = dataclasses.replace(
-            HTTP_OPTIONS, connections=router.connections, authorize_upload=router.authorize_upload
+            HTTP_OPTIONS,
+            connections=router.connections,
+            authorize_upload=router.authorize_upload,
+            cluster_id=cluster_id,
         )
         super().__init__(router.handle, options, scheduler, memory)

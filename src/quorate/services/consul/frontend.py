@@ -148,6 +148,7 @@ class ConsulFrontend(ComponentHost):
             authorize_upload=self.router.authorize_upload,
             response_headers=access_control.response_headers,
             find_operation=self.router.find_operation,
+            cluster_id=lambda: config.cluster_id,
         )
         self.server: Final = HttpServer(self.router.handle, options, config.scheduler, config.memory)
         config.connections.has_authentication = lambda: bool(access_control.mode)

@@ -244,7 +244,9 @@ class EtcdFrontend:
             **kv.methods(),
             **self._maintenance.unary_methods(),
             **auth.methods(),
-            ADMIN_METHOD: lambda call, _: call.reply(self._config.admin_address.encode()),
+            ADMIN_METHOD: lambda call, _: call.reply(
+                f"{self._config.admin_address} {self._config.cluster_id}".encode()
+            ),
             "/etcdserverpb.Lease/LeaseGrant": lessor.grant,
             "/etcdserverpb.Lease/LeaseRevoke": lessor.revoke,
             "/etcdserverpb.Lease/LeaseTimeToLive": lessor.time_to_live,

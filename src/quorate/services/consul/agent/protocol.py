@@ -49,6 +49,7 @@ class HeartbeatResponse(msgspec.Struct, frozen=True):
     acl_mode: Mode
     servers: tuple[str, ...]
     """The host:port of each member's HTTP API."""
+    cluster_id: str = ""
 
 
 class RowSummary(msgspec.Struct, frozen=True, array_like=True):

@@ -171,7 +171,7 @@ class AntiEntropy(Component):
         if not self._is_connected or not response.index or response.index != self._index:
             self.request_pass()
         self._is_connected = True
-        self._servers.set_members(response.servers)
+        self._servers.set_members(response.servers, response.cluster_id)
         self._tokens.on_heartbeat(response.acl_mode)
 
     # --- Passes --------------------------------------------------------------------------------

@@ -127,6 +127,7 @@ class ServerPool:
         self._random = random
         self._tls: ssl.SSLContext | None = None
         self._configured: list[str] = []
+        self._cluster_id = ""
         self._servers: dict[str, _Server] = {}
         """The configured servers in random order, and then the members that they have named."""
         self._failover: Final = Failover[_Server]([], random, _log)
@@ -144,15 +145,21 @@ class ServerPool:
             for address, server in self._servers.items():
                 server.client.close_idle()
                 server.client = HttpClient(*parse_address(address), tls)
-        self.set_members(list(self._servers))
+        self.set_members(list(self._servers), self._cluster_id)
 
-    def set_members(self, addresses: Sequence[str]) -> None:
-        """Set the further servers to try if no configured one responds."""
+    def set_members(self, addresses: Sequence[str], cluster_id: str = "") -> None:
+        """Set the further servers to try if no configured one responds, and the cluster to which they must belong.
+
+        A configured server may belong to any cluster, because a restore changes the ID.
+        """
+        self._cluster_id = cluster_id
         old, self._servers = self._servers, {}
         for address in dict.fromkeys((*self._configured, *addresses)):
             with suppress(ValueError):
                 server = old.pop(address) if address in old else _Server(address, self._tls, self._node_name)
                 self._servers[address] = server
+                server.client.is_discovered = address not in self._configured
+                server.client.cluster_id = cluster_id if server.client.is_discovered else ""
         self._failover.set_nodes([*self._servers.values()])
         for server in old.values():
             server.client.close_idle()

@@ -16,8 +16,8 @@ GRPC_OVERHEAD_BYTES: Final = 512 << 10
 As in etcd, a watch response is fragmented above the same size.
 """
 ADMIN_METHOD: Final = "/quorate.Node/Admin"
-"""A Quorate extension that returns the `host:port` of the node's admin listener as text, so that tools can find the
-cluster through the etcd port.
+"""A Quorate extension that returns the `host:port` of the node's admin listener, a space and the cluster ID, so that
+tools can find the cluster through the etcd port.
 """
 
 

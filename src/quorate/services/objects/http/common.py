@@ -73,6 +73,7 @@ STATUS_BY_CODE: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
 
 _OWN_HEADERS: Final = (
     "quorate-attempt",
+    "quorate-cluster",
     "quorate-consistency",
     "quorate-request-id",
     "quorate-require-leader",

@@ -221,6 +221,7 @@ class HttpListener:
             connections=config.connections,
             response_headers=None if self._cors is None else self._cors.response_headers,
             find_operation=self._find_operation,
+            cluster_id=lambda: config.cluster_id,
         )
         self._operations = {route: config.request_metrics.operation(name) for route, name in OPERATION_NAMES.items()}
         self._other_operation = config.request_metrics.operation(OTHER_OPERATION)
@@ -274,7 +275,7 @@ class HttpListener:
 
     def _describe_nodes(self) -> Response:
         urls, locator = self._node_urls(), self._locator
-        document: dict[str, object] = {"nodes": [*urls.values()]}
+        document: dict[str, object] = {"nodes": [*urls.values()], "cluster": self._config.cluster_id}
         if zone := locator.zone_of(locator.node_id):
             document |= {"zone": zone, "zones": {url: locator.zone_of(node) for node, url in urls.items()}}
         return json_response(document)

@@ -6,7 +6,7 @@ import { showCluster } from "./cluster.js";
 import { showData } from "./data.js";
 import { hasEventualObjects, showEventual } from "./eventual.js";
 import { showLocks } from "./locks.js";
-import { addressOf, followStream, logIn, logOut } from "./node.js";
+import { addressOf, findClusterMismatch, followStream, logIn, logOut } from "./node.js";
 import { applyPreferences, preferenceControls } from "./preferences.js";
 import { hasCatalog, showServices } from "./services.js";
 import { showSessions } from "./sessions.js";
@@ -138,12 +138,16 @@ function route() {
 }
 
 await applyPreferences();
-setRenderer(render);
-if (LOGIN_LINK.test(location.hash)) {
-  const link = location.hash.slice(1);
-  history.replaceState(null, "", location.pathname); // remove the single-use login link from the browser history
-  await logIn({ link }).catch(() => (loginError = t("login.old")));
+const mismatch = await findClusterMismatch();
+const link = LOGIN_LINK.test(location.hash) ? location.hash.slice(1) : "";
+// Remove the single-use login link from the browser history, and the cluster ID, which a restore changes.
+if (link || location.search) history.replaceState(null, "", location.pathname + (link ? "" : location.hash));
+if (mismatch) {
+  update($("main"), make("p", { className: "quiet waiting" }, mismatch));
+} else {
+  setRenderer(render);
+  if (link) await logIn({ link }).catch(() => (loginError = t("login.old")));
+  addEventListener("hashchange", route);
+  route();
+  followStream();
 }
-addEventListener("hashchange", route);
-route();
-followStream();

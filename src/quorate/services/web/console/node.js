@@ -3,7 +3,7 @@
 // The cookie alone grants no access: each request also carries a key that only this page knows. The event stream uses
 // the read-only key, because it is retried continuously while the node is down.
 
-import { onStreamEvent, scheduleRender, state } from "./state.js";
+import { localReport, onStreamEvent, scheduleRender, state } from "./state.js";
 
 const STREAM_TIMEOUT_MS = 4_000; // the node is considered unreachable after this long without data
 const RECONNECT_DELAY_MS = 400;
@@ -96,7 +96,16 @@ export function addressOf(member) {
   const [, host, port] = /^(.*):(\d+)$/.exec(member.admin || "") ?? [];
   if (!port) return null;
   const isLocal = ["0.0.0.0", "[::]", "127.0.0.1", "localhost"].includes(host);
-  return `${location.protocol}//${isLocal ? location.hostname : host}:${port}/`;
+  const clusterId = localReport()?.cluster_id ?? "";
+  return `${location.protocol}//${isLocal ? location.hostname : host}:${port}/?cluster=${clusterId}`;
+}
+
+/** Return a message if a link from `addressOf` has led to another cluster, as it can through a tunnel. */
+export async function findClusterMismatch() {
+  const clusterId = new URLSearchParams(location.search).get("cluster");
+  if (!clusterId) return "";
+  const response = await fetch("/-/cluster", { headers: { "quorate-cluster": clusterId } });
+  return response.status === 421 ? response.text() : "";
 }
 
 /** Open another node's console in a new tab, with a login link if one is available. */

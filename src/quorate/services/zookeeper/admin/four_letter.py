@@ -261,6 +261,7 @@ def _conf(server: ServerView) -> Iterator[str]:
         "peerType": int(node in status.learners),
         "clientPortAddress": config.host,
         "adminEndpoint": config.admin_address,
+        "clusterId": config.cluster_id,
         "jute.maxbuffer": config.limits.request_limit_bytes(),
         "maxRequestsInFlight": config.limits.max_requests_in_flight,
         "maxUnreadBytes": config.limits.max_output_buffer_bytes,

@@ -100,7 +100,8 @@ def _heartbeat_response(request: Request, index: int) -> Response:
     backend = request.backend
     members = () if backend.config.cluster is None else backend.config.cluster.members()
     servers = tuple([member.client_address for member in members if member.client_address])
-    return request.respond(protocol.HeartbeatResponse(index, backend.component(AccessControl).mode, servers))
+    mode = backend.component(AccessControl).mode
+    return request.respond(protocol.HeartbeatResponse(index, mode, servers, backend.config.cluster_id))
 
 
 def read_node(request: Request) -> HandlerResult:
