@@ -53,6 +53,7 @@ from quorate.services.objects.eventual import messages as eventual_messages
 from quorate.services.objects.eventual import records as eventual_records
 from quorate.services.objects.eventual import requests as eventual_requests
 from quorate.services.objects.eventual import views as eventual_views
+from quorate.services.objects.execution.quota import Purpose
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.routing import messages as routing_messages
 from quorate.services.objects.store import commands as objects_commands
@@ -268,10 +269,10 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         checksums={7: replication_messages.Checksum(index=8, part_name_crc=9, value=10)},
         membership_version=11,
         format=12,
-        quotas={"s13": replication_messages.QuotaReport(limit_bytes=14, is_reached=True)},
+        quotas={"s13": replication_messages.QuotaReport(limit_bytes=14, used_bytes=15)},
         leaders={15: 16},
     ),
-    replication_messages.QuotaReport(limit_bytes=1, is_reached=True),
+    replication_messages.QuotaReport(limit_bytes=1, used_bytes=2),
     replication_messages.BootstrapPeers(incarnations={1: "s2"}),
     replication_messages.Stopping(),
     replication_messages.StatusRequest(after_ms=1, wants_samples=True),
@@ -818,7 +819,9 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     routing_messages.ReleaseObjects(lock_id=1),
     routing_messages.ValidateReads(reads=((b"b1", 2),)),
     routing_messages.PreparePart(
-        prepare=objects_commands.Prepare(objects_commands.Attempt(b"b1", 2, 3), objects_commands.Commit(())), lock_id=4
+        prepare=objects_commands.Prepare(objects_commands.Attempt(b"b1", 2, 3), objects_commands.Commit(())),
+        lock_id=4,
+        purpose=Purpose.UPDATE,
     ),
     routing_messages.Vote(refusal=None, is_over_quota=True, is_disk_full=True),
     routing_messages.ResolveAttempts(outcomes=(objects_commands.Resolve(b"b1", True),)),

@@ -46,7 +46,7 @@ class QuotaTracker:
         """Return the report for the peers. It omits the services of which this node holds no replica."""
         replicated = {group.service_name for group in self._groups.values()}
         return {
-            name: QuotaReport(quota.own_limit_bytes, quota.measure() >= quota.own_limit_bytes)
+            name: QuotaReport(quota.own_limit_bytes, quota.measure())
             for name, quota in self._quotas.items()
             if name in replicated
         }
@@ -65,7 +65,11 @@ class QuotaTracker:
                 if name in report and any(group.has_replica_on(peer) for group in groups)
             }
             quota.limit_bytes = min([quota.own_limit_bytes, *(report.limit_bytes for report in reports.values())])
-            quota.full_peers = {peer for peer, report in reports.items() if report.is_reached and peer in connected}
+            quota.full_peers = {
+                peer: report.used_bytes * quota.limit_bytes // max(report.limit_bytes, 1)
+                for peer, report in reports.items()
+                if report.used_bytes >= report.limit_bytes and peer in connected
+            }
             self._log_change(name, quota)
 
     def _log_change(self, name: str, quota: StorageQuota) -> None:

@@ -215,6 +215,8 @@ def _check_status(response: ClientResponse, is_read: bool) -> ClientResponse:
     problem = response.body[:500].decode(errors="replace").strip() or f"status {response.status}"
     if problem == NO_LEADER or problem.startswith(DISK_FULL_PREFIX) or response.status == HTTPStatus.TOO_MANY_REQUESTS:
         raise Unavailable(problem)
+    if response.status == HTTPStatus.INSUFFICIENT_STORAGE:
+        raise Refused(f"{problem}; delete some keys, or raise the quota")
     if response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
         raise Refused(problem)
     raise (Unavailable if is_read else OutcomeUnknown)(problem)

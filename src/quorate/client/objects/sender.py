@@ -45,6 +45,7 @@ from quorate.errors import (
     InvalidCommand,
     OutcomeUnknown,
     QuorateError,
+    Refused,
     Unavailable,
 )
 from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
@@ -52,7 +53,7 @@ from quorate.net.http1.client import ClientResponse, was_sent
 from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation, track_service
 from quorate.objects.debugging import DEBUGGER_CLOCK, SERVER_CLOCKS
 from quorate.objects.protocol.causal_token import has_overflowed, parse_client_token
-from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION
+from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, QUOTA_EXHAUSTED
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, id_of_key, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
@@ -267,15 +268,19 @@ class RequestSender:
                 outage = error_from_problem(problem)
                 if self._prepare_retry(request, problem, outage) is not NextStep.CORRECT_CLOCK:
                     rotation.on_refusal(node, problem.code)
-                    if problem.error == DISK_FULL and not retries.is_in_doubt and rotation.stays_full(node):
+                    is_full = _is_over_quota(outage) or (problem.error == DISK_FULL and not retries.is_in_doubt)
+                    if is_full and rotation.stays_full(node):
                         break
                     if slot is not None and attempts == 1:
                         self._nodes.slots.on_unavailable(slot)
             # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
             node = await next_node(rotation, deadline_s - self._margin_s)
-        last_error = _unavailable(outage, rotation)
+        last_error = _refusal(outage, rotation)
         if retries.is_in_doubt:
-            raise request.unknown_outcome(f"no response within {self._timeout_s:g} s", last_error) from last_error
+            summary = f"no response within {self._timeout_s:g} s"
+            if _is_over_quota(outage):
+                summary = "not executed now, but an earlier attempt may have been"
+            raise request.unknown_outcome(summary, last_error) from last_error
         raise last_error
 
     def _request_headers(self, request: StrongRequest, remaining_s: float, attempt: int) -> Mapping[str, str]:
@@ -394,10 +399,10 @@ class RequestSender:
                 if problem.code == "unknown" and method != "GET":
                     raise _unknown_eventual_write(method, path, problem.detail)
                 rotation.on_refusal(node, problem.code)
-                if problem.error == DISK_FULL and rotation.stays_full(node):
+                if (problem.error == DISK_FULL or _is_over_quota(outage)) and rotation.stays_full(node):
                     break
             node = await next_node(rotation, deadline_s - self._margin_s)
-        raise _unavailable(outage, rotation)
+        raise _refusal(outage, rotation)
 
     async def _may_receive_write(self, node: ObjectsNode) -> bool:
         """Return whether a node has just responded, after probing it if necessary and if the timeout leaves time."""
@@ -472,8 +477,14 @@ def _check_fits_session(path: str, response: ClientResponse) -> None:
         )
 
 
-def _unavailable(outage: QuorateError | None, rotation: NodeRotation[ObjectsNode]) -> Unavailable:
-    """Return the error for a request that no node has served, with the last outage that a node has reported."""
+def _is_over_quota(error: QuorateError | None) -> bool:
+    return QUOTA_EXHAUSTED in str(error)
+
+
+def _refusal(outage: QuorateError | None, rotation: NodeRotation[ObjectsNode]) -> Refused:
+    """Return the error for a request that no node has served, with the last problem that a node has reported."""
+    if _is_over_quota(outage):
+        return Refused(str(outage))
     return Unavailable(f"{outage or 'no node responded'}; {rotation.describe()}")
 
 

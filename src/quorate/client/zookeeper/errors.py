@@ -5,7 +5,7 @@ All of them derive from `ZooKeeperError`, and most correspond to one ZooKeeper e
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import MappingProxyType
 from typing import ClassVar, Final
@@ -14,6 +14,18 @@ from quorate import errors
 from quorate._stored_names import stored_as
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import MultiResult
+
+_ADVICE: Final[Mapping[int, str]] = MappingProxyType(
+    {
+        ErrorCode.SYSTEM_ERROR: (
+            "; on a Quorate server, this means that the disk is full: delete data, or grow the volume"
+        ),
+        ErrorCode.QUOTA_EXCEEDED: (
+            "; the storage quota or a subtree's quota is reached: delete some znodes, or raise limits.quota_bytes or "
+            "the subtree's quota"
+        ),
+    }
+)
 
 
 @stored_as("ZooKeeperError")
@@ -37,10 +49,7 @@ class ServerError(ZooKeeperError):
     """The server returned an error code that has no exception class of its own."""
 
     def __init__(self, code: int, operation: str) -> None:
-        message = f"{operation}: error {code}"
-        if code == ErrorCode.SYSTEM_ERROR:
-            message += "; on a Quorate server, this means that the disk is full: delete data, or grow the volume"
-        super().__init__(message)
+        super().__init__(f"{operation}: error {code}{_ADVICE.get(code, '')}")
         self.code = code
 
 

@@ -138,7 +138,7 @@ class QuotaReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A node's own storage quota for one service."""
 
     limit_bytes: int
-    is_reached: bool
+    used_bytes: int
 
 
 class AppliedIndexes(Message, frozen=True, array_like=True, tag="AppliedIndexes", gc=False):

@@ -50,6 +50,8 @@ SESSION_TOO_LARGE: Final = "SessionTooLarge"
 """The `Problem.name` for a request whose session has seen more eventually consistent data than a token can record."""
 DISK_FULL: Final = "DiskFull"
 """The `Problem.name` for a write that was not executed, because it does not fit on the disks."""
+QUOTA_EXHAUSTED: Final = "the storage quota is exhausted; delete some objects, or raise limits.quota_bytes"
+"""A part of the `Problem.message` for an attempt that the quota rejected, even if the request's outcome is unknown."""
 REQUEST_REUSED: Final = "RequestReused"
 """The `Problem.name` for a request whose id belongs to another request or caller."""
 REPLAY_NOTICE: Final = (

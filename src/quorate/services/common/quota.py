@@ -10,7 +10,7 @@ replayed.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar
 
 MAX_DEFAULT_QUOTA_BYTES: Final = 2 << 30
@@ -37,8 +37,11 @@ class StorageQuota:
         """The quota from this node's configuration or memory limit."""
         self.limit_bytes = own_limit_bytes
         """The quota to enforce, which is the smallest among this node and the others that replicate its data."""
-        self.full_peers: Collection[int] = ()
-        """The connected nodes that have reached their own quota. With shards, they hold other data than this node."""
+        self.full_peers: Mapping[int, int] = {}
+        """The usage of each connected node that has reached its own quota, scaled from that quota to `limit_bytes`.
+
+        With shards, these nodes hold other data than this node.
+        """
         self.measure: Callable[[], int] = lambda: 0
         """Returns the usage in bytes. The data must need less than twice as much memory, whatever its shape."""
         self.repack: Callable[[], Awaitable[None]] | None = None

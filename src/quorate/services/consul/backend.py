@@ -32,10 +32,13 @@ from quorate.services.api import (
     ReadOptions,
     RejectReason,
 )
+from quorate.services.common.quota import SMALL_WRITE_BYTES
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.errors import NO_LEADER, NODE_STOPPING, ConsulError, OutcomeUnknownError, ServerError
 from quorate.services.consul.store.acl import Unchecked
+from quorate.services.consul.store.kv import SetKey
 from quorate.services.consul.store.kv_rows import get_entry
+from quorate.services.consul.store.sessions import AcquireLock, CreateSession
 from quorate.services.consul.store.state import Command, Failure, encode
 from quorate.services.consul.store.store import ConsulStore
 from quorate.services.consul.store.txn import Transaction
@@ -44,6 +47,8 @@ C = TypeVar("C", bound="Component")
 
 READ_WORK: Final = 15
 """The work of answering a small read, in the units of `Steps`."""
+SEMAPHORE_FLAGS: Final = 0xE0F69A2BAA414DE0
+"""The flags with which Consul's client libraries write the key that lists the holders of a semaphore."""
 _REJECTIONS: Final[Mapping[RejectReason, tuple[int, str]]] = MappingProxyType(
     {
         RejectReason.NO_LEADER: (500, NO_LEADER),
@@ -97,13 +102,25 @@ class Component:
         return {}
 
 
+def _is_lock_command(command: Command) -> bool:
+    """Return whether a command adds only sessions, locked keys or the holders of a semaphore."""
+    if isinstance(command, Transaction):
+        return not any(operation.verb in ("set", "cas") for operation in command.operations)
+    if isinstance(command, SetKey):
+        return command.cas is not None and command.flags == SEMAPHORE_FLAGS
+    return isinstance(command, (CreateSession, AcquireLock))
+
+
 class PendingWrite:
     """The waiter of a command."""
 
-    __slots__ = ("adds_data", "callback", "deadline_ms", "flow")
+    __slots__ = ("adds_data", "callback", "deadline_ms", "flow", "may_use_headroom")
 
-    def __init__(self, callback: Callable[[Any], None], flow: Hashable, deadline_ms: int, adds_data: bool) -> None:
+    def __init__(
+        self, callback: Callable[[Any], None], flow: Hashable, deadline_ms: int, adds_data: bool, may_use_headroom: bool
+    ) -> None:
         self.adds_data = adds_data
+        self.may_use_headroom = may_use_headroom
         self.callback = callback
         self.flow = flow
         self.deadline_ms = deadline_ms
@@ -206,9 +223,10 @@ class Backend:
         """
         adds_data = command.sets_rows() if isinstance(command, Transaction) else command.adds_data
         try:
-            if adds_data:
-                self.check_quota()
             data = self._encode(command, is_unchecked)
+            may_use_headroom = len(data) <= SMALL_WRITE_BYTES and _is_lock_command(command)
+            if adds_data:
+                self.check_quota(may_use_headroom)
         except ConsulError as error:
             callback(error)
             return
@@ -217,6 +235,7 @@ class Backend:
             flow if cost is None else (flow, "bulk"),
             self.group.now_ms() + self.settings.request_timeout_ms,
             adds_data,
+            may_use_headroom,
         )
         self._writes[write] = None
         if cost is not None:
@@ -232,14 +251,14 @@ class Backend:
         """Withdraw a queued command if it has timed out, or if the quota now forbids it."""
         if write.adds_data:
             try:
-                self.check_quota()
+                self.check_quota(write.may_use_headroom)
             except ConsulError as error:
                 self._complete(write, error)
         return write in self._writes
 
-    def check_quota(self) -> None:
+    def check_quota(self, may_use_headroom: bool = False) -> None:
         """Raise `ConsulError` if the store has no room for more data."""
-        if self.config.quota.is_reached():
+        if self.config.quota.is_reached() and not (may_use_headroom and self.config.quota.has_headroom()):
             limit_bytes = self.config.quota.limit_bytes
             raise ConsulError(507, f"the storage quota of {limit_bytes} bytes is used up (limits.quota_bytes)")
 
@@ -247,7 +266,7 @@ class Backend:
         """Check the quota only if `value` is larger than the key's current one, so that a lock can be released."""
         entry = get_entry(self.store, key)
         if len(value) > (0 if entry is None else len(entry.value)):
-            self.check_quota()
+            self.check_quota(may_use_headroom=len(value) <= SMALL_WRITE_BYTES)
 
     def _encode(self, command: Command, is_unchecked: bool) -> bytes:
         limits = self.config.limits

@@ -430,20 +430,22 @@ class ObjectsRouter:
         for shard_id, shard in self.shards.items():
             shard.quota.shard_count = len(self.shards)
             shard.quota.other_shards_bytes = total_bytes - used_bytes[shard_id]
-            shard.quota.has_full_replica = any(peer in self._context.host.replicas(shard_id) for peer in full_peers)
+            shard.quota.full_replica_bytes = max(
+                [used for peer, used in full_peers.items() if peer in self._context.host.replicas(shard_id)], default=0
+            )
         self.eventual.tick(now_ms)
 
-    def _full_peers(self) -> Collection[NodeId]:
-        """Return the peers that have reached their quota, except those whose shards are all on this node too.
+    def _full_peers(self) -> dict[NodeId, int]:
+        """Return the usage of the peers at their quota, except those whose shards are all on this node too.
 
         This node's own usage covers the latter, and is more recent than their reports.
         """
         host = self._context.host
-        return [
-            peer
-            for peer in self._context.config.quota.full_peers
+        return {
+            peer: used_bytes
+            for peer, used_bytes in self._context.config.quota.full_peers.items()
             if any(peer in host.replicas(shard) for shard in self.locator.map.groups if shard not in self.shards)
-        ]
+        }
 
     async def _repack(self) -> None:
         for shard in [*self.shards.values()]:

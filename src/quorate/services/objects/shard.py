@@ -24,7 +24,7 @@ from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
 from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter, Outcome, Waiter, submit_commit
 from quorate.services.objects.execution.deletion import delete_object, is_deletion
-from quorate.services.objects.execution.quota import Quota, opaque_key_bytes
+from quorate.services.objects.execution.quota import Purpose, Quota, opaque_key_bytes
 from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.read_only_calls import ReadOnlyCalls
 from quorate.services.objects.execution.result import (
@@ -139,7 +139,12 @@ class ShardFrontend:
         return session_token(self.store, self.group)
 
     async def submit(
-        self, command: bytes, term: int | None = None, rows: int = 0, commit: Commit | None = None
+        self,
+        command: bytes,
+        term: int | None = None,
+        rows: int = 0,
+        commit: Commit | None = None,
+        purpose: Purpose | None = None,
     ) -> ApplyResult | RejectReason | None:
         """Replicate an encoded store command. Return its result or its rejection, or None if the outcome is unknown.
 
@@ -148,8 +153,9 @@ class ShardFrontend:
             term: If given, the command is valid only while this node leads in this term. See `Group.submit`.
             rows: The number of rows that the command writes, from which its cost is estimated.
             commit: The commit inside the command, if the quota must still allow it when the command leaves the queue.
+            purpose: The purpose of `commit`, if it cannot be derived from its content.
         """
-        waiter, is_over_quota = FutureWaiter(), None if commit is None else partial(self.quota.rejects, commit)
+        waiter, is_over_quota = FutureWaiter(), None if commit is None else partial(self.quota.rejects, commit, purpose)
         submit_commit(self.group, command, waiter, rows, term, is_over_quota=is_over_quota)
         return await waiter.future
 
@@ -160,6 +166,8 @@ class ShardFrontend:
         return await future
 
     async def on_submit_command(self, request: SubmitCommand) -> CommandOutcome:
+        if request.is_task_outcome and self.quota.is_far_exceeded():
+            self.quota.on_task_outcome(msgspec.msgpack.decode(request.command, type=Commit))
         commit = msgspec.msgpack.decode(request.command, type=Commit) if request.obeys_quota else None
         outcome: Outcome = Aborted(AbortReason.OVER_QUOTA)
         if commit is None or not self.quota.rejects(commit):

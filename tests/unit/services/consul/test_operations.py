@@ -94,10 +94,10 @@ def test_full_store_refuses_only_writes_that_add_data() -> None:
     operation = {"Key": "lock", "Session": session, "Value": base64.b64encode(large).decode()}
     for target, body in (
         ("kv/key", b"x"),
-        (f"kv/key?acquire={session}", b"x"),
+        ("kv/key?cas=0", b"x"),
+        (f"kv/key?acquire={session}", large),
         (f"kv/lock?release={session}", large),
         *(("txn", [{"KV": {"Verb": verb, **operation}}]) for verb in ("set", "cas", "lock", "unlock")),
-        ("session/create", b""),
         ("catalog/register", {"Node": "n", "Address": "a"}),
         ("agent/service/register", {"Name": "web"}),
     ):

@@ -90,7 +90,7 @@ class CallQueues:
         writer: Writer,
         monitor: ReplicationMonitor,
         worker: WorkerClient,
-        is_over_quota: Callable[[ReplicatedRange], bool],
+        max_growth_bytes: Callable[[bytes, ReplicatedRange], int | None],
     ) -> None:
         self._host: Final = host
         self._table: Final = table
@@ -98,7 +98,7 @@ class CallQueues:
         self._writer: Final = writer
         self._monitor: Final = monitor
         self._worker: Final = worker
-        self._is_over_quota: Final = is_over_quota
+        self._max_growth_bytes: Final = max_growth_bytes
         self._queues: dict[bytes, _ObjectQueue] = {}
         self._deadlines: DeadlineQueue[QueuedCall] = DeadlineQueue(self._on_expired)
         self._is_closed = False
@@ -243,8 +243,8 @@ class CallQueues:
 
     def _check_size(self, delta: ObjectDelta, slots: ReplicatedRange) -> Problem | None:
         """Refuse to grow an object beyond a limit. Merges are not checked, so the object may already exceed it."""
-        old_bytes, is_over_quota = len(self._table.get(delta.key)), self._is_over_quota(slots)
-        if not is_over_quota and old_bytes + len(delta.state) + MAX_HEADER_BYTES <= MAX_STATE_BYTES:
+        old_bytes, max_growth_bytes = len(self._table.get(delta.key)), self._max_growth_bytes(delta.key, slots)
+        if max_growth_bytes is None and old_bytes + len(delta.state) + MAX_HEADER_BYTES <= MAX_STATE_BYTES:
             return None
         new_bytes = len(self._table.joined_state(delta))
         if new_bytes <= old_bytes or self._table.is_removal(delta):
@@ -254,7 +254,7 @@ class CallQueues:
             return too_large(
                 f"the state would be {new_bytes} bytes, but the limit is {MAX_STATE_BYTES}: {advice}"
             ).problem
-        return over_quota().problem if is_over_quota else None
+        return None if max_growth_bytes is None or new_bytes - old_bytes <= max_growth_bytes else over_quota().problem
 
     def _observed(self, queue: _ObjectQueue, slots: ReplicatedRange) -> tuple[SlotContext, ...]:
         """Return the dots that the object's state reflects, for the session token."""

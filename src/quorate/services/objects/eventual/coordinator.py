@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -14,6 +14,7 @@ from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Call, ObjectName, Problem
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
+from quorate.services.common.quota import SMALL_WRITE_BYTES
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.eventual.call_queues import BuiltIn, CallQueues, QueuedCall
 from quorate.services.objects.eventual.messages import (
@@ -79,8 +80,8 @@ class Coordinator:
         self._quota: Final = config.quota
         self.shards_bytes = 0
         """The bytes that the node's strongly consistent objects use. The router updates it on every tick."""
-        self.full_peers: Collection[NodeId] = ()
-        """The peers whose shards must not grow. The router updates it on every tick."""
+        self.full_peers: dict[NodeId, int] = {}
+        """The usage of the peers that have reached their quota. The router updates it on every tick."""
         table = self.table = ObjectTable()
         placement = self._placement = Placement(host)
         peers = self.peers = PeerChannel(host, self._on_message)
@@ -88,7 +89,7 @@ class Coordinator:
         writer = self._writer = Writer(host, table, peers, monitor)
         self._tasks: Final = BackgroundTasks()
         self._slow_replicas: Final = SlowReplicas(peers, self._tasks)
-        self._queues: Final = CallQueues(host, table, placement, writer, monitor, worker, self._is_over_quota)
+        self._queues: Final = CallQueues(host, table, placement, writer, monitor, worker, self._max_growth_bytes)
         self._transfer: Final = Transfer(table, writer, peers)
         self.quorums: Final = Quorums(host, table, placement, self._transfer, peers, monitor)
         self.anti_entropy: Final = AntiEntropy(
@@ -109,10 +110,15 @@ class Coordinator:
         self._queues.close()
         self.peers.close()
 
-    def _is_over_quota(self, slots: ReplicatedRange) -> bool:
-        if any(peer in slots.peers for peer in self.full_peers):
-            return True
-        return self.table.used_bytes + self.shards_bytes >= self._quota.limit_bytes
+    def _max_growth_bytes(self, key: bytes, slots: ReplicatedRange) -> int | None:
+        """Return by how much the quota lets a write grow an object, or None if the quota is not reached."""
+        used_bytes = self.table.used_bytes + self.shards_bytes
+        for peer, peer_bytes in self.full_peers.items():
+            if peer in slots.peers:
+                used_bytes = max(used_bytes, peer_bytes)
+        if used_bytes < self._quota.limit_bytes:
+            return None
+        return SMALL_WRITE_BYTES if used_bytes < self._quota.hard_limit_bytes and self.table.exists(key) else 0
 
     # --- client operations -------------------------------------------------------------------
 

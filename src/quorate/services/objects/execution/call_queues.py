@@ -45,7 +45,6 @@ from quorate.services.objects.execution.result import (
     not_logged,
     not_run,
     outcome_unknown,
-    over_quota,
     recorded,
     refused,
     replay_cached_result,
@@ -551,7 +550,8 @@ class CallQueues:
         elif len(batch.calls) > 1:
             self._retry_unbatched(batch)
         else:
-            self._reject_batch(batch, over_quota())
+            self._respond(batch.calls[0], self._quota.error_for(command, batch.calls[0].is_retry))
+            self._finish_batch(batch)
 
     def successors_of(self, task_id: bytes, value: bytes) -> tuple[Task, ...]:
         """Return the callback and the next run of a scheduled call or transaction that has returned `value`."""
@@ -658,11 +658,6 @@ class CallQueues:
                 self._respond(queued, not_logged(reason, queued.is_retry))
             self._refuse_waiting_tasks(batch.queue, not_logged(reason, False))
             self._finish_batch(batch)
-
-    def _reject_batch(self, batch: _Batch, rejection: RequestResult) -> None:
-        for queued in batch.calls:
-            self._respond(queued, outcome_unknown() if queued.is_retry else rejection)
-        self._finish_batch(batch)
 
     def retry_batch(self, batch: _Batch, immediately: bool = True) -> None:
         """Put the calls back at the front of the queue in their original order, to run on the latest state."""

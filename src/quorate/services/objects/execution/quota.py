@@ -3,6 +3,9 @@
 A node checks the quota before it proposes a commit. The store cannot do so, because the quota is a setting that may
 differ between nodes. The quota protects the node's memory, so it covers all shards of which the node holds a replica.
 
+At the quota, commits that finish admitted work may use the headroom (see `Purpose`). A commit that frees as much as it
+adds is always accepted.
+
 Deleting objects frees no cached results, so they must not be able to fill the quota for long:
 
 - Results with opaque ids are kept for hours. They count like objects, but may take only half of the quota.
@@ -12,16 +15,42 @@ Deleting objects frees no cached results, so they must not be able to fill the q
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
-from quorate.services.common.quota import StorageQuota
+from quorate.services.common.quota import SMALL_WRITE_BYTES, StorageQuota
 from quorate.services.common.table import ROW_OVERHEAD_BYTES, Table
+from quorate.services.objects.execution.result import RequestResult, over_quota, too_old
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, time_prefix
-from quorate.services.objects.store.state import RESULT_RETENTION_MS, TASK_INDEX_BYTES
+from quorate.services.objects.store.state import RESULT_RETENTION_MS, STRICT_CLOCK_SKEW_MS, TASK_INDEX_BYTES
 from quorate.services.objects.store.store import ObjectsStore
+
+
+class Purpose(enum.IntEnum):
+    """Classifies a commit for the quota. All parts of a cross-shard transaction have the purpose of the whole."""
+
+    NEW_WORK = 0
+    """It creates an object, or involves no existing one. It cannot use the headroom."""
+    UPDATE = 1
+    """It may use the headroom to grow existing objects a little, and to schedule their tasks."""
+    DELETION = 2
+    """It deletes an object. Unlike an update, it may also create small objects, and its result never counts."""
+    TASK = 3
+    """It completes a task, and may use the headroom for any effect."""
+
+
+def purpose_of(commit: Commit) -> Purpose:
+    """Return the purpose of a commit that has not been divided among shards."""
+    if commit.completed_tasks and not commit.results:  # A client's call gains nothing from sharing a task's batch.
+        return Purpose.TASK
+    existing = {key for key, version in commit.reads if version != 0}
+    if not existing.isdisjoint(commit.deleted):
+        return Purpose.DELETION
+    is_update = len(existing) > 0 and all(key in existing for key, state in commit.writes if state is not None)
+    return Purpose.UPDATE if is_update else Purpose.NEW_WORK
 
 
 def opaque_key_bytes(store: ObjectsStore) -> int:
@@ -39,10 +68,12 @@ class Quota:
         self._wall_ms: Final = wall_ms
         self.other_shards_bytes = 0
         """The bytes of the node's other shards and eventual objects. The router updates it on every tick."""
-        self.has_full_replica = False
-        """Whether another node that holds the shard has reached its quota. The router updates it on every tick."""
+        self.full_replica_bytes = 0
+        """The highest usage among the full peers that hold the shard, or 0. The router updates it on every tick."""
         self.shard_count = 1
         """The number of shards on this node, which share the limits on results. The router updates it on every tick."""
+        self._outcome_bytes = 0
+        """The growth that the outcomes of tasks have caused on this replica since it reached the hard limit."""
 
     def used_bytes(self) -> int:
         store = self._store
@@ -62,55 +93,100 @@ class Quota:
         opaque_bytes = results.opaque_index.memory_bytes() + results.opaque_bytes
         return max(0, results.rows.memory_bytes() - opaque_bytes - self._quota.limit_bytes // 8 // self.shard_count)
 
+    def _node_bytes(self) -> int:
+        """Return the usage of this node, or that of a full peer with a replica of the shard if it is higher."""
+        return max(self.used_bytes() + self.other_shards_bytes, self.full_replica_bytes)
+
     def is_half_used(self) -> bool:
-        return 2 * (self.used_bytes() + self.other_shards_bytes) >= self._quota.limit_bytes
+        return 2 * self._node_bytes() >= self._quota.limit_bytes
+
+    def is_nearly_exhausted(self) -> bool:
+        return 8 * self._node_bytes() >= 7 * self._quota.limit_bytes
 
     def is_exhausted(self) -> bool:
-        return self.has_full_replica or self.used_bytes() + self.other_shards_bytes >= self._quota.limit_bytes
+        return self._node_bytes() >= self._quota.limit_bytes
 
     def is_far_exceeded(self) -> bool:
-        """Return whether tasks with callbacks must wait, because their results are stored regardless of the quota.
+        """Return whether the hard limit is reached."""
+        return self._node_bytes() >= self._quota.hard_limit_bytes
 
-        They still run up to an eighth above it, so that a quota that pending tasks have filled can drain.
+    def on_task_outcome(self, commit: Commit) -> None:
+        """Count a commit that stores a task's result for its callback. It is never rejected, since the task has run."""
+        if self.is_far_exceeded():
+            self._outcome_bytes = max(self._outcome_bytes + self._task_growth_bytes(commit), 0)
+
+    def has_room_for_outcomes(self) -> bool:
+        """Return whether tasks with callbacks may start.
+
+        Pending tasks can fill the headroom themselves, and only running them frees it. So they continue at the hard
+        limit, until their outcomes have added a 32nd of the quota.
         """
-        return 8 * (self.used_bytes() + self.other_shards_bytes) >= 9 * self._quota.limit_bytes
+        if not self.is_far_exceeded():
+            self._outcome_bytes = 0
+        return self._outcome_bytes <= self._quota.limit_bytes // 32 // self.shard_count
 
     def has_room_for(self, size_bytes: int) -> bool:
         """Return whether the shard may adopt rows. Other shards do not count, because one may be the rows' source."""
         return not size_bytes or self.used_bytes() + size_bytes <= self._quota.limit_bytes
 
-    def rejects(self, commit: Commit) -> bool:
-        """Return whether the quota is exhausted and the commit would add more bytes than it frees.
-
-        The commit's results count only if their allowance is used up, and never prevent a deletion.
-        """
-        counts_results = self.excess_result_bytes() > 0 and not commit.deleted
-        if counts_results and self._has_future_result(commit):
+    def rejects(self, commit: Commit, purpose: Purpose | None = None) -> bool:
+        """Return whether the quota forbids a commit. `purpose` is required if the commit is a part of a larger one."""
+        has_excess = self.excess_result_bytes() > 0
+        if has_excess and not commit.deleted and purpose is not Purpose.DELETION and self._has_future_result(commit):
             return True
         if not self.is_exhausted():
             return False
-        objects, tasks = self._store.objects, self._store.tasks.rows
-        added_bytes = sum(
-            [ROW_OVERHEAD_BYTES + len(key) + len(state) for key, state in commit.writes if state is not None]
-        )
-        added_bytes += sum(
-            [ROW_OVERHEAD_BYTES + len(msgspec.msgpack.encode(task)) for task in commit.tasks if task.spec.url]
-        )
-        if counts_results:
-            added_bytes += sum([ROW_OVERHEAD_BYTES + len(result) for _, result in commit.results])
-        freed_bytes = sum([_row_bytes(objects, key) for key, _ in commit.writes])
-        removed_tasks = {task.encode() for task in commit.completed_tasks} | {
-            self._store.tasks.find_replaced(task) for task in commit.tasks
+        if purpose is None:
+            purpose = purpose_of(commit)
+        growth_bytes, task_bytes, opaque_bytes = self._object_growth_bytes(commit), self._task_growth_bytes(commit), 0
+        if purpose is not Purpose.DELETION:
+            for key, result in commit.results:
+                if key >= OPAQUE_PREFIX:
+                    opaque_bytes += ROW_OVERHEAD_BYTES + len(result)
+                elif has_excess:
+                    growth_bytes += ROW_OVERHEAD_BYTES + len(result)
+        if self.is_far_exceeded():
+            return growth_bytes + task_bytes + opaque_bytes > 0
+        if purpose is Purpose.TASK or growth_bytes + task_bytes <= 0:
+            return False
+        if purpose is Purpose.NEW_WORK or growth_bytes > SMALL_WRITE_BYTES:
+            return True
+        return task_bytes > 0 and not self._has_headroom_for_tasks(commit, task_bytes)
+
+    def error_for(self, commit: Commit, in_doubt: bool) -> RequestResult:
+        """Return the error for a rejected commit. If the client's clock is at fault, it tells the client the time."""
+        if not in_doubt and self._has_future_result(commit):
+            return too_old(self._store, self._wall_ms())
+        return over_quota(in_doubt)
+
+    def _has_headroom_for_tasks(self, commit: Commit, task_bytes: int) -> bool:
+        """Return whether a client may add tasks. They may carry a copy of their objects, for example to an archive.
+
+        Such tasks get only the first half of the headroom. If they could fill it, none would have room to finish.
+        """
+        object_bytes = sum([row_bytes(self._store.objects, key) for key, _ in commit.reads])
+        is_first_half = 2 * self._node_bytes() < self._quota.limit_bytes + self._quota.hard_limit_bytes
+        return is_first_half and task_bytes <= SMALL_WRITE_BYTES + object_bytes
+
+    def _object_growth_bytes(self, commit: Commit) -> int:
+        added = [ROW_OVERHEAD_BYTES + len(key) + len(state) for key, state in commit.writes if state is not None]
+        return sum(added) - sum([row_bytes(self._store.objects, key) for key, _ in commit.writes])
+
+    def _task_growth_bytes(self, commit: Commit) -> int:
+        tasks = self._store.tasks
+        added = [ROW_OVERHEAD_BYTES + len(msgspec.msgpack.encode(task)) for task in commit.tasks if task.spec.url]
+        removed = {task.encode() for task in commit.completed_tasks} | {
+            tasks.find_replaced(task) for task in commit.tasks
         }
-        freed_bytes += sum([_row_bytes(tasks, key) for key in removed_tasks if key is not None])
-        return added_bytes > freed_bytes
+        return sum(added) - sum([row_bytes(tasks.rows, key) for key in removed if key is not None])
 
     def _has_future_result(self, commit: Commit) -> bool:
         """Return whether a result could not be evicted for a long time, because its client's clock is far ahead."""
-        future_key = time_prefix(self._store.valid_timestamp_ms(self._wall_ms()) + RESULT_RETENTION_MS)
+        skew_ms = STRICT_CLOCK_SKEW_MS if self.is_nearly_exhausted() else RESULT_RETENTION_MS
+        future_key = time_prefix(self._store.valid_timestamp_ms(self._wall_ms()) + skew_ms)
         return any(future_key <= key < OPAQUE_PREFIX for key, _ in commit.results)
 
 
-def _row_bytes(table: Table, key: bytes) -> int:
+def row_bytes(table: Table, key: bytes) -> int:
     row = table.get(key)
     return 0 if row is None else ROW_OVERHEAD_BYTES + len(key) + len(row[1])

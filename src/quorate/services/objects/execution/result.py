@@ -11,7 +11,14 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate.objects.protocol.messages import DISK_FULL, REPLAY_NOTICE, REQUEST_REUSED, UNKNOWN_TARGET, Problem
+from quorate.objects.protocol.messages import (
+    DISK_FULL,
+    QUOTA_EXHAUSTED,
+    REPLAY_NOTICE,
+    REQUEST_REUSED,
+    UNKNOWN_TARGET,
+    Problem,
+)
 from quorate.objects.protocol.request_id import generation_of, request_timestamp_ms
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import ConsistencyLevel, Group, RejectReason
@@ -268,9 +275,11 @@ def stale_map_reason(shard: ShardId, slot: int, map_version: int) -> str:
     )
 
 
-def over_quota() -> RequestResult:
-    message = "not executed: the storage quota is exhausted; delete some objects, or raise limits.quota_bytes"
-    return _error_result("unavailable", OVER_QUOTA, message)
+def over_quota(in_doubt: bool = False) -> RequestResult:
+    """Return the error for a commit that the quota has rejected. If `in_doubt`, an earlier attempt may take effect."""
+    if in_doubt:
+        return _error_result("unknown", "OutcomeUnknown", f"{QUOTA_EXHAUSTED}; {_OUTCOME_UNKNOWN}")
+    return _error_result("unavailable", OVER_QUOTA, f"not executed: {QUOTA_EXHAUSTED}")
 
 
 def key_cache_full() -> RequestResult:

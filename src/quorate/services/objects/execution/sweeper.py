@@ -12,7 +12,7 @@ import msgspec
 
 from quorate.services.api import Group, RejectReason
 from quorate.services.common.schema_registry import SchemaFence
-from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.execution.quota import Quota, row_bytes
 from quorate.services.objects.store.commands import SetFence, Sweep, key_timestamp_ms, time_prefix
 from quorate.services.objects.store.state import (
     RESULT_RETENTION_MS,
@@ -28,6 +28,8 @@ MAX_BEHIND_MS: Final = STRICT_CLOCK_SKEW_MS // 2
 """While log timestamps do not advance, the store's time is set forward when it lags by more than this."""
 MIN_RETENTION_MS: Final = 10_000
 """Results with timestamped ids are kept for only this long while they take space that objects may need."""
+NEAR_QUOTA_RETENTION_MS: Final = 500
+"""Replaces `MIN_RETENTION_MS` near the quota. A client retries a write that the quota rejects for longer than this."""
 
 
 class Sweeper:
@@ -71,12 +73,20 @@ class Sweeper:
             )
 
     def _early_horizon_ms(self, wall_ms: int) -> int:
-        """Return a horizon that evicts the oldest results if there are too many, or else 0."""
-        if not self._quota.excess_result_bytes():
+        """Return a horizon that evicts the oldest results until the others fit in their allowance, or else 0."""
+        excess_bytes = self._quota.excess_result_bytes()
+        if not excess_bytes:
             return 0
         retention_ms = MIN_RETENTION_MS if self._quota.is_half_used() else RESULT_RETENTION_MS
-        oldest = self._store.results.rows.keys(b"", time_prefix(wall_ms - retention_ms), SWEEP_BATCH_SIZE)
-        return key_timestamp_ms(oldest[-1]) + 1 if oldest else 0
+        if self._quota.is_nearly_exhausted():
+            retention_ms = NEAR_QUOTA_RETENTION_MS
+        rows, horizon_ms = self._store.results.rows, 0
+        for key in rows.keys(b"", time_prefix(wall_ms - retention_ms), SWEEP_BATCH_SIZE):
+            horizon_ms = key_timestamp_ms(key) + 1
+            excess_bytes -= row_bytes(rows, key)
+            if excess_bytes <= 0:
+                break
+        return horizon_ms
 
     # --- commits.Waiter --------------------------------------------------------------------------------
 

@@ -35,6 +35,7 @@ from quorate.services.api import RejectReason
 from quorate.services.common.schema_registry import AccessRule, SchemaFence
 from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, ShardMap, SlotMove, SlotSpans
 from quorate.services.common.table import Row
+from quorate.services.objects.execution.quota import Purpose
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.store.commands import Attempt, Prepare, Reconcile, Resolve, Slot, StoredTask, Task
 from quorate.services.objects.store.state import Aborted, ApplyResult
@@ -153,6 +154,8 @@ class SubmitCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     """The number of rows that the command writes, from which its cost is estimated."""
     obeys_quota: bool = False
     """Whether the command is a `Commit` that a full storage quota must abort."""
+    is_task_outcome: bool = False
+    """Whether the command is a `Commit` that completes an activity, whose growth the quota must count."""
 
 
 class CommandOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
@@ -339,6 +342,8 @@ class PreparePart(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23
 
     prepare: Prepare
     lock_id: int
+    purpose: Purpose | None = None
+    """The purpose of the whole transaction, by which the participant applies its quota."""
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):

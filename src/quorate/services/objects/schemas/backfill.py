@@ -30,7 +30,7 @@ from quorate.objects.protocol.messages import BatchResult
 from quorate.services.api import RejectReason
 from quorate.services.common.table import CHUNK_BYTES, Row
 from quorate.services.objects.execution.background import BackgroundTasks
-from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.execution.quota import Purpose, Quota
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import Commit, object_slot, parse_object_key
 from quorate.services.objects.store.state import ApplyResult
@@ -148,7 +148,7 @@ class IndexBackfill:
         loaded = {key: state for key, state in zip(rows, states, strict=True) if state is not None}
         writes = tuple([(key, state) for key, state in loaded.items() if state != rows[key][1]])
         commit = Commit(tuple([(key, rows[key][0]) for key, _ in writes]), writes)
-        if self._shard.quota.rejects(commit):
+        if self._shard.quota.rejects(commit, Purpose.NEW_WORK):
             return None
         if writes and self._may_run():
             await self._shard.submit(msgspec.msgpack.encode(commit), None, len(writes), commit)

@@ -322,7 +322,9 @@ class ActivityRunner:
         if isinstance(command, Postpone):
             command = clamp_cron_retry(task, command)
         slot, backoff = task_slot(task), RetryDelays(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
-        request = SubmitCommand(msgspec.msgpack.encode(replace(command, slot=slot)))
+        request = SubmitCommand(
+            msgspec.msgpack.encode(replace(command, slot=slot)), is_task_outcome=isinstance(command, Commit)
+        )
         while True:
             shard = self._client.owner(slot)
             try:

@@ -30,6 +30,7 @@ from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import check_batch_result
 from quorate.services.objects.execution.lock_waits import wait_until_unlocked
+from quorate.services.objects.execution.quota import Purpose
 from quorate.services.objects.execution.result import RequestResult, is_retryable, over_quota
 from quorate.services.objects.execution.task_outcomes import successors_of
 from quorate.services.objects.routing.locator import ShardLocator
@@ -131,6 +132,7 @@ class TaskDelivery:
     async def _commit(self, attempt: Attempt, completion: Commit, participant: ShardId) -> None:
         """Decide a prepared attempt, and start resolving it. Raises `Deferred` unless it is known to have committed."""
         commit = msgspec.structs.replace(completion, attempt=attempt, participants=(participant,))
+        self._replica.quota.on_task_outcome(completion)
         is_committed: bool | None = None
         self._resolver.begin(attempt)
         try:
@@ -273,10 +275,10 @@ class TaskDelivery:
                 return TaskOutcome(TaskStatus.FAILED, problem) if is_current else TaskOutcome(TaskStatus.RETRY)
             writes = () if response.state is None else ((key, response.state),)
             effects = Commit(reads, writes, (), (*claim, *(Task(spec, key) for spec in result.tasks)), slot=slot)
-            if self._replica.quota.rejects(effects):
+            if self._replica.quota.rejects(effects, Purpose.TASK):
                 return TaskOutcome(TaskStatus.FAILED, over_quota().problem)
             applied = await self._replica.submit(
-                _encode(wrap(effects, result.value)), term, len(effects.tasks), effects
+                _encode(wrap(effects, result.value)), term, len(effects.tasks), effects, Purpose.TASK
             )
         finally:
             lock.release()

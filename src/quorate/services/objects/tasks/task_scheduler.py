@@ -348,7 +348,7 @@ class TaskScheduler:
         if not task.attempt_id and self._store.tasks.is_other_run_active(key, task):
             self._wait_with_reason(key, "another run with the same name has not ended yet")
             return
-        if spec.has_callbacks() and not task.attempt_id and self._quota.is_far_exceeded():
+        if spec.has_callbacks() and not task.attempt_id and not self._quota.has_room_for_outcomes():
             problem = over_quota().problem
             assert problem is not None
             self._wait_with_reason(key, problem.message)

@@ -35,6 +35,7 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Row
+from quorate.services.objects.execution.quota import Purpose
 from quorate.services.objects.execution.speculative_state import ReadVersion
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
@@ -228,6 +229,7 @@ class Coordinator:
         parts: Mapping[ShardId, Commit],
         lock_id: int,
         decide: Callable[[Attempt], Awaitable[ApplyResult | RejectReason | None]],
+        purpose: Purpose | None = None,
     ) -> ApplyResult | RejectReason | None:
         """Prepare the participants' parts, let the primary decide, and start resolving them.
 
@@ -236,6 +238,7 @@ class Coordinator:
             parts: The part of each participant.
             lock_id: The advisory lock that the participants release once they have voted, or 0.
             decide: Submits the primary's `Commit` for an attempt once, and returns its outcome.
+            purpose: The purpose of the whole commit, by which each participant applies its quota.
 
         Returns:
             The outcome of that `Commit`, which is None if it is unknown, or `DISK_FULL` if a participant is full.
@@ -249,7 +252,7 @@ class Coordinator:
         participants = tuple(parts)
         self._resolver.begin(attempt)
         try:
-            await self._prepare_all(attempt, parts, lock_id)
+            await self._prepare_all(attempt, parts, lock_id, purpose)
             is_committed = None  # If this task is cancelled now, only the primary's log knows the outcome.
             result = await decide(attempt)
             if result is not None:
@@ -262,10 +265,12 @@ class Coordinator:
         finally:
             self._resolver.finish(attempt, participants, is_committed)
 
-    async def _prepare_all(self, attempt: Attempt, parts: Mapping[ShardId, Commit], lock_id: int) -> None:
+    async def _prepare_all(
+        self, attempt: Attempt, parts: Mapping[ShardId, Commit], lock_id: int, purpose: Purpose | None
+    ) -> None:
         async def prepare(shard: ShardId, part: Commit) -> None:
             # A duplicate that arrived after `Resolve` would lock the part again, and might be applied twice.
-            vote = await self._request(shard, PreparePart(Prepare(attempt, part), lock_id), resend=False)
+            vote = await self._request(shard, PreparePart(Prepare(attempt, part), lock_id, purpose), resend=False)
             if vote.is_disk_full:
                 raise _DiskFull(shard)
             await self._count_vote(shard, vote)

@@ -31,6 +31,7 @@ from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.background import Timeouts
 from quorate.services.objects.execution.commits import FutureWaiter, submit_commit
+from quorate.services.objects.execution.quota import Purpose, purpose_of
 from quorate.services.objects.execution.result import (
     WRONG_SHARD,
     RequestResult,
@@ -102,6 +103,7 @@ class _TransactionRequest:
         "may_forward",
         "must_cache_result",
         "needs_revision",
+        "purpose",
         "read_set",
         "request_id",
         "result_key",
@@ -147,6 +149,8 @@ class _TransactionRequest:
         """The key of the object that caused the latest conflict, or empty."""
         self.read_set: list[ObjectName] = []
         """The objects that the previous attempt read. The next attempt locks and prefetches them after a conflict."""
+        self.purpose: Purpose | None = None
+        """The purpose of the current attempt's commit, if it is divided among shards."""
         self.in_doubt = is_retry
         """Whether the request may have taken effect, or still may."""
         self.key_parameter: str | None = None
@@ -292,7 +296,7 @@ class TransactionExecutor:
                 outcome = await self._run_attempt(txn, locks)
             except AttemptFailed as failure:
                 if failure.full_shard is not None:
-                    return with_shard(outcome_unknown() if txn.in_doubt else over_quota(), failure.full_shard)
+                    return with_shard(over_quota(txn.in_doubt), failure.full_shard)
                 if failure.conflict_key:
                     txn.conflict_key = failure.conflict_key
                     txn.extend_read_set([parse_object_key(failure.conflict_key)])
@@ -467,10 +471,12 @@ class TransactionExecutor:
             txn.slot,
         )
         parts: Mapping[ShardId, Commit] = {}
+        whole = command
         if not self._store.ownership.owns_all:
-            command, parts = txn.coordinator.split(command)
-        if self._replica.quota.rejects(command):
-            return outcome_unknown() if txn.in_doubt else over_quota()
+            command, parts = txn.coordinator.split(whole)
+        txn.purpose = purpose_of(whole) if parts else None
+        if self._replica.quota.rejects(command, txn.purpose):
+            return self._replica.quota.error_for(command, txn.in_doubt)
         was_in_doubt = txn.in_doubt
         if parts:
             result = await self._commit_across_shards(txn, command, cached, parts, locks)
@@ -500,7 +506,8 @@ class TransactionExecutor:
         txn.in_doubt = True
         is_dependent = any(isinstance(read_version, bytes) for _, read_version in command.reads)
         rows = len(command.writes) + len(command.tasks)
-        encoded, is_over_quota = msgspec.msgpack.encode(command), partial(self._replica.quota.rejects, command)
+        encoded = msgspec.msgpack.encode(command)
+        is_over_quota = partial(self._replica.quota.rejects, command, txn.purpose)
         submit_commit(self._group, encoded, waiter, rows, is_dependent=is_dependent, is_over_quota=is_over_quota)
         return waiter.future
 
@@ -542,7 +549,7 @@ class TransactionExecutor:
             decision = msgspec.structs.replace(command, results=results, attempt=attempt, participants=tuple(parts))
             return await self._submit(txn, decision)
 
-        return await txn.coordinator.commit(txn.slot, parts, 0 if locks is None else locks.lock_id, decide)
+        return await txn.coordinator.commit(txn.slot, parts, 0 if locks is None else locks.lock_id, decide, txn.purpose)
 
 
 def _task_of(spec: TaskSpec) -> Task:

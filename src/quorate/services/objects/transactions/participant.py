@@ -124,7 +124,7 @@ class Participant:
         vote: asyncio.Future[Vote | None] = asyncio.get_running_loop().create_future()
         if request.lock_id:
             vote.add_done_callback(lambda _: self._unlock(request.lock_id))
-        is_over_quota = partial(self._replica.quota.rejects, commit)
+        is_over_quota = partial(self._replica.quota.rejects, commit, request.purpose)
         if is_over_quota():
             vote.set_result(Vote(is_over_quota=True))
             return vote

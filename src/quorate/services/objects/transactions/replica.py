@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.call_queues import CallQueues
-from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.execution.quota import Purpose, Quota
 from quorate.services.objects.execution.speculative_state import SpeculativeState
 from quorate.services.objects.store.commands import Commit
 from quorate.services.objects.store.state import ApplyResult
@@ -39,7 +39,12 @@ class Replica(Protocol):
     def session_token(self) -> SessionToken: ...
 
     async def submit(
-        self, command: bytes, term: int | None = None, rows: int = 0, commit: Commit | None = None
+        self,
+        command: bytes,
+        term: int | None = None,
+        rows: int = 0,
+        commit: Commit | None = None,
+        purpose: Purpose | None = None,
     ) -> ApplyResult | RejectReason | None: ...
 
     async def read_index(self) -> bool: ...

@@ -95,7 +95,7 @@ class WriteBatcher:
             return True
         if waiter.connection in self._failed:
             return False
-        return not (self._quota.is_reached() and storage_quota.reject_if_growing(command, waiter))
+        return not (self._quota.is_reached() and storage_quota.reject_if_growing(command, waiter, self._quota))
 
     def _recheck(self, command: bytes, waiter: Waiter) -> bool:
         """Withdraw a queued write if its client has disconnected, or the quota was reached in the meantime."""

@@ -112,6 +112,17 @@ def test_object_that_is_oversized_after_a_merge_can_be_read_and_shrunk() -> None
     cluster.write(2, "ann", "remove", item="a", size=size)
 
 
+def test_existing_objects_grow_a_little_until_the_hard_limit() -> None:
+    cluster = EventualCluster(quota_bytes=100_000)
+    cluster.write(0, "ann", "add", item="tea", size=100_000)
+    assert code_of(cluster.call(0, "eve", "view")) == "unavailable"
+    assert code_of(cluster.call(0, "ann", "add", item="large", size=5_000)) == "unavailable"
+    for item in "abcd":
+        cluster.write(0, "ann", "add", item=item, size=3_500)
+    assert code_of(cluster.call(0, "ann", "add", item="e")) == "unavailable"
+    cluster.write(0, "ann", "DELETE")
+
+
 def test_quota_refuses_growth_but_not_merges_or_deletions() -> None:
     cluster = EventualCluster(quota_bytes=5_000)
     cluster.isolate(0)

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
+from itertools import count
 
 import msgspec
 import pytest
 
+import quorate
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
+from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.quota import StorageQuota
 from quorate.services.objects.execution.quota import Quota
-from quorate.services.objects.store.commands import Commit, Task
+from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, Task
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.task_scheduler import MAX_CONCURRENT_CALLS
-from tests.support.objects_cluster import APPLES, PEARS, Cluster, sharded_cluster
+from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster, SynchronizedCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -41,9 +44,7 @@ def test_growth_is_rejected_while_the_quota_is_exhausted(role: str) -> None:
     for rejected in (
         cluster.add(node, PEARS, 1),
         cluster.move(node, "apples", "pears", 1),
-        cluster.run(
-            node, cluster.frontend(node).call(APPLES, "add", scheduling_arguments((0, "/cell/apples/add", {"n": 1})))
-        ),
+        cluster.run(node, cluster.frontend(node).call(APPLES, "grow", b'{"bytes": 5000}')),
     ):
         assert rejected.problem is not None and rejected.problem.code == "unavailable"
         assert "limits.quota_bytes" in rejected.problem.message
@@ -60,7 +61,7 @@ def test_call_over_quota_does_not_fail_the_rest_of_its_batch() -> None:
     machine, frontend = cluster.nodes.machine(cluster.leader), cluster.frontend(cluster.leader)
     calls = [
         cluster.simulation.start(machine, frontend.call(APPLES, method, arguments))
-        for method, arguments in (("add", b'{"n": 1}'), ("grow", b'{"bytes": 10}'), ("count", b"{}"))
+        for method, arguments in (("add", b'{"n": 1}'), ("grow", b'{"bytes": 5000}'), ("count", b"{}"))
     ]
     cluster.simulation.step_while(lambda: not all(call.done() for call in calls))
     assert [call.result().value for call in calls] == [b"6", b"", b"6"]
@@ -114,8 +115,79 @@ def test_shards_stop_growing_when_a_follower_is_full_of_other_shards() -> None:
     followed = [shard for shard in cluster.frontend(full).shards if cluster.leader_of(shard) != full]
     exhausted = {shard for shard in range(5) if cluster.shard(cluster.leader_of(shard), shard).quota.is_exhausted()}
     assert exhausted and exhausted <= {*followed}
+    quotas = [cluster.shard(cluster.leader_of(shard), shard).quota for shard in exhausted]
+    assert not any(each.is_far_exceeded() for each in quotas)
+    quota.measure = lambda: quota.hard_limit_bytes
+    cluster.wait_until(lambda: all(each.is_far_exceeded() for each in quotas))
     quota.measure = lambda: 0
     cluster.wait_until(lambda: not any(r.quota.is_exhausted() for s in range(5) for r in cluster.replicas(s).values()))
+
+
+def test_updates_use_the_headroom_and_deletion_works_at_the_hard_limit() -> None:
+    cluster = Cluster(quota_bytes=100_000, node_count=1)
+    cluster.add(0, APPLES, 5)
+    exhaust_quota(cluster)
+    frontend, quota = cluster.frontend(0), cluster.shard(0).quota
+    arguments = scheduling_arguments((0, "/cell/pears/add", {"n": 1}))
+    assert cluster.run(0, frontend.call(APPLES, "add", arguments)).problem is None
+    cluster.wait_until(lambda: len(cluster.shard(0).store.objects) == 3)
+    results = [cluster.run(0, frontend.call(APPLES, "grow", b'{"bytes": %d}' % (1_000 * n))) for n in range(1, 16)]
+    assert results[10].problem is None and results[-1].problem is not None
+    assert 112_500 <= quota.used_bytes() < 114_000
+    assert quota.rejects(Commit((), results=((OPAQUE_PREFIX + b"key", b"result"),)))
+    assert cluster.run(0, frontend.delete(APPLES, request_id="opaque-key")).value == b"true"
+
+
+@quorate.transaction
+async def rename(t: quorate.Transaction, source: str, to: str) -> None:
+    old = await t.get(Cell, source)
+    (await t.get(Cell, to)).add(old.count())
+    t.delete(old)
+
+
+def test_participants_apply_the_quota_to_the_purpose_of_the_whole_transaction() -> None:
+    cluster = sharded_cluster(3, 2, quota_bytes=100_000, served=(Cell, rename))
+    frontend = cluster.frontend(0)
+    keys = [next(key for key in map(str, count()) if frontend.locator.map.owner(key_slot(key)) == s) for s in (0, 1)]
+    cluster.add(0, ObjectName("cell", keys[0]), 5)
+    exhaust_quota(cluster)
+    cluster.sleep(1)
+    assert cluster.add(0, ObjectName("cell", keys[1]), 5).problem is not None
+    for source, to in [keys, keys[::-1]] * 4:
+        assert cluster.run(0, frontend.run("rename", json.dumps({"source": source, "to": to}).encode())).problem is None
+
+
+@quorate.activity
+async def export(text: str) -> None:
+    pass
+
+
+class Report(quorate.Object):
+    is_exported: bool = False
+
+    def start(self) -> None:
+        self.later(1).run(export, "x" * 120_000).then(Report.finish)
+
+    def finish(self, result: None) -> None:
+        self.is_exported = True
+
+
+def test_tasks_with_callbacks_drain_if_they_fill_the_headroom_themselves() -> None:
+    cluster = SynchronizedCluster(quota_bytes=100_000, node_count=1, served=(Report, export))
+    assert cluster.run(0, cluster.frontend(0).call(ObjectName("report", "a"), "start", b"{}")).problem is None
+    assert cluster.shard(0).quota.is_far_exceeded()
+    cluster.wait_until(lambda: not cluster.shard(0).quota.is_exhausted(), 10)
+
+
+def test_results_make_room_for_objects_but_the_newest_stay() -> None:
+    cluster = SynchronizedCluster(quota_bytes=110_000, node_count=1)
+    exhaust_quota(cluster)
+    for _ in range(300):
+        assert cluster.add(0, APPLES, 1).problem is None
+        cluster.sleep(0.01)
+    assert cluster.add(0, PEARS, 1).problem is None
+    cluster.sleep(20)
+    assert cluster.shard(0).store.results.rows.memory_bytes() > 110_000 // 9
 
 
 def test_results_are_evicted_early_and_then_stop_counting() -> None:
@@ -135,5 +207,6 @@ def test_results_that_cannot_be_evicted_do_not_fill_the_quota(is_opaque: bool) -
     prefix = "opaque" if is_opaque else cluster.time_ms() + 3_600_000
     problems = [cluster.add(0, APPLES, 1, f"{prefix}-{number:08}").problem for number in range(60)]
     assert problems[0] is None and problems[-1] is not None
+    assert problems[-1].name == ("IdempotencyCacheFull" if is_opaque else "RequestTooOld")
     cluster.sleep(120)
     assert cluster.add(0, PEARS, 1).problem is None

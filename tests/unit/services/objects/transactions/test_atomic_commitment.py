@@ -63,7 +63,7 @@ class Shard:
             random=network.random, wall_ms=now_ms, now_ms=now_ms, leadership=SimpleNamespace(term=1), submit=self._log
         )
         self.call_queues = SimpleNamespace(is_leader=lambda: True)
-        self.quota = SimpleNamespace(rejects=lambda _: False)
+        self.quota = SimpleNamespace(rejects=lambda *_: False)
         self.resolver, self.participant = Resolver(cast(Any, self), cast(Any, network)), Participant(cast(Any, self))
         self.handlers: dict[type, Any] = {
             PreparePart: self.participant.on_prepare,

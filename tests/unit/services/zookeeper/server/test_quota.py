@@ -13,7 +13,7 @@ from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 
-def test_deletions_are_the_only_writes_allowed_while_quota_is_exceeded() -> None:
+def test_new_data_is_rejected_while_quota_is_exceeded() -> None:
     async def work() -> None:
         async with Cluster(quota_bytes=100_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
@@ -23,7 +23,10 @@ def test_deletions_are_the_only_writes_allowed_while_quota_is_exceeded() -> None
             exceeded = ErrorCode.QUOTA_EXCEEDED
             requests = (
                 (Op.DELETE, Delete(b"/a").encode(), 0),
-                (Op.CREATE, Create(b"/more", b"").encode(), exceeded),
+                (Op.CREATE, Create(b"/more", b"1").encode(), exceeded),
+                (Op.CREATE, Create(b"/sequential", b"", flags=2).encode(), exceeded),
+                (Op.CREATE, Create(b"/ephemeral", bytes(5_000), flags=EPHEMERAL).encode(), exceeded),
+                (Op.CREATE, b"", exceeded),
                 (Op.CREATE, Create(b"/more", bytes(50_000)).encode(), exceeded),
                 (Op.SET_DATA, SetData(b"/b", b"more").encode(), exceeded),
                 (Op.MULTI, pack_multi((Delete(b"/b"), Create(b"/more", b""))), exceeded),
@@ -52,7 +55,7 @@ def test_acls_count_towards_the_quota() -> None:
             raw = await RawClient.open(cluster.endpoints[0])
             acl = (AclEntry(1, b"digest", b"x" * 100_000 + b":x"),)
             assert (await raw.call(1, Op.CREATE, Create(b"/guarded", b"", acl).encode()))[0] == 0
-            assert (await raw.call(2, Op.CREATE, Create(b"/more", b"").encode()))[0] == ErrorCode.QUOTA_EXCEEDED
+            assert (await raw.call(2, Op.CREATE, Create(b"/more", b"1").encode()))[0] == ErrorCode.QUOTA_EXCEEDED
 
     on_simulated_loop(work)
 

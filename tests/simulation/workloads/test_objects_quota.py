@@ -1,0 +1,190 @@
+"""Runs orders on simulated nodes whose storage quota is small, under faults.
+
+The clients place orders until the quota refuses each client. Then they pay them, which grows each order and starts an
+activity, a callback and a call to an object on any shard. They delete each finished order, and place one more.
+
+`pytest tests/simulation/workloads/test_objects_quota.py -m 'soak or not soak'` runs 100 seeds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+import pytest
+
+import quorate
+from quorate.lab.simulation.faults import FAULTS
+from quorate.lab.simulation.faults.shards import RecoverShards
+from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
+from quorate.lab.simulation.invariants.state_hash import StateHashChecker
+from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.lab.simulation.tracing.labels import describe_http
+from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
+from quorate.lab.simulation.workloads.objects_transport import SimulatedObjects
+from quorate.objects.model.loader import UserCode
+from quorate.services.api import FrontendConfig
+from quorate.services.objects.http.listener import HttpListener
+from quorate.services.objects.service import make_service
+from quorate.services.sharded import RouterHost, ShardedService
+
+pytestmark = pytest.mark.integration
+
+T = TypeVar("T")
+CLIENTS = 4
+SIZES = ((1, 32_000), (20_000, 2_000_000))
+"""Pairs of an order's size and the quota, in bytes."""
+PLACE_INTERVAL_S = 0.2
+"""Peers report their usage only periodically, so the rate of writes must be scaled down with the quota."""
+
+
+@quorate.activity(attempts=None)
+async def charge() -> str:
+    return "receipt"
+
+
+class Order(quorate.Object, allow_delete=True):
+    text: str = ""
+    steps: str = ""
+
+    def place(self, size_bytes: int) -> None:
+        self.text = "x" * size_bytes
+
+    def pay(self, customer: str) -> None:
+        if not self.steps:
+            self.steps = "paying"
+            self.later().run(charge).then(Order.record)
+            self.later().call(Customer.count_order, customer)
+
+    def record(self, receipt: str) -> None:
+        self.steps += f",{receipt}"
+
+
+class Customer(quorate.Object):
+    orders: int = 0
+
+    def count_order(self) -> None:
+        self.orders += 1
+
+
+@quorate.transaction
+async def pay_order(t: quorate.Transaction, customer: str, key: str) -> None:
+    await t.get(Customer, customer)
+    (await t.get(Order, key)).pay(customer)
+
+
+@quorate.transaction
+async def archive(t: quorate.Transaction, key: str) -> None:
+    t.delete(await t.get(Order, key))
+
+
+def create_service(quota_bytes: int, node: int, checker: StateHashChecker) -> ShardedService:
+    code = UserCode([Order, Customer, charge, pay_order, archive])
+    service = make_service(lambda: simulated_worker(code, ProcessBehavior()), HttpListener)
+
+    def create_router(host: RouterHost, config: FrontendConfig) -> Any:
+        config.quota.own_limit_bytes = config.quota.limit_bytes = quota_bytes
+        return service.create_router(host, config)
+
+    return replace(service, create_router=create_router, create_store=partial(ObservedStore, checker, node))
+
+
+async def retry(client: ClientWorld, request: Callable[..., Awaitable[T]], *arguments: object) -> T:
+    while True:
+        with suppress(quorate.Refused, quorate.OutcomeUnknown):
+            result = await request(*arguments)
+            client.progress()
+            return result
+        await asyncio.sleep(0.1)
+
+
+class Shop:
+    """The clients of one run, and the highest usage that they have caused."""
+
+    def __init__(self, order_bytes: int) -> None:
+        self.order_bytes = order_bytes
+        self.refused_clients = 0
+        self.recovered_clients = 0
+        self.peak_bytes = 0
+
+    def create_scenario(self, workload: Workload) -> Scenario:
+        def measure() -> None:
+            assert workload.world is not None
+            workload.world.shards.synchronize_clocks()  # A postponed task would otherwise wait for minutes.
+            cluster = workload.world.cluster
+            for node, instance in cluster.nodes.items():
+                for host in instance.routers() if cluster.is_up(node) else ():
+                    router: Any = host.router
+                    used_bytes = sum(shard.quota.used_bytes() for shard in router.shards.values())
+                    self.peak_bytes = max(self.peak_bytes, used_bytes)
+            workload.simulation.after(0.05, measure)
+
+        workload.simulation.after(0, measure)
+        return Scenario(self.run_client)
+
+    async def run_client(self, client: ClientWorld) -> None:
+        shop = SimulatedObjects(client.servers, client.random, timeout=3, wall_clock=client.wall_clock)
+        customer, keys = str(client.number), await self.fill(client, shop)
+        self.refused_clients += 1
+        while self.refused_clients < CLIENTS:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        await asyncio.gather(*[self.finish_order(client, shop, key) for key in keys])
+        while keys and (orders := (await retry(client, shop.get, Customer, customer)).orders) != len(keys):
+            assert orders < len(keys)
+            await asyncio.sleep(0.5)
+        await retry(client, shop.call, Order.place, customer, self.order_bytes)
+        self.recovered_clients += 1
+        while not client.stopping:
+            await retry(client, shop.get, Order, customer)
+            await asyncio.sleep(1)
+        await shop.close()
+
+    async def fill(self, client: ClientWorld, shop: SimulatedObjects) -> list[str]:
+        """Place orders until the quota refuses one. Return the keys of the acknowledged ones."""
+        keys: list[str] = []
+        while True:
+            key = f"{client.number}-{len(keys)}"
+            try:
+                await shop.call(Order.place, key, self.order_bytes)
+            except (quorate.Refused, quorate.OutcomeUnknown) as error:
+                if isinstance(error, quorate.Refused) and "limits.quota_bytes" in str(error):
+                    return keys
+            else:
+                keys.append(key)
+                client.progress()
+            await asyncio.sleep(PLACE_INTERVAL_S)
+
+    async def finish_order(self, client: ClientWorld, shop: SimulatedObjects, key: str) -> None:
+        customer = str(client.number)
+        await asyncio.sleep(client.random.uniform(0, 10))
+        if client.random.random() < 0.5:
+            await retry(client, shop.run, pay_order, customer, key)
+        else:
+            await retry(client, shop.call, Order.pay, key, customer)
+        while (order := await retry(client, shop.get, Order, key)).steps == "paying":  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+        assert (order.steps, len(order.text)) == ("paying,receipt", self.order_bytes)
+        await retry(client, client.random.choice([partial(shop.delete, Order), partial(shop.run, archive)]), key)
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=pytest.mark.soak if seed > 2 else ()) for seed in range(100)]
+)
+def test_admitted_orders_finish_and_usage_stays_bounded(seed: int) -> None:
+    order_bytes, quota_bytes = SIZES[seed % 2]
+    nodes, shards = ((3, 1), (3, 3), (5, 4))[seed % 3]
+    shop, create = Shop(order_bytes), partial(create_service, quota_bytes)
+    service = SimulatedService("objects", create, describe_http, shop.create_scenario, clients_can_restart=False)
+    faults = tuple(name for name in FAULTS if name != RecoverShards.name)  # A recovery loses acknowledged orders.
+    protocol = ("raft", "paxos", "zab")[seed // 6 % 3]
+    options = PlanOptions(protocol, "objects", nodes, CLIENTS, duration_s=25.0, faults=faults, shards=shards)
+    result = run(generate_plan(seed, options, service=service), service=service)
+    print(f"peak usage: {shop.peak_bytes / quota_bytes:.2f} quotas")
+    assert result.violation is None, result.violation
+    assert shop.recovered_clients == CLIENTS
+    assert 0.9 * quota_bytes < shop.peak_bytes < 1.5 * quota_bytes
