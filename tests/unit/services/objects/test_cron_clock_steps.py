@@ -144,6 +144,38 @@ def test_declaration_during_an_attempt_does_not_repeat_its_time(new_delay_s: int
     assert events == ["run", "run"]
 
 
+@quorate.activity(backoff=quorate.Backoff(2, jitter=False))
+async def upload() -> None:
+    current_process().report("run")
+    await asyncio.sleep(1)
+    raise OSError
+
+
+class Upload(quorate.Object):
+    def enable(self, delay_s: int) -> None:
+        self.later(delay_s, "upload", cron=f"*/{PERIOD_S} * * * * *").run(upload)
+
+
+def test_retry_is_kept_if_the_delay_was_removed_during_the_failed_attempt() -> None:
+    cluster = SynchronizedCluster(served=[Upload], node_count=1)
+    events: list[str] = []
+    cluster.process_behavior.on_report = events.append
+    cluster.process_behavior.has_true_time = False
+
+    def declare(delay_s: int) -> None:
+        body = json.dumps({"delay_s": delay_s}).encode()
+        cluster.run(0, cluster.frontend(0).call(ObjectName("upload", "a"), "enable", body))
+
+    declare(1)
+    cluster.wait_until(lambda: events)
+    declare(0)
+    cluster.sleep(2)
+    [retry] = list_tasks(cluster)
+    cluster.nodes.machine(0).wall_offset_ms -= 5000
+    declare(0)
+    assert [(task.id, task.attempts) for task in list_tasks(cluster)] == [(retry.id, 1)]
+
+
 NOW_MS = 1_800_000_000_000
 
 

@@ -154,7 +154,10 @@ class TaskTable:
             return False
         # Taking over the schema numbers lets an old schema be retired. A running attempt would restore the old ones.
         spec = replace(declared, due_ms=current.spec.due_ms, trace=current.spec.trace)
-        if spec != current.spec and not current.attempt_id:
+        if current.attempt_id:
+            # A retry must have the new start. The row keeps its revision, because a new one would renew the lease.
+            spec, revision = replace(current.spec, cron_start_ms=new_ms), self.revision_of(key)
+        if spec != current.spec:
             self.update(key, replace(current, spec=spec), revision)
         return True
 
