@@ -16,7 +16,7 @@ import msgspec
 from msgspec import inspect as types
 
 import quorate
-from quorate.common.runtime.format_version import OLDEST
+from quorate.common.runtime.format_version import FIRST
 from quorate.consensus.api.membership import Configuration, decode_configuration
 from quorate.consensus.api.records import CompactedThrough, Entry, SaveEntry, SaveState, TruncateFrom
 from quorate.consensus.paxos import hard_state as paxos
@@ -69,7 +69,7 @@ class Format:
     """Returns the sample as written by a cluster with the given format version."""
     read: Callable[[bytes, int], object]
     """Loads a sample of the given format version and returns its content as plain values with fixed labels."""
-    since: int = OLDEST
+    since: int = FIRST
     """The format version that introduced it."""
 
     def describe(self, data: bytes, version: int) -> str:
@@ -78,7 +78,7 @@ class Format:
 
 def golden_file(name: str, version: int) -> Path | None:
     """Return the golden file for a format version, falling back to the most recent earlier version that has one."""
-    candidates = (GOLDEN / str(earlier) / name for earlier in range(version, OLDEST - 1, -1))
+    candidates = (GOLDEN / str(earlier) / name for earlier in range(version, FIRST - 1, -1))
     return next((path for path in candidates if path.exists()), None)
 
 

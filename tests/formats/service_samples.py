@@ -19,7 +19,7 @@ from uuid import UUID
 import msgspec
 
 import quorate
-from quorate.common.runtime.format_version import OLDEST
+from quorate.common.runtime.format_version import FIRST
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.zookeeper.protocol import (
     AclEntry,
@@ -91,7 +91,7 @@ class ServiceSample:
     apply: Callable[[Any, Sequence[bytes]], object]
     """Applies the commands to a store and describes the results."""
     describe: Callable[[Any], object]
-    since: int = OLDEST
+    since: int = FIRST
     """The format version that introduced the service."""
 
 

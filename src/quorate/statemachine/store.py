@@ -213,7 +213,7 @@ class StateMachineStore(Generic[M]):
     def __init__(self, definition: MachineDefinition[M]) -> None:
         self.definition = definition
         self.machine = definition.factory()
-        self.cluster_format = format_version.OLDEST
+        self.cluster_format = format_version.FIRST
         self.format = definition.format
         self.applied_count = 0
         """The number of commands applied so far."""

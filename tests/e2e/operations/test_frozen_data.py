@@ -8,12 +8,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from quorate.common.runtime.format_version import readable
+from quorate.common.runtime.format_version import OLDEST, readable
+from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, read_identity
+from quorate.storage.disk.posix import PosixDisk
 from tests.formats.frozen import contents
 from tests.formats.frozen.archive import BACKUP, BATCHES, CLUSTER_NAME, archive_path, extract_archive
 from tests.support.e2e.cluster import Cluster, quorate, succeed
@@ -54,6 +57,13 @@ def test_nodes_start_on_frozen_data_directories(
     make_cluster: MakeCluster, batches: list[contents.Batch], tmp_path: Path, classes: str, renamed_source: Path
 ) -> None:
     directories = {node: tmp_path / f"node-{node}" / "data" for node in range(3)}
+    with pytest.MonkeyPatch.context() as earlier_release:  # Earlier upgrades of an idle node change only this file.
+        earlier_release.setattr("quorate.common.runtime.format_version.OLDEST", readable()[0])
+        for directory in directories.values():
+            with closing(PosixDisk(directory)) as disk:
+                identity = read_identity(disk, IDENTITY_FILE_NAME)
+                assert identity is not None
+                identity.upgrade_format(OLDEST)
     cluster = make_cluster(3, contents.cluster_settings(tmp_path), data_directories=directories, **CLUSTER_OPTIONS)
     if classes == "renamed":
         for node in cluster.nodes[:2]:  # The third node shows that the two versions understand each other.

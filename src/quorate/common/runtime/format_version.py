@@ -5,6 +5,9 @@ replicated logs, and send to each other. A release that changes any of these int
 reads and writes the previous one. Two consecutive releases can therefore run in the same cluster. They use the older
 format until every member can read the newer one (see docs/internals/formats.md).
 
+Adopting a format rewrites no data. An idle group keeps its snapshot and its log entries through any number of upgrades,
+so a release reads stored data of every format since `FIRST`.
+
 In addition, each file in a data directory has its own version number, which says how to read that file.
 """
 
@@ -17,7 +20,10 @@ import msgspec
 from quorate._version import __version__
 from quorate.common.docs_links import docs_link
 
+FIRST: Final = 23
+"""The format of the first release, and of every store that has applied no entry. It never changes after that release."""
 OLDEST: Final = 23
+"""The oldest format that a cluster can use while it has a node of this release."""
 NEWEST: Final = 23
 """A released format never changes, and `OLDEST` is at most the previous release's `NEWEST`. Never reuse a number."""
 
@@ -30,7 +36,12 @@ class UnknownFormatError(Exception):
 
 
 def readable() -> range:
-    """Return the formats that this release reads."""
+    """Return the formats of the log entries, snapshots and backups that this release reads."""
+    return range(FIRST, NEWEST + 1)
+
+
+def runnable() -> range:
+    """Return the formats of the clusters in which this release can run."""
     return range(OLDEST, NEWEST + 1)
 
 

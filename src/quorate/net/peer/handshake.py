@@ -264,7 +264,9 @@ class Handshake:
                 RejectionCode.RECOVERED if is_earlier else RejectionCode.OTHER_CLUSTER,
             )
         oldest, newest = remote.formats
-        if not oldest <= local.format <= newest:
+        # A node with an empty data directory adopts the cluster's format when it joins.
+        writable = local.format if local.cluster_id else local.formats[1]
+        if writable < oldest or local.format > newest:
             # Check only that the peer can read what this node writes. The peer checks the opposite direction.
             readable_formats = f"format {newest}" if oldest == newest else f"formats {oldest} to {newest}"
             raise HandshakeError(

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, TypeAlias, get_args
 import msgspec
 
 from quorate.common.runtime import format_version
-from quorate.common.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
+from quorate.common.runtime.format_version import FIRST, NEWEST, UnknownFormatError
 from quorate.common.runtime.framing import FrameError
 from quorate.consensus.api.membership import CONFIG_PREFIX, Configuration
 from quorate.consensus.api.replica import ConsensusProtocol, Message
@@ -54,7 +54,7 @@ class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
     time_ms: BoundedInt
     """Unix time on the leader's clock. It is clamped before stores see it, so that it never decreases."""
     batches: list[Batch]
-    format: int = OLDEST
+    format: int = FIRST
     """The format with which stores apply the entry (`Store.cluster_format`). Like `time_ms`, it is clamped so that it
     never decreases.
     """
@@ -152,7 +152,7 @@ class AppliedIndexes(Message, frozen=True, array_like=True, tag="AppliedIndexes"
     """The sender's latest checksum for each group."""
     membership_version: int = 0
     """The version of the membership that the sender has applied."""
-    format: int = OLDEST
+    format: int = FIRST
     """The format that the sender writes. The other members adopt it."""
     quotas: Mapping[str, QuotaReport] | None = None
     """The quota of each service that the sender replicates. Only the periodic report has them."""
@@ -439,7 +439,7 @@ class PayloadCodec:
 
     def _decode(self, data: bytes) -> Payload:
         payload = self._decoder.decode(data)
-        if not OLDEST <= payload.format <= NEWEST:
+        if not FIRST <= payload.format <= NEWEST:
             format_version.check("a log entry", payload.format, *format_version.readable())
         return payload
 

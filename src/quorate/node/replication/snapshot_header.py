@@ -7,7 +7,7 @@ from contextlib import closing
 import msgspec
 
 from quorate.common.runtime import format_version
-from quorate.common.runtime.format_version import OLDEST
+from quorate.common.runtime.format_version import FIRST
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 
 
@@ -20,7 +20,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
 
     time_ms: int
     configuration: bytes
-    format: int = OLDEST
+    format: int = FIRST
     """The format with which the store applied commands and wrote the snapshot."""
 
 

@@ -127,7 +127,7 @@ class ClusterStore:
     format: Final = _FORMAT
 
     def __init__(self) -> None:
-        self.cluster_format = format_version.OLDEST
+        self.cluster_format = format_version.FIRST
         self.cluster_id = ""
         """This is empty until the cluster has been formed."""
         self.version = 0
@@ -362,7 +362,7 @@ class ClusterStore:
         return msgspec.msgpack.encode(state)
 
     @classmethod
-    def deserialize(cls, data: bytes, cluster_format: int = format_version.OLDEST) -> Self:
+    def deserialize(cls, data: bytes, cluster_format: int = format_version.FIRST) -> Self:
         """Create a new store from the output of `serialize`. Raises the same exceptions as `load`."""
         store = cls()
         store.load(data)

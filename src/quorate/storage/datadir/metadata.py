@@ -410,7 +410,7 @@ def _decode(data: bytes) -> _IdentityRecord:
         raise CorruptIdentityError(f"{IDENTITY_FILE_NAME} is corrupt: {error}") from error
     try:
         version = msgspec.json.decode(payload, type=_FormatHeader).format
-        format_version.check(IDENTITY_FILE_NAME, version, *format_version.readable())
+        format_version.check(IDENTITY_FILE_NAME, version, *format_version.runnable())
         return msgspec.json.decode(payload, type=_IdentityRecord)
     except (msgspec.DecodeError, ValueError) as error:
         raise format_version.undecodable_error(IDENTITY_FILE_NAME, error) from error

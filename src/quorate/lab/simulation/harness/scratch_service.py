@@ -11,7 +11,7 @@ from struct import Struct
 from typing import Final, TypeAlias
 from zlib import crc32
 
-from quorate.common.runtime.format_version import OLDEST
+from quorate.common.runtime.format_version import FIRST
 from quorate.consensus.api.replica import NodeId
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.services.api import Group
@@ -33,7 +33,7 @@ class ScratchStore:
     format: Final = 1
 
     def __init__(self, node: NodeId, checker_for: Callable[[int], StateHashChecker]) -> None:
-        self.cluster_format = OLDEST
+        self.cluster_format = FIRST
         self.applied_count = 0
         self._group_id = 0
         """The group to which the commands so far were submitted, or 0 before the first."""

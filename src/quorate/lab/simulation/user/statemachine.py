@@ -20,7 +20,7 @@ from functools import cache
 from struct import Struct
 from typing import Final, NoReturn
 
-from quorate.common.runtime.format_version import OLDEST
+from quorate.common.runtime.format_version import FIRST
 from quorate.consensus.api.replica import NodeId
 from quorate.lab.simulation.harness.framed_wire import describe
 from quorate.lab.simulation.harness.workload import Scenario, SimulatedService
@@ -122,7 +122,7 @@ class StateMachineStore:
     format: Final = 1
 
     def __init__(self, create: Callable[[], ByteStateMachine], node: NodeId, comparator: ReplicaComparator) -> None:
-        self.cluster_format = OLDEST
+        self.cluster_format = FIRST
         self.applied_count = 0
         """The number of commands applied so far."""
         self._machine = create()

@@ -79,7 +79,7 @@ class ConsulStore(State):
 
     def __init__(self) -> None:
         super().__init__()
-        self.cluster_format = format_version.OLDEST
+        self.cluster_format = format_version.FIRST
         self._steps: Steps[Any] | None = None
         """The rest of the command that `apply` has begun."""
 

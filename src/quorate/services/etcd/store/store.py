@@ -118,7 +118,7 @@ class EtcdStore:
     format: Final = FORMAT_VERSION
 
     def __init__(self) -> None:
-        self.cluster_format = format_version.OLDEST
+        self.cluster_format = format_version.FIRST
         self.revision = 1
         """The revision of the last change. An empty store has revision 1."""
         self.compacted_revision = -1

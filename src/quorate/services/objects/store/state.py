@@ -114,7 +114,7 @@ class State:
         self.recovery = RecoveryState()
         self.move_size_divisor = 1
         """Divides the sizes of the parts and batches of slot moves. The simulator's small stores raise it."""
-        self.cluster_format = format_version.OLDEST
+        self.cluster_format = format_version.FIRST
         self.revision = 0
         self.log_time_ms = 0
         """The timestamp of the latest applied log entry."""

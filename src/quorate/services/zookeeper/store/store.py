@@ -89,7 +89,7 @@ class ZooKeeperStore:
     def __init__(self, first_zxid: int = 0) -> None:
         self.tree: Final = ZnodeTree()
         self.sessions: dict[int, Session] = {}
-        self.cluster_format = format_version.OLDEST
+        self.cluster_format = format_version.FIRST
         self.zxid = first_zxid
         """The zxid of the last applied command."""
         self.time_ms = 0
