@@ -77,7 +77,7 @@ class Store(Protocol):
         of them where it stopped. Frontends must not read the store until that command has a result. The stopping point
         must depend on counts, never on a clock.
 
-        A command that fails or cannot be decoded produces an error *result*. An exception stops the node.
+        A command that fails produces an error *result*. An exception stops the node.
 
         Args:
             commands: The encoded commands.
@@ -85,20 +85,23 @@ class Store(Protocol):
 
         Returns:
             One result for each command that was completed, in order.
+
+        Raises:
+            UndecodableCommandError: `check_commands` would refuse a command. A frontend must never submit such a one.
         """
         ...
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Check that commands from the log are ones that this release writes, without changing the store.
 
-        A node calls this at startup, because `apply` would skip an unknown command and lose an acknowledged write.
-        Bytes that a client supplied are not checked: a malformed request must never keep a node from starting.
+        A node calls this for its log at startup, and for forwarded commands. A request that a command carries unchanged
+        is not checked: if it is malformed, `apply` returns an error result, so that no client can stop a node.
 
         Args:
             commands: The encoded commands of one batch.
 
         Raises:
-            ValueError: A command is not one that this release writes.
+            UndecodableCommandError: A command is not one that this release writes.
         """
         ...
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -21,6 +22,8 @@ from quorate.statemachine.base import StateMachine, find_commands
 
 MAX_DISPLAY_CHARS: Final = 200
 """The maximum length of a call's arguments when they are shown in a message."""
+MAX_DEPTH: Final = 150
+"""The maximum nesting of encoded arguments. Decoding is recursive, and must succeed on every node's call stack."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +74,10 @@ class CommandCodec:
                 "@quorate.command, or use query()"
             )
         try:
-            return self._encoder.encode((name, msgspec.Raw(command.encode(args, kwargs))))
+            encoded = msgspec.Raw(command.encode(args, kwargs))
+            command.decode(encoded)  # A command that does not decode would stop every node.
+            _check_depth(encoded)
+            return self._encoder.encode((name, encoded))
         except (TypeError, SerializationError) as error:
             raise InvalidCommand(f"{self._class_name}.{name}: {error}") from error
 
@@ -85,6 +91,19 @@ class CommandCodec:
             return command.decode(encoded)
         except SerializationError as error:
             raise ValueError(f"{self._class_name}.{name}: {error}") from error
+
+
+def _check_depth(encoded: msgspec.Raw) -> None:
+    """Raise `SerializationError` if MessagePack data has more than `MAX_DEPTH` levels."""
+    if len(encoded) <= MAX_DEPTH:
+        return
+    level = [msgspec.msgpack.decode(encoded)]
+    for _ in range(MAX_DEPTH):
+        items = chain.from_iterable(chain(each, each.values()) if type(each) is dict else each for each in level)
+        level = [item for item in items if type(item) in (list, tuple, dict)]
+        if not level:
+            return
+    raise SerializationError(f"the arguments are nested too deeply: the limit is {MAX_DEPTH} levels")
 
 
 class _MethodCodec:

@@ -21,7 +21,7 @@ from quorate._version import __version__
 from quorate.common.docs_links import docs_link
 
 FIRST: Final = 23
-"""The format of the first release, and of every store that has applied no entry. It never changes after that release."""
+"""The format of the first release, and of every store that has applied no entry. It is never raised afterwards."""
 OLDEST: Final = 23
 """The oldest format that a cluster can use while it has a node of this release."""
 NEWEST: Final = 23
@@ -33,6 +33,10 @@ class UnknownFormatError(Exception):
 
     This is not corruption, so the caller must not modify or quarantine the data.
     """
+
+
+class UndecodableCommandError(ValueError):
+    """A command is not one that this release writes. Skipping it would make the replica diverge."""
 
 
 def readable() -> range:

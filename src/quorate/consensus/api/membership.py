@@ -29,7 +29,7 @@ class InvalidConfigurationError(ValueError):
     """Raised when bytes cannot be decoded as a membership configuration."""
 
 
-class Configuration(msgspec.Struct, frozen=True, array_like=True):
+class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The membership of a consensus group: its voters and learners, each as a map from node ID to incarnation.
 
     `old_voters` is empty except during joint consensus, when decisions need a majority of both the old and the new

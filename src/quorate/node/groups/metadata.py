@@ -84,8 +84,8 @@ class GroupMetadata:
                 if group_id == CLUSTER_GROUP:
                     saved = msgspec.msgpack.decode(data, type=SavedDirectory)
                 else:
-                    self.records[group_id] = msgspec.msgpack.decode(data, type=GroupRecord)
-                    self._shards[group_id] = msgspec.msgpack.decode(data, type=SavedRecord).shard
+                    *fields, shard = msgspec.structs.astuple(msgspec.msgpack.decode(data, type=SavedRecord))
+                    self.records[group_id], self._shards[group_id] = GroupRecord(*fields), shard
         self.version = saved.version
         """The newest directory version that this node has acted on, before or after a restart."""
         self.topology = saved.topology

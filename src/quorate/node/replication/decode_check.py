@@ -85,7 +85,10 @@ def apply_entries(store: Store, entries: Iterable[Entry], time_ms: int = 0) -> i
             for batch in payload.batches:
                 applied_count = 0
                 while applied_count < len(batch.commands):
-                    applied_count += len(store.apply(batch.commands[applied_count:], time_ms))
+                    try:
+                        applied_count += len(store.apply(batch.commands[applied_count:], time_ms))
+                    except format_version.UndecodableCommandError as error:
+                        raise format_version.undecodable_error(f"entry {entry.index} in a log", error) from error
     return time_ms
 
 

@@ -13,6 +13,9 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 
+from quorate._version import __version__
+from quorate.common.docs_links import docs_link
+from quorate.common.runtime.format_version import UndecodableCommandError, UnknownFormatError
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import CONFIG_PREFIX
@@ -413,7 +416,7 @@ class ReplicatedGroup:
     def receive(self, sender: NodeId, incarnation: str, message: Message) -> None:
         """Handle a node-level message from a peer. Consensus messages go directly to the replica instead."""
         if isinstance(message, Forward):
-            if self.replica.configuration().has_member(sender, incarnation):
+            if self.replica.configuration().has_member(sender, incarnation) and self._can_decode(sender, message):
                 self.proposals.on_forward(sender, message, self.leadership)
                 self._driver.mark_ready(self.group_id)
             else:
@@ -435,6 +438,16 @@ class ReplicatedGroup:
                 _log.error("group %d: cannot decode a service message from node %d: %s", self.group_id, sender, error)
         else:
             raise AssertionError(f"unexpected message for a group: {message!r}")
+
+    def _can_decode(self, sender: NodeId, forward: Forward) -> bool:
+        try:
+            self.store.check_commands(forward.batch.commands)
+        except UndecodableCommandError as error:
+            _log.error(
+                "group %d: rejected a command from node %d that does not decode: %s", self.group_id, sender, error
+            )
+            return False
+        return True
 
     def set_replica_set(self, replica_set: ReplicaSet | None) -> None:
         self.replica_set = replica_set
@@ -674,9 +687,16 @@ class ReplicatedGroup:
         """Continue applying the current entry, if any. Return False if part of it is left for a later iteration."""
         if self._current_entry is not None:
             clock = self._runtime.clock
-            for _ in self._current_entry:
-                if clock() >= deadline_s or self._awaits_format():
-                    return False
+            try:
+                for _ in self._current_entry:
+                    if clock() >= deadline_s or self._awaits_format():
+                        return False
+            except UndecodableCommandError as error:
+                raise UnknownFormatError(
+                    f"entry {self.applied_index + 1} in the log of {self.name} is committed, but Quorate {__version__} "
+                    f"cannot decode it ({error}). It was probably written by a newer release: install that release "
+                    f"on this node ({docs_link('operations/upgrade.md')})"
+                ) from error
             self._current_entry = None
         return True
 

@@ -38,7 +38,7 @@ BoundedInt: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_TERM_OR_INDEX)]
 """A non-negative integer from a peer, bounded so that it is safe to use in arithmetic."""
 
 
-class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """Commands that one node proposes together for the replicated log, with an ID by which it finds their waiters."""
 
     origin: int
@@ -48,7 +48,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     commands: list[bytes]
 
 
-class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """The content of a replicated log entry: a timestamp and one or more batches of commands."""
 
     time_ms: BoundedInt

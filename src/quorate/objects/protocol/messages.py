@@ -31,7 +31,7 @@ from quorate.common.retry_policy import DEFAULT_BACKOFF, Backoff
 from quorate.common.security.outbound_policy import OutboundPolicy
 
 
-class ObjectName(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
+class ObjectName(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True, forbid_unknown_fields=True):
     """Identifies an object by its class and key. The class name has the form used in URLs, such as `gift_card`."""
 
     type_name: str
@@ -123,7 +123,7 @@ class ActivityOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
     backoff: Backoff = DEFAULT_BACKOFF
 
 
-class Callback(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Callback(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A method of the scheduling object that receives a task's result or failure."""
 
     path: str
@@ -151,7 +151,7 @@ _TRACEPARENT: Final = re.compile(
 _TRACESTATE: Final = re.compile(r"[\t\x20-\x7e]{1,512}")
 
 
-class TraceContext(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class TraceContext(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """The W3C trace context of the span that caused a call or task. See `quorate.objects.worker.tracing`."""
 
     traceparent: str
@@ -175,7 +175,7 @@ class TraceContext(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return TraceContext(self.traceparent, self.tracestate, MAX_TRACE_DEPTH)
 
 
-class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """Describes a scheduled task: a method call, a transaction, an activity or an outbound HTTP request."""
 
     due_ms: int

@@ -20,7 +20,7 @@ NO_SCHEMA: Final = 0
 _STATE_HEADERS: Final = (b"\x93", b"\x94", b"\x95")
 
 
-class SchemaPart(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
+class SchemaPart(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True, forbid_unknown_fields=True):
     """The description of one class's states, or of one function's tasks, in one registered schema."""
 
     number: int

@@ -28,7 +28,7 @@ class CodeRefusedError(Exception):
         self.reason = reason
 
 
-class SchemaRecord(msgspec.Struct, frozen=True, array_like=True):
+class SchemaRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """One registered schema."""
 
     digest: str
@@ -38,7 +38,7 @@ class SchemaRecord(msgspec.Struct, frozen=True, array_like=True):
     """The parts with data that this schema cannot read, because newer code wrote it before a rollback."""
 
 
-class Retirement(msgspec.Struct, frozen=True, array_like=True):
+class Retirement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """One node's attempt to retire parts and tighten access rules. No other node changes the registry meanwhile."""
 
     node: int
@@ -48,7 +48,7 @@ class Retirement(msgspec.Struct, frozen=True, array_like=True):
     disabled: tuple[AccessRule, ...] = ()
 
 
-class SchemaFence(msgspec.Struct, frozen=True, array_like=True):
+class SchemaFence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The commits and the clients' operations that a shard rejects. A fence replaces any that has a lower version."""
 
     version: int = 0
@@ -62,7 +62,7 @@ class SchemaFence(msgspec.Struct, frozen=True, array_like=True):
         return self.version > logged.version and replace(logged, version=self.version) != self
 
 
-class RunSchema(msgspec.Struct, frozen=True, array_like=True, tag="RunSchema"):
+class RunSchema(msgspec.Struct, frozen=True, array_like=True, tag="RunSchema", forbid_unknown_fields=True):
     """Records the schema that a member runs, and completes the `Retirement` in progress, if there is one."""
 
     node: int | None
@@ -75,13 +75,13 @@ class RunSchema(msgspec.Struct, frozen=True, array_like=True, tag="RunSchema"):
     """If set, this replaces `SchemaRegistry.stranded`."""
 
 
-class SetRetirement(msgspec.Struct, frozen=True, array_like=True, tag="SetRetirement"):
+class SetRetirement(msgspec.Struct, frozen=True, array_like=True, tag="SetRetirement", forbid_unknown_fields=True):
     """Begins a `Retirement`, or cancels the one in progress."""
 
     retirement: Retirement | None
 
 
-class ConfirmAccess(msgspec.Struct, frozen=True, array_like=True, tag="ConfirmAccess"):
+class ConfirmAccess(msgspec.Struct, frozen=True, array_like=True, tag="ConfirmAccess", forbid_unknown_fields=True):
     """Drops the access rules that only a rollback or a removal has kept in force."""
 
 

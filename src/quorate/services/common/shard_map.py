@@ -39,7 +39,7 @@ class SlotRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     shard: ShardId
 
 
-class SlotMove(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SlotMove(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """The move of the slots from `start` up to but excluding `end` between two shards."""
 
     version: int

@@ -19,6 +19,7 @@ from itertools import takewhile
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.consensus.api.replica import Leadership, NodeId
@@ -40,7 +41,7 @@ from quorate.services.consul.store.kv import SetKey
 from quorate.services.consul.store.kv_rows import get_entry
 from quorate.services.consul.store.sessions import AcquireLock, CreateSession
 from quorate.services.consul.store.state import Command, Failure, encode
-from quorate.services.consul.store.store import ConsulStore
+from quorate.services.consul.store.store import ConsulStore, decode_command
 from quorate.services.consul.store.txn import Transaction
 
 C = TypeVar("C", bound="Component")
@@ -272,10 +273,7 @@ class Backend:
         limits = self.config.limits
         if self._has_stopped:
             raise ServerError(*_REJECTIONS[RejectReason.STOPPING])
-        try:
-            data = encode(command)
-        except (OverflowError, UnicodeEncodeError) as error:
-            raise ConsulError(400, f"Request decode failed: {error}") from None
+        data = encode_checked(command)
         if is_unchecked:
             data = encode(Unchecked(self.group.node_id, data))
         if len(data) > limits.request_limit_bytes():
@@ -425,3 +423,13 @@ class Backend:
 
     def is_idle(self) -> bool:
         return not (self._writes or self._read_batches or self._ready)
+
+
+def encode_checked(command: Command) -> bytes:
+    """Encode a command. Raise `ConsulError` if it does not decode, because it would then stop every node."""
+    try:
+        data = encode(command)
+        decode_command(data)
+    except (OverflowError, UnicodeEncodeError, UndecodableCommandError) as error:
+        raise ConsulError(400, f"Request decode failed: {error}") from None
+    return data

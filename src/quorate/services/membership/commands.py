@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.services.common.schema_registry import SchemaChange
 from quorate.services.common.shard_map import ShardId, SlotMove, SlotSpans
 from quorate.services.membership.directory import GroupRecord
@@ -23,7 +24,7 @@ class InvalidChangeError(Exception):
     """A membership command is invalid in the current state. It is raised before anything has been changed."""
 
 
-class Member(msgspec.Struct, frozen=True, array_like=True):
+class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The replicated record of one cluster member: its addresses, incarnation and voting status."""
 
     node: int
@@ -53,14 +54,14 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     """Whether the member hosts only shards, and follows the cluster group as a learner. This never changes."""
 
 
-class NodeLabels(msgspec.Struct, frozen=True, array_like=True):
+class NodeLabels(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The failure domains of a member, from its configuration. An empty label is not set."""
 
     host: str = ""
     zone: str = ""
 
 
-class Command(msgspec.Struct, frozen=True, array_like=True):
+class Command(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The base class of all membership commands."""
 
 
@@ -346,9 +347,9 @@ def encode(command: AnyCommand) -> bytes:
 
 
 def decode(data: bytes) -> AnyCommand:
-    """Decode a command. Raises `ValueError` with the cause if the bytes are not a valid command."""
+    """Decode a command. Raises `UndecodableCommandError` if the bytes are not a valid command."""
     try:
         command: AnyCommand = _DECODER.decode(data)
     except (msgspec.DecodeError, ValueError) as error:
-        raise ValueError(f"invalid membership command: {error}") from error
+        raise UndecodableCommandError(f"invalid membership command: {error}") from error
     return command

@@ -19,7 +19,7 @@ FIRST_CREATED_GROUP: Final = 100
 MAX_GROUPS: Final = 1_024
 
 
-class Epoch(msgspec.Struct, frozen=True, array_like=True):
+class Epoch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The start of a shard's current history, after a recovery (see `node.sharding.recovery`)."""
 
     first_replica_id: int
@@ -33,7 +33,7 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True):
     """The `ShardRecovery.map_version` at the start of the epoch."""
 
 
-class ReplicaSet(msgspec.Struct, frozen=True, array_like=True):
+class ReplicaSet(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The nodes that hold the replicas of a group which does not run on all core nodes."""
 
     nodes: tuple[int, ...]
@@ -80,7 +80,7 @@ class ReplicaSet(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
-class GroupRecord(msgspec.Struct, frozen=True, array_like=True):
+class GroupRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The entry of one consensus group in the group directory."""
 
     group: int

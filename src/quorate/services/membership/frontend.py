@@ -12,10 +12,11 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.consensus.api.replica import Leadership
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.frontends import FutureFrontend
-from quorate.services.membership.commands import AnyCommand, encode
+from quorate.services.membership.commands import AnyCommand, decode, encode
 from quorate.services.membership.store import ClusterStore, MembershipResult
 
 Waiter: TypeAlias = "asyncio.Future[MembershipResult]"
@@ -57,7 +58,14 @@ class ClusterFrontend(FutureFrontend[MembershipResult]):
         `ChangeRejectedError` or `OutcomeUnknownError` if there is no result. Cancelling it does not withdraw the
         command.
         """
-        return self._submit(encode(command))
+        try:
+            data = encode(command)
+            decode(data)  # Encoding checks no types or ranges, and an undecodable command would stop every node.
+        except (OverflowError, UnicodeEncodeError, UndecodableCommandError) as error:
+            refusal: Waiter = asyncio.get_running_loop().create_future()
+            refusal.set_result(MembershipResult(self.store.version, str(error)))
+            return refusal
+        return self._submit(data)
 
     # --- services.api.Frontend ---------------------------------------------------------------
 

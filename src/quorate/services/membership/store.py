@@ -311,15 +311,7 @@ class ClusterStore:
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[MembershipResult]:
         """Apply a batch and return one result for each command."""
-        results = []
-        for data in commands:
-            try:
-                command = decode(data)
-            except ValueError as error:
-                results.append(MembershipResult(self.version, str(error)))
-            else:
-                results.append(self.execute(command))
-        return results
+        return [self.execute(decode(data)) for data in commands]
 
     def is_cleanup(self, command: bytes) -> bool:
         """Implement `ShrinkableStore`. All changes are small, and only these two begin work that needs much space."""
@@ -329,7 +321,7 @@ class ClusterStore:
             return False
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
-        """Raise ValueError if a command does not decode."""
+        """Raise `UndecodableCommandError` if a command does not decode."""
         for data in commands:
             decode(data)
 

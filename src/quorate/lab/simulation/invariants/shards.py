@@ -38,7 +38,7 @@ from quorate.services.objects.store.commands import (
     Prepare,
     Release,
     Resolve,
-    Task,
+    StoredTask,
     object_slot,
 )
 from quorate.services.objects.store.ownership import SlotState, StateRange
@@ -294,7 +294,7 @@ def _row_slots(store: ObjectsStore) -> Iterator[tuple[str, int | None]]:
     for _, data in _rows(store.results.rows):
         yield "a result", msgspec.msgpack.decode(data, type=CachedResult).slot
     for _, data in _rows(store.tasks.rows):
-        yield "a task", task_slot(msgspec.msgpack.decode(data, type=Task))
+        yield "a task", task_slot(msgspec.msgpack.decode(data, type=StoredTask))
 
 
 def _rows(table: Table) -> list[tuple[bytes, bytes]]:

@@ -13,14 +13,14 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from quorate.services.consul.backend import Backend, Component
+from quorate.services.consul.backend import Backend, Component, encode_checked
 from quorate.services.consul.client_agent.local_group import LocalGroup
 from quorate.services.consul.client_agent.state_file import SavedState, TtlStatus
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import catalog
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Check, Service
-from quorate.services.consul.store.state import Command, Failure, encode
+from quorate.services.consul.store.state import Command, Failure
 
 _log = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ class LocalState(Component):
 
     def execute(self, command: Command, token: str = "", file: str = "") -> Any:
         """Apply a command and return its result, or raise `ConsulError`."""
-        [result] = self._group.apply([encode(command)])
+        [result] = self._group.apply([encode_checked(command)])
         if isinstance(result, Failure):
             raise ConsulError(result.status, result.message)
         for row in _registered_by(command):

@@ -54,7 +54,7 @@ class Mode(enum.IntEnum):
     DENY = 2
 
 
-class Rule(msgspec.Struct, frozen=True, array_like=True):
+class Rule(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """One rule of a policy. A resource without names, such as `operator`, has a rule for the empty prefix."""
 
     resource: str
@@ -63,7 +63,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
     access: str
 
 
-class Identity(msgspec.Struct, frozen=True, array_like=True):
+class Identity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A service identity or node identity, which stands for the rules that such a service or node needs."""
 
     name: str
@@ -71,7 +71,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     """If this is not empty, the identity is valid only in these datacenters."""
 
 
-class TemplateLink(msgspec.Struct, frozen=True, array_like=True):
+class TemplateLink(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A templated policy of a token or role: one of `acl.templates`, with the value of its only variable."""
 
     template: str
@@ -79,7 +79,7 @@ class TemplateLink(msgspec.Struct, frozen=True, array_like=True):
     datacenters: tuple[str, ...] = ()
 
 
-class Policy(msgspec.Struct, frozen=True, array_like=True):
+class Policy(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A named set of rules."""
 
     id: str
@@ -92,7 +92,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True):
     modify_index: int = 0
 
 
-class Role(msgspec.Struct, frozen=True, array_like=True):
+class Role(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A named set of policies and identities."""
 
     id: str
@@ -106,7 +106,7 @@ class Role(msgspec.Struct, frozen=True, array_like=True):
     modify_index: int = 0
 
 
-class Token(msgspec.Struct, frozen=True, array_like=True):
+class Token(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A secret and the permissions that it grants. The ID is what Consul calls the accessor ID, and is not secret."""
 
     id: str

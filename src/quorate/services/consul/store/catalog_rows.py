@@ -34,7 +34,7 @@ CONSUL_SERVICE: Final = "consul"
 """The name and ID of the service that every server provides."""
 
 
-class Node(msgspec.Struct, frozen=True, array_like=True):
+class Node(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A machine in the catalog."""
 
     name: str
@@ -50,7 +50,7 @@ class Node(msgspec.Struct, frozen=True, array_like=True):
     """True for a client agent."""
 
 
-class Service(msgspec.Struct, frozen=True, array_like=True):
+class Service(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """One instance of a service on one node."""
 
     node: str
@@ -71,7 +71,7 @@ class Service(msgspec.Struct, frozen=True, array_like=True):
     modify_index: int = 0
 
 
-class AliasAccess(msgspec.Struct, frozen=True, array_like=True):
+class AliasAccess(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Limits an alias check to the health that the token which registered it may read.
 
     A client agent stores no tokens, and must follow its own instances without the servers. For an alias without an
@@ -86,7 +86,7 @@ class AliasAccess(msgspec.Struct, frozen=True, array_like=True):
     """Without one, whether the checks of the node count."""
 
 
-class CheckDefinition(msgspec.Struct, frozen=True, array_like=True):
+class CheckDefinition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Describes how an agent runs a check. If it has several targets, `type` selects one."""
 
     ttl_ns: int = 0
@@ -141,7 +141,7 @@ class CheckDefinition(msgspec.Struct, frozen=True, array_like=True):
         return self.http or self.tcp or self.udp or self.grpc or self.h2ping
 
 
-class Check(msgspec.Struct, frozen=True, array_like=True):
+class Check(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A health check of a service instance or, if `service_id` is empty, of a whole node."""
 
     node: str

@@ -12,6 +12,7 @@ from zlib import crc32
 import msgspec
 
 from quorate.common.runtime import format_version
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
@@ -54,9 +55,17 @@ _DELETIONS: Final = (
 
 
 def decode_command(data: bytes) -> tuple[Command, int | None]:
-    """Return a command and, if it was wrapped in `acl.Unchecked`, the node that has accepted it."""
-    command = _decode_any(data)
-    return (_decode_wrapped(command.command), command.node) if isinstance(command, acl.Unchecked) else (command, None)
+    """Return a command and, if it was wrapped in `acl.Unchecked`, the node that has accepted it.
+
+    Raises `UndecodableCommandError`.
+    """
+    try:
+        command = _decode_any(data)
+        if isinstance(command, acl.Unchecked):
+            return _decode_wrapped(command.command), command.node
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise UndecodableCommandError(f"invalid Consul command: {error}") from error
+    return command, None
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
@@ -115,10 +124,7 @@ class ConsulStore(State):
         return results
 
     def _start(self, data: bytes) -> Any:
-        try:
-            command, node = decode_command(data)
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            return Failure(500, f"invalid command: {error}")
+        command, node = decode_command(data)
         if node is not None and acl_rows.get_modes(self).keys() - {node}:
             return Failure(500, "the write was rejected: ACLs have been enabled in the meantime; retry")
         return HANDLERS[type(command)](self, command)
@@ -127,7 +133,7 @@ class ConsulStore(State):
         """Implement `ShrinkableStore`."""
         try:
             command, _ = decode_command(data)
-        except msgspec.MsgspecError:
+        except UndecodableCommandError:
             return False
         if isinstance(command, txn.Transaction):
             return not command.sets_rows() and not any(
@@ -147,10 +153,7 @@ class ConsulStore(State):
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
         for data in commands:
-            try:
-                decode_command(data)
-            except msgspec.MsgspecError as error:
-                raise ValueError(f"invalid Consul command: {error}") from error
+            decode_command(data)
 
     def snapshot(self) -> Generator[bytes, None, None]:
         chunks = self._snapshot_chunks()

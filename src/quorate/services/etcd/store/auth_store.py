@@ -122,7 +122,7 @@ class AuthStore:
             try:
                 permissions = self.permissions_for(*commands.decode_user_prefix(prefix))
             except (struct_error, UnicodeDecodeError):
-                return ANONYMOUS, b""  # the empty command is rejected as malformed
+                return ANONYMOUS, b""  # the empty command does not decode either
             if len(self._permissions_by_prefix) >= _MAX_CACHE_ENTRIES:
                 self._permissions_by_prefix.clear()
             self._permissions_by_prefix[prefix] = permissions
@@ -182,10 +182,7 @@ class AuthStore:
         Raises:
             DecodeError: The request is malformed.
         """
-        registration = self._handlers.get(change[:1])
-        if registration is None:
-            return EtcdError.MALFORMED
-        request_type, handler = registration
+        request_type, handler = self._handlers[change[:1]]
         try:
             if handler(request_type.FromString(change[1:])):
                 self._set_state(msgspec.structs.replace(self.state, revision=self.revision + 1))

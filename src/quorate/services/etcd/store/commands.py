@@ -4,8 +4,8 @@ The first byte identifies the kind of command. The rest is the client's request 
 encoding it again. Lease commands have a fixed layout instead, because the frontend may have to choose a random lease ID
 before it proposes them.
 
-The frontend validates each request (`pipeline.validation`). If the store still cannot decode a command, it returns an
-error result.
+The frontend validates each request (`pipeline.validation`). If the store still cannot decode a request, it returns an
+error result. Any other part of a command that does not decode stops the node.
 """
 
 from __future__ import annotations

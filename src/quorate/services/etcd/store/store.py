@@ -23,6 +23,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 
 from quorate.common.runtime import format_version
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.common.runtime.steps import TURN_WORK, Steps, run_to_completion, sort_keys
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
@@ -168,7 +169,7 @@ class EtcdStore:
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
         """Apply a batch of commands, or a prefix of it, and return a result for each completed command.
 
-        The caller must pass the remaining commands again. Invalid commands produce error results and never raise. A
+        The caller must pass the remaining commands again. Invalid requests produce error results and never raise. A
         long command starts only in a call that has no other results, so code that handles results never sees it partly
         applied.
         """
@@ -202,15 +203,16 @@ class EtcdStore:
                 puts = []
             handler = handlers.get(kind)
             if handler is None:
-                results.append(self._reject(EtcdError.MALFORMED))
-                continue
+                raise UndecodableCommandError(f"unknown etcd command {kind!r}")
             try:
                 if permissions is not None:
                     permissions.check_command(raw_command, self.has_unwritable_key)
                 outcome = handler(raw_command)
             except (DecodeError, struct_error):
+                self.check_commands([raw_command])
                 outcome = self._reject(EtcdError.MALFORMED)
             except EtcdRequestError as rejection:
+                self.check_commands([raw_command])
                 outcome = self._reject(rejection.error)
             if not isinstance(outcome, Result):
                 if results or (result := self._advance_command(outcome)) is None:
@@ -237,24 +239,30 @@ class EtcdStore:
             return False
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
-        """Raise ValueError if a command has an unknown kind or the wrong fixed size.
+        """Raise `UndecodableCommandError` if a command has an unknown kind or the wrong fixed size.
 
         Protobuf bodies are not checked, because they come from clients. `apply` returns an error result for a malformed
         one.
         """
         for raw_command in commands:
-            if raw_command[:1] == command.AS_USER:
-                raw_command = raw_command[int.from_bytes(raw_command[1:3]) :]
             kind = raw_command[:1]
-            if kind not in self._handlers:
-                raise ValueError(f"unknown etcd command {kind!r}")
+            if kind == command.AS_USER:
+                raw_command = self.auth_store.unwrap_command(raw_command)[1]
+                kind = raw_command[:1]
+            if kind == command.PUT:
+                continue
+            if kind not in self._handlers or kind == command.AS_USER:
+                raise UndecodableCommandError(f"unknown etcd command {kind!r}")
             if kind == command.AUTH and not self.auth_store.is_known_change(raw_command[1:2]):
-                raise ValueError(f"unknown etcd auth command {raw_command[1:2]!r}")
+                raise UndecodableCommandError(f"unknown etcd auth command {raw_command[1:2]!r}")
             if (body := command.FIXED_BODIES.get(kind)) is not None and len(raw_command) != 1 + body.size:
-                raise ValueError(f"etcd command {kind!r} has {len(raw_command)} bytes, expected {1 + body.size}")
+                raise UndecodableCommandError(
+                    f"etcd command {kind!r} has {len(raw_command)} bytes, expected {1 + body.size}"
+                )
 
     def _apply_while_halted(self, commands: Sequence[bytes]) -> list[Result]:
         """Reject commands with CORRUPT, up to the first alarm command that is applied, which may end the halt."""
+        self.check_commands(commands)
         results: list[Result] = []
         auth_store = self.auth_store
         for raw_command in commands:
@@ -742,14 +750,15 @@ class EtcdStore:
     # --- users and roles ----------------------------------------------------------------------
 
     def _apply_auth_change(self, raw_command: bytes) -> Result:
+        self.check_commands([raw_command])
         self._apply_cost += 1 + self.auth_store.total_bytes // AUTH_BYTES_PER_COST_UNIT
         return Result(self.revision, b"", self.auth_store.apply(raw_command[1:]))
 
     def _apply_ignoring_user(self, raw_command: bytes) -> Result | Steps[Result]:
         """Apply a command that has a user prefix because authentication was still enabled when it was proposed."""
+        self.check_commands([raw_command])
         _, raw_command = self.auth_store.unwrap_command(raw_command)
-        handler = self._handlers.get(raw_command[:1])
-        return self._reject(EtcdError.MALFORMED) if handler is None else handler(raw_command)
+        return self._handlers[raw_command[:1]](raw_command)
 
     # --- alarms -------------------------------------------------------------------------------
 

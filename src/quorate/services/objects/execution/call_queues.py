@@ -53,6 +53,7 @@ from quorate.services.objects.execution.result import (
     shard_failure,
     too_large,
     too_old,
+    unavailable,
     wrong_shard,
 )
 from quorate.services.objects.execution.speculative_state import SpeculativeState
@@ -611,7 +612,6 @@ class CallQueues:
     def on_commit_applied(self, batch: _Batch, result: ApplyResult) -> None:
         """Respond to the callers if the store accepted the batch's commit, and otherwise retry the batch."""
         if isinstance(result, Aborted):
-            assert result.reason is not AbortReason.INVALID_COMMAND
             if self._is_current(batch):
                 self._on_commit_aborted(batch, result)
             return
@@ -621,6 +621,9 @@ class CallQueues:
             self._respond_to_batch(batch)
 
     def _on_commit_aborted(self, batch: _Batch, aborted: Aborted) -> None:
+        if aborted.reason is AbortReason.INVALID_COMMAND:
+            self._reject_batch(batch, unavailable(aborted.reason.value))
+            return
         if aborted.reason is AbortReason.TOO_OLD:
             batch.calls = [queued for queued in batch.calls if not self._reject_if_too_old(queued, aborted.key)]
         elif aborted.reason is AbortReason.LOCKED and self._store.locks.is_locked(aborted.key):

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol, TypeAlias
 
-from quorate.services.api import Cost, Flows, Group, RejectReason
+from quorate.common.runtime.format_version import UndecodableCommandError
+from quorate.services.api import SINGLE_FLOW, Cost, CostFunction, Flows, Group, RejectReason
 from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult
+from quorate.services.objects.store.store import decode_command
+
+_log = logging.getLogger(__name__)
 
 MAX_SIMPLE_ROWS: Final = 32
 """A commit that writes at most this many objects and tasks needs no `Cost`."""
@@ -59,6 +64,24 @@ def _set_outcome(future: asyncio.Future[Outcome], outcome: Outcome) -> None:
         future.set_result(outcome)
 
 
+def submit_command(
+    group: Group,
+    command: bytes,
+    waiter: Waiter,
+    term: int | None = None,
+    flows: Flows = SINGLE_FLOW,
+    cost: CostFunction | None = None,
+) -> None:
+    """Submit a command, or abort it if it does not decode, because it would then stop every replica."""
+    try:
+        decode_command(command)
+    except UndecodableCommandError as error:
+        _log.error("a command was not submitted: %s", error)
+        asyncio.get_running_loop().call_soon(waiter.on_applied, Aborted(AbortReason.INVALID_COMMAND))
+    else:
+        group.submit([command], [waiter], term, flows, cost)
+
+
 def submit_commit(
     group: Group,
     command: bytes,
@@ -82,7 +105,7 @@ def submit_commit(
         return False
 
     cost = None if rows <= MAX_SIMPLE_ROWS else lambda _: Cost(rows)
-    group.submit([command], [waiter], term, Flows(_flow_of, recheck, is_ordered=is_dependent), cost)
+    submit_command(group, command, waiter, term, Flows(_flow_of, recheck, is_ordered=is_dependent), cost)
 
 
 def _flow_of(_waiter: object) -> str:

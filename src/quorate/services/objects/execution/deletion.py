@@ -10,7 +10,7 @@ import msgspec
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import Group, RejectReason
-from quorate.services.objects.execution.commits import FutureWaiter
+from quorate.services.objects.execution.commits import FutureWaiter, submit_command
 from quorate.services.objects.execution.lock_waits import next_release
 from quorate.services.objects.execution.result import (
     RequestResult,
@@ -102,7 +102,7 @@ async def delete_object(
                     return outcome_unknown() if in_doubt else refusal
                 waiter = FutureWaiter()
                 was_in_doubt, in_doubt = in_doubt, True
-                group.submit([msgspec.msgpack.encode(command)], [waiter])
+                submit_command(group, msgspec.msgpack.encode(command), waiter)
                 result = await waiter.future
                 if isinstance(result, int):
                     return RequestResult(existed, token=session_token(store, group))

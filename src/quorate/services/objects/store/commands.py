@@ -150,7 +150,7 @@ class TaskRole(enum.IntEnum):
     """Occurs only in a `Commit`, which then requires and removes the marker."""
 
 
-class Task(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Task(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """The objects store's record of a scheduled method call, transaction or HTTP request, with its attempt count."""
 
     spec: TaskSpec
@@ -165,7 +165,7 @@ class Task(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The id of the task whose callback or next run this is. See `execution.task_outcomes`."""
 
 
-class AttemptFailure(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AttemptFailure(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """The error of a task's latest failed attempt."""
 
     error: str
@@ -190,7 +190,7 @@ class StoredTask(Task, frozen=True, array_like=True, gc=False):
     """Whether the row remains only until its running attempt ends (see `task_table`)."""
 
 
-class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """Identifies one run of two-phase commit. Each execution of a transaction is a new attempt."""
 
     id: bytes
@@ -200,7 +200,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The attempt cannot commit once the primary's `ObjectsStore.clock_ms` has passed this time."""
 
 
-class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1, forbid_unknown_fields=True):
     """An objects store command that atomically applies the effects of method calls or of a transaction.
 
     The store rejects the whole commit if an object in `reads` has changed, if a request in `results` already has a
@@ -246,7 +246,7 @@ def parts_of(commit: Commit) -> list[SchemaPart]:
     return states + [part for task in commit.tasks for part in task_parts(task.spec)]
 
 
-class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
+class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12, forbid_unknown_fields=True):
     """Validates a participant's part of a cross-shard commit, and locks what it reads and writes until `Resolve`.
 
     It must be logged at most once, because a duplicate after `Resolve` could be resolved as committed again.
@@ -257,14 +257,14 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
     """It has no `results`, `completed_tasks` or `attempt`, which belong to the primary."""
 
 
-class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
+class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13, forbid_unknown_fields=True):
     """Applies or discards a prepared commit and releases its locks. It succeeds without effect if there is none."""
 
     attempt_id: bytes
     is_committed: bool
 
 
-class Decide(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
+class Decide(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14, forbid_unknown_fields=True):
     """Asks the primary for an attempt's outcome, and aborts the attempt if it is undecided.
 
     The result is a revision if the attempt has committed, and `ATTEMPT_ABORTED` if it has not or was forgotten.
@@ -273,13 +273,13 @@ class Decide(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
     attempt: Attempt
 
 
-class Forget(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
+class Forget(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15, forbid_unknown_fields=True):
     """Deletes commit decisions that all participants have resolved. Other IDs are ignored."""
 
     attempt_ids: tuple[bytes, ...]
 
 
-class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2, forbid_unknown_fields=True):
     """An objects store command that reschedules a task after a failed attempt."""
 
     task_id: str
@@ -300,7 +300,7 @@ class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     """Whether the later calls to the same object wait for this one, although it shows a `failure`."""
 
 
-class StartAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
+class StartAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22, forbid_unknown_fields=True):
     """Records that an attempt with side effects is about to start, or renews the lease of one that is running."""
 
     task_id: str
@@ -313,19 +313,19 @@ class StartAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2
     """A full disk accepts a renewal, but starts no attempt."""
 
 
-class RetryTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
+class RetryTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20, forbid_unknown_fields=True):
     """Makes a task that has failed due at once, with the same id. It does not affect a task that has never failed."""
 
     task_id: str
 
 
-class CancelTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
+class CancelTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21, forbid_unknown_fields=True):
     """Removes a pending task or a dead letter."""
 
     task_id: str
 
 
-class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
+class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10, forbid_unknown_fields=True):
     """An objects store command that deletes a bounded amount of obsolete data, and may correct the store's time.
 
     It does not increment the revision.
@@ -339,29 +339,29 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """Results with earlier timestamped ids are evicted before their time, and such ids are rejected from now on."""
 
 
-class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
+class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11, forbid_unknown_fields=True):
     """Lets a restored cluster run activities and send HTTP requests again. It does not increment the revision."""
 
 
-class SetFence(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=30):
+class SetFence(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=30, forbid_unknown_fields=True):
     """Sets the parts of schemas for which the store rejects commits. It does not increment the revision."""
 
     fence: SchemaFence
 
 
-class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
+class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16, forbid_unknown_fields=True):
     """Stops granting locks in the slots of a move. It replaces any earlier `Drain`, so an empty range cancels that."""
 
     move: SlotMove
 
 
-class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
+class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17, forbid_unknown_fields=True):
     """Gives up the slots of a move and freezes their rows. It fails with `LOCKED` while a transaction locks one."""
 
     move: SlotMove
 
 
-class SourceState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SourceState(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """The `ObjectsStore` attributes of a move's source that its target must catch up with."""
 
     revision: _Counter
@@ -373,7 +373,7 @@ class SourceState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     min_session_era: _Counter = 0
 
 
-class Adopt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
+class Adopt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18, forbid_unknown_fields=True):
     """Stores one part of the rows of moving slots on the target. It succeeds without effect once the move is complete.
 
     It fails with `LOCKED` while the target has released rows of its own to purge.
@@ -390,7 +390,7 @@ class Adopt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
     """Marks the last part, with which the target takes ownership. All other parts must have been applied."""
 
 
-class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
+class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19, forbid_unknown_fields=True):
     """Deletes rows of released slots, given their keys, after the target has adopted them."""
 
     move: SlotMove
@@ -404,7 +404,7 @@ class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     """Whether no row is left, which ends the move on the source."""
 
 
-class Reconcile(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
+class Reconcile(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40, forbid_unknown_fields=True):
     """Ends the slot moves up to `version` during a shard recovery, and assigns the shard its slots (see `recovery`)."""
 
     version: _Counter

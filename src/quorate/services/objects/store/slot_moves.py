@@ -61,6 +61,14 @@ def decision_row_slot(data: bytes) -> int:
     return _decode_decision(data).attempt.primary_slot
 
 
+def check_row_encodings(part: Adopt) -> None:
+    """Raise the decoder's error if a task or a decision does not decode."""
+    for _, _, data in part.tasks:
+        _decode_task(data)
+    for _, _, data in part.decisions:
+        _decode_decision(data)
+
+
 def apply_move(store: State, command: MoveCommand) -> ApplyResult:
     """Apply a `Drain`, `Release`, `Adopt` or `Purge`, unless it is invalid or belongs to an earlier move."""
     if not _is_valid(command, store.shard):
@@ -141,7 +149,7 @@ def _is_valid(command: MoveCommand, shard: ShardId) -> bool:
         return move.source == shard
     try:
         return move.target == shard and _has_valid_rows(command)
-    except (msgspec.MsgspecError, ValueError):
+    except ValueError:
         return False
 
 

@@ -13,6 +13,7 @@ from zlib import crc32
 
 import msgspec
 
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.common.runtime.steps import Steps
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
 from quorate.services.common.table import Table
@@ -75,6 +76,18 @@ _DECISIONS_TABLE_INDEX: Final = 6
 EVICTION_BATCH_SIZE: Final = 16
 """One call of `apply` evicts up to this many old results, plus two for each result that it adds."""
 _TWO_PHASE_COMMANDS: Final = (Prepare, Resolve, Decide, Forget)
+_COMMAND_DECODER: Final[msgspec.msgpack.Decoder[Command]] = msgspec.msgpack.Decoder(Command)
+
+
+def decode_command(data: bytes) -> Command:
+    """Decode a command. Raises `UndecodableCommandError`."""
+    try:
+        command = _COMMAND_DECODER.decode(data)
+        if type(command) is Adopt:
+            slot_moves.check_row_encodings(command)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise UndecodableCommandError(f"not a command of the objects service: {error}") from error
+    return command
 
 
 class ObjectsStore(State):
@@ -85,7 +98,7 @@ class ObjectsStore(State):
 
     def __init__(self, shard: ShardId = FIRST_SHARD) -> None:
         super().__init__(shard)
-        self._decode = msgspec.msgpack.Decoder(Command).decode
+        self._decode = decode_command
 
     @property
     def format(self) -> int:
@@ -94,10 +107,7 @@ class ObjectsStore(State):
     # --- commands ----------------------------------------------------------------------------
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[ApplyResult]:
-        """Apply the commands in order, and return one result for each.
-
-        An invalid command yields `Aborted` and never raises.
-        """
+        """Apply the commands in order, and return one result for each. Raises `UndecodableCommandError`."""
         if time_ms != self.log_time_ms:
             self.log_time_ms = time_ms
             self.time_ms = self.results.evicted.next_free_ms(time_ms)
@@ -107,11 +117,7 @@ class ObjectsStore(State):
         count_before = len(self.results.rows)
         outcomes: list[ApplyResult] = []
         for data in commands:
-            try:
-                command = self._decode(data)
-            except (msgspec.MsgspecError, UnicodeDecodeError):
-                outcomes.append(Aborted(AbortReason.INVALID_COMMAND))
-                continue
+            command = self._decode(data)
             if isinstance(command, Commit):
                 outcomes.append(self._commit(command, future_limit_key))
             elif isinstance(command, _TWO_PHASE_COMMANDS):
@@ -149,17 +155,14 @@ class ObjectsStore(State):
     def is_cleanup(self, data: bytes) -> bool:
         """Implement `ShrinkableStore`."""
         try:
-            return is_cleanup(self._decode(data))
-        except msgspec.MsgspecError:
+            return is_cleanup(decode_command(data))
+        except UndecodableCommandError:
             return False
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
-        """Raise ValueError if a command does not decode."""
-        try:
-            for data in commands:
-                self._decode(data)
-        except msgspec.MsgspecError as error:
-            raise ValueError(f"not a command of the objects service: {error}") from error
+        """Raise `UndecodableCommandError` if a command does not decode."""
+        for data in commands:
+            decode_command(data)
 
     def _commit(self, commit: Commit, future_limit_key: bytes) -> ApplyResult:
         """Validate and apply a commit. Timestamped result keys from `future_limit_key` upwards are rejected."""

@@ -263,7 +263,7 @@ class TaskTable:
         """Remove the tasks among `keys`, including cancelled ones, that live in the released slots [start, end)."""
         for key in keys:
             row = self.rows.get(key)
-            if row is not None and start <= task_slot(msgspec.msgpack.decode(row[1], type=Task)) < end:
+            if row is not None and start <= task_slot(msgspec.msgpack.decode(row[1], type=StoredTask)) < end:
                 self.remove(key)
 
 

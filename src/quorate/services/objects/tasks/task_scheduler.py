@@ -37,6 +37,7 @@ from quorate.objects.protocol.task_info import redact_url
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
+from quorate.services.objects.execution.commits import submit_command
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
     NEEDS_NEWER_CODE,
@@ -509,7 +510,7 @@ class TaskScheduler:
         if isinstance(command, Postpone) and (task := self._store.tasks.get_pending(key)) is not None:
             command = clamp_cron_retry(task, command)
         waiter: _CommandWaiter = _CommandWaiter(lambda: self._release(key, waiter.was_applied))
-        self._group.submit([msgspec.msgpack.encode(command)], [waiter])
+        submit_command(self._group, msgspec.msgpack.encode(command), waiter)
 
     def _release(self, key: bytes, has_progressed: bool) -> None:
         self._running.pop(key, None)

@@ -12,11 +12,14 @@ Random values, such as session ids and passwords, are generated before the comma
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from struct import Struct
 from struct import error as struct_error
-from typing import Final
+from types import MappingProxyType
+from typing import Any, Final
 
-from quorate.net.wire.zookeeper.jute import pack_buffer
+from quorate.common.runtime.format_version import UndecodableCommandError
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import MULTI_HEADER, Op
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
 
@@ -47,6 +50,16 @@ _INT: Final = Struct(">i")
 _SIZE: Final = Struct(">I")
 _SESSION_ID: Final = Struct(">q")
 _SESSION_REPLY: Final = Struct(">iq")
+_SERVER_FIELDS: Final[Mapping[int, Mapping[str, Callable[[JuteReader, str], object]]]] = MappingProxyType(
+    {
+        Op.CREATE_SESSION: {"timeout": JuteReader.int32, "password": JuteReader.buffer, "owner": JuteReader.int32},
+        ATTACH: {"password": JuteReader.buffer, "timeout": JuteReader.int32, "owner": JuteReader.int32},
+        EXPIRE: {},
+        PUBLISH_CONFIG: {"mzxid": JuteReader.int64, "data": JuteReader.string},
+        Op.DELETE_CONTAINER: {"path": JuteReader.string},
+        DELETE_TTL_NODE: {"path": JuteReader.string, "mzxid": JuteReader.int64},
+    }
+)
 
 
 def write(session_id: int, epoch: int, op: int, body: bytes, identities: Identities = NO_IDENTITIES) -> bytes:
@@ -66,6 +79,20 @@ def read_operation(command: bytes) -> tuple[int, int]:
         return op, offset
     offset += 4 + _SIZE.unpack_from(command, offset)[0]
     return _INT.unpack_from(command, offset)[0], offset + 4
+
+
+def read_server_fields(op: int, command: bytes, offset: int) -> dict[str, Any]:
+    """Decode the body of a command that is not a client's write. Raises `UndecodableCommandError`."""
+    if op not in _SERVER_FIELDS:
+        raise UndecodableCommandError(f"unknown ZooKeeper operation {op}")
+    reader = JuteReader(command, offset)
+    try:
+        fields = {name: read(reader, name) for name, read in _SERVER_FIELDS[op].items()}
+    except JuteError as error:
+        raise UndecodableCommandError(f"invalid ZooKeeper operation {op}: {error}") from error
+    if reader.remaining():
+        raise UndecodableCommandError(f"ZooKeeper operation {op} has {reader.remaining()} bytes after its last field")
+    return fields
 
 
 def create_session(session_id: int, timeout_ms: int, password: bytes, owner: int) -> bytes:

@@ -28,6 +28,7 @@ from zlib import crc32
 import msgspec
 
 from quorate.common.runtime import format_version
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.common.runtime.steps import Steps
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
@@ -47,6 +48,7 @@ from quorate.services.zookeeper.store.commands import (
     may_grow_tree,
     pack_session_reply,
     read_operation,
+    read_server_fields,
     session_event,
 )
 from quorate.services.zookeeper.store.config_znode import clear_config, modified_zxid, write_config
@@ -140,7 +142,7 @@ class ZooKeeperStore:
         return FORMAT_VERSION
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
-        """Apply a batch of commands and return their results. Invalid commands produce error results, never exceptions.
+        """Apply a batch of commands and return their results. Invalid requests produce error results, never exceptions.
 
         If the work budget runs out, only the results of the completed commands are returned, and the caller must pass
         the remaining commands again.
@@ -167,10 +169,8 @@ class ZooKeeperStore:
                         identities, op = callers.get(command[20:offset]) or self._read_caller(command, offset)
                     else:
                         identities, offset = NO_IDENTITIES, _HEADER_BYTES
-                except (struct_error, JuteError):
-                    results.append(error_result(ErrorCode.MARSHALLING_ERROR, zxid))
-                    prefix = None
-                    continue
+                except (struct_error, JuteError) as error:
+                    raise UndecodableCommandError(f"invalid header of a ZooKeeper command: {error}") from error
                 prefix = command[:offset]
                 handler = handlers.get(op)
             if handler is None:
@@ -239,19 +239,21 @@ class ZooKeeperStore:
             return False
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
-        """Raise ValueError if a command has no header or an unknown operation.
-
-        Bodies come from clients and are not checked.
-        """
-        known_ops = {*self._handlers, *self._incremental_handlers, Op.CREATE_SESSION, ATTACH, Op.DELETE_CONTAINER}
-        known_ops |= {DELETE_TTL_NODE, PUBLISH_CONFIG}
+        """Implement `Store`. The bodies of writes come from clients and are not checked."""
+        write_prefix: bytes | None = None
         for command in commands:
+            if write_prefix is not None and command.startswith(write_prefix):
+                continue
             try:
-                op, _ = read_operation(command)
-            except struct_error:
-                raise ValueError(f"a ZooKeeper command has {len(command)} bytes, too few for its header") from None
-            if op not in known_ops:
-                raise ValueError(f"unknown ZooKeeper operation {op}")
+                op, offset = read_operation(command)
+                if offset > _HEADER_BYTES and command[_HEADER_BYTES:offset] not in self._callers:
+                    self._read_caller(command, offset)
+            except (struct_error, JuteError) as error:
+                raise UndecodableCommandError(f"invalid header of a ZooKeeper command: {error}") from error
+            if op in self._handlers or (op in self._incremental_handlers and op != EXPIRE):
+                write_prefix = command[:offset]
+            else:
+                read_server_fields(op, command, offset)
 
     def _apply_other(
         self,
@@ -272,6 +274,8 @@ class ZooKeeperStore:
             return self._apply_server_command(command, offset, session_id, epoch, op, zxid)
         steps, is_resumed = self._in_progress, self._in_progress is not None
         if steps is None:
+            if op == EXPIRE:
+                read_server_fields(op, command, offset)
             session = self.sessions.get(session_id)
             if session is None:
                 return error_result(ErrorCode.SESSION_EXPIRED, zxid)
@@ -376,25 +380,17 @@ class ZooKeeperStore:
         self, command: bytes, offset: int, session_id: int, epoch: int, op: int, zxid: int
     ) -> Result:
         """Apply a command that needs no open session, such as opening one or deleting a container or TTL node."""
-        reader = JuteReader(command, offset)
-        try:
-            if op == Op.CREATE_SESSION:
-                timeout_ms = reader.int32("timeout")
-                password = reader.buffer("password")
-                return self._create_session(session_id, timeout_ms, password, reader.int32("owner"), zxid)
-            if op == ATTACH:
-                password = reader.buffer("password")
-                timeout_ms = reader.int32("timeout")
-                return self._attach(session_id, epoch, password, timeout_ms, reader.int32("owner"), zxid)
-            if op == PUBLISH_CONFIG:
-                return write_config(self.tree, reader.int64("mzxid"), reader.string("data"), zxid, self.time_ms)
-            if op == Op.DELETE_CONTAINER:
-                return self.tree.delete_container(reader.string("path"), zxid)
-            if op == DELETE_TTL_NODE:
-                return self.tree.delete_ttl_node(reader.string("path"), reader.int64("mzxid"), zxid)
-        except JuteError:
-            return error_result(ErrorCode.MARSHALLING_ERROR, zxid)
-        return error_result(ErrorCode.UNIMPLEMENTED, zxid)
+        fields = read_server_fields(op, command, offset)
+        if op == Op.CREATE_SESSION:
+            return self._create_session(session_id, fields["timeout"], fields["password"], fields["owner"], zxid)
+        if op == ATTACH:
+            return self._attach(session_id, epoch, fields["password"], fields["timeout"], fields["owner"], zxid)
+        if op == PUBLISH_CONFIG:
+            return write_config(self.tree, fields["mzxid"], fields["data"], zxid, self.time_ms)
+        if op == Op.DELETE_CONTAINER:
+            return self.tree.delete_container(fields["path"], zxid)
+        assert op == DELETE_TTL_NODE, op
+        return self.tree.delete_ttl_node(fields["path"], fields["mzxid"], zxid)
 
     def _create_session(
         self, session_id: int, timeout_ms: int, password: bytes | None, owner: int, zxid: int

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.common.shard_map import SlotMove
@@ -358,13 +359,17 @@ ONE_SLOT = SlotMove(1, 0, 1, SLOT, SLOT + 1)
         Adopt(ONE_SLOT, objects=[(b"cell\0b", 1, b"")]),
         Adopt(ONE_SLOT, results=[(make_result_key("no time"), 1, b"")]),
         Adopt(ONE_SLOT, tasks=[(b"no id", 1, msgspec.msgpack.encode(Task(TaskSpec(0, "/a", b""), b"cell\0a")))]),
-        Adopt(ONE_SLOT, decisions=[(b"1", 1, b"\xc1")]),
     ],
 )
 def test_invalid_command_changes_nothing(command: Command) -> None:
     store = ObjectsStore(1)
     assert reason_of(apply(store, command)) is AbortReason.INVALID_COMMAND
     assert store.revision == 0
+
+
+def test_undecodable_row_is_not_skipped() -> None:
+    with pytest.raises(UndecodableCommandError):
+        apply(ObjectsStore(1), Adopt(ONE_SLOT, decisions=[(b"1", 1, b"\xc1")]))
 
 
 def test_source_with_a_fast_clock_does_not_expire_the_requests_of_the_target() -> None:
