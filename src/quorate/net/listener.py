@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
+from quorate.common.forks import release_in_child
 from quorate.common.runtime.log_throttle import RejectionLogThrottle
 from quorate.common.runtime.scheduler import Priority, Worker
 from quorate.common.runtime.steps import TURN_WORK, Steps
@@ -83,6 +84,7 @@ class Listener:
                 server = await loop.create_server(self._on_accepted, *address, backlog=backlog, start_serving=False)
                 self._servers.append(server)
             for listener in self._real_sockets():
+                release_in_child(listener)
                 _set_inherited_options(listener, self._receive_buffer_bytes)
             if start_serving:
                 await self.start_serving()
@@ -113,6 +115,10 @@ class Listener:
     def close(self) -> None:
         """Stop listening, and abort the TLS handshakes in progress."""
         self._acceptor.cancel()
+        for listener in self._real_sockets():
+            # On Linux, this frees the port even if a child that was just forked has not released its copy yet.
+            with suppress(OSError), _borrow_socket(listener) as borrowed:
+                borrowed.shutdown(socket.SHUT_RDWR)
         for server in self._servers:
             server.close()
         if self._tls_acceptor is not None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import tempfile
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from quorate.common.forks import temporary_directory
 from quorate.net.port_reservation import loopback_ports
 from quorate.statemachine.base import StateMachine
 from quorate.statemachine.replicated import AsyncReplicated
@@ -44,7 +44,7 @@ async def embedded_cluster(
             assert await nodes[1].query(Stock.count, "apples") == 3
         ```
     """
-    with tempfile.TemporaryDirectory(prefix="quorate-") as directory, loopback_ports(nodes) as ports:
+    with temporary_directory() as directory, loopback_ports(nodes) as ports:
         members = {node: f"127.0.0.1:{port}" for node, port in enumerate(ports)}
         cluster = [
             AsyncReplicated(
@@ -62,4 +62,5 @@ async def embedded_cluster(
             await asyncio.gather(*(node.wait_ready() for node in cluster))
             yield cluster
         finally:
-            await asyncio.gather(*(node.stop() for node in cluster))
+            if not any(node._is_inherited for node in cluster):  # A forked child has no running event loop.
+                await asyncio.gather(*(node.stop() for node in cluster))

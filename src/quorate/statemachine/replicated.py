@@ -20,6 +20,7 @@ from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, Self, T
 import msgspec
 
 from quorate.common.duration import Duration, to_seconds
+from quorate.common.forks import FORKED_MESSAGE
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.security.ip_addresses import is_loopback
 from quorate.consensus.api.replica import Leadership, Role
@@ -252,6 +253,17 @@ class AsyncReplicated(Generic[M]):
         self._start_task: asyncio.Task[None] | None = None
         self._stop_task: asyncio.Task[None] | None = None
         self._certificate_reload_task: asyncio.Task[None] | None = None
+        self._pid = 0
+        """The process that has started the node."""
+
+    @property
+    def _is_inherited(self) -> bool:
+        """Whether this process was forked while the node was running."""
+        return self._disk is not None and self._pid != os.getpid()
+
+    def _check_process(self) -> None:
+        if self._is_inherited:
+            raise NodeStopped(FORKED_MESSAGE)
 
     # --- lifecycle -------------------------------------------------------------------------------------
 
@@ -264,9 +276,10 @@ class AsyncReplicated(Generic[M]):
         Raises:
             CannotStart: A port is in use, or the data directory or a certificate cannot be used.
             StateMachineFailed: The data directory holds data that is incompatible with the class.
-            NodeStopped: `stop` was called before the node had started.
+            NodeStopped: `stop` was called before the node had started, or the node runs in the parent process.
             RuntimeError: The node is already running.
         """
+        self._check_process()
         if self._disk is not None or any(task and not task.done() for task in (self._start_task, self._stop_task)):
             raise RuntimeError("the node is already running")
         self._failure, self._stop_task = None, None
@@ -292,7 +305,7 @@ class AsyncReplicated(Generic[M]):
         service = Service(SERVICE_NAME, self._create_store, self._create_frontend)
         hosted = HostedService(GROUP_ID, service, "", 0)
         try:
-            self._disk = disk
+            self._pid, self._disk = os.getpid(), disk
             security = SecurityContext.from_config(self._config, disk)
             self._node = await start_node(
                 self._config, disk, lambda settings: Node(settings, environment, [hosted], security=security)
@@ -312,8 +325,10 @@ class AsyncReplicated(Generic[M]):
         """Stop the node, after transferring leadership if it is the leader.
 
         Commands that are still queued raise `Refused`, and commands in flight raise `OutcomeUnknown`. A `start` that is
-        still in progress is aborted.
+        still in progress is aborted. In a forked child, this does nothing.
         """
+        if self._is_inherited:
+            return
         if self._node is None and all(task is None or task.done() for task in (self._start_task, self._stop_task)):
             return
         if self._stop_task is None:
@@ -393,6 +408,7 @@ class AsyncReplicated(Generic[M]):
             total = await stock.submit(Stock.add, "apples", 3)
             ```
         """
+        self._check_process()
         data = self._definition.command_codec.encode(command, args, kwargs)
         if len(data) > self._max_command_bytes:
             raise InvalidCommand(
@@ -465,6 +481,7 @@ class AsyncReplicated(Generic[M]):
 
         The caller must use the state machine before its next `await`.
         """
+        self._check_process()
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + LEADER_WAIT_TIMEOUT_S
         while (read_info := await (await self._wait_for_frontend(deadline_s)).read(options)) is None:
@@ -527,6 +544,7 @@ class AsyncReplicated(Generic[M]):
             await self._state_changed.wait(self._state_changed.version, remaining_s)
 
     def _check_running(self) -> None:
+        self._check_process()
         if self._failure is not None:
             raise NodeStopped(_describe_failure(self._failure)) from self._failure
         if self._node is None:
@@ -540,12 +558,12 @@ class AsyncReplicated(Generic[M]):
     @property
     def leader(self) -> int | None:
         """The ID of the leader as seen by this node, or `None` if no leader is known."""
-        return self.leadership.leader
+        return None if self._is_inherited else self.leadership.leader
 
     @property
     def is_leader(self) -> bool:
         """Whether this node is the leader and is ready to serve."""
-        return self.leadership.role is Role.LEADER and self.leadership.ready
+        return self.leadership.role is Role.LEADER and self.leadership.ready and not self._is_inherited
 
     async def leadership_changes(self) -> AsyncIterator[Leadership]:
         """Yield the current leadership and then each change to it, until the node stops.
@@ -606,6 +624,7 @@ class AsyncReplicated(Generic[M]):
 
         If it failed, raise the cause, such as `StateMachineFailed` or a disk error.
         """
+        self._check_process()
         while self._node is not None:
             await self._stopped.wait(self._stopped.version)
         if self._failure is not None:
@@ -613,6 +632,7 @@ class AsyncReplicated(Generic[M]):
 
     def _should_continue(self) -> bool:
         """Return whether the node is running. Raise `NodeStopped` if it has failed."""
+        self._check_process()
         if self._failure is not None:
             self._check_running()
         return self._node is not None

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from quorate.common.duration import Duration, to_seconds
+from quorate.common.forks import FORKED_MESSAGE
 from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import NodeStopped
 from quorate.statemachine.base import StateMachine
@@ -88,6 +89,7 @@ class Replicated(Generic[M]):
 
         Raises the same errors as `AsyncReplicated.start`.
         """
+        self._node._check_process()
         if self._thread is not None:
             raise RuntimeError("the node is already running")
         self._thread = LoopThread("quorate")
@@ -99,7 +101,7 @@ class Replicated(Generic[M]):
 
     def stop(self) -> None:
         """Stop the node like `AsyncReplicated.stop`, and then stop the background thread."""
-        if (thread := self._thread) is not None:
+        if (thread := self._thread) is not None and not thread.is_inherited:
             try:
                 self._run_blocking(self._node.stop())
             finally:
@@ -143,6 +145,7 @@ class Replicated(Generic[M]):
             TimeoutError: The node was not ready in time.
             NodeStopped: The node is not running.
         """
+        self._node._check_process()
         self._run_blocking(asyncio.wait_for(self._node.wait_ready(), to_seconds(timeout)))
 
     @property
@@ -151,6 +154,10 @@ class Replicated(Generic[M]):
         return self._node.leader
 
     def _run_blocking(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        # This precedes the lock, which another thread may have held during the fork.
+        if (thread := self._thread) is not None and thread.is_inherited:
+            coroutine.close()
+            raise NodeStopped(FORKED_MESSAGE)
         with self._thread_lock:
             if self._thread is None:
                 coroutine.close()

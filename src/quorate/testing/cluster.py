@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
@@ -17,6 +16,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from quorate.common.duration import convert_settings
+from quorate.common.forks import temporary_directory
 from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import CannotStart
@@ -86,7 +86,7 @@ class Cluster:
         if self._nodes:
             raise RuntimeError("a Cluster can be used only once; create a new one")
         with ExitStack() as stack:
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-")))
+            directory = stack.enter_context(temporary_directory())
             ports = stack.enter_context(loopback_ports(len(self._listeners) * len(NODES)))
             thread = self._thread = LoopThread("quorate-testing", asyncio.SelectorEventLoop)
             stack.callback(thread.close)
@@ -107,7 +107,8 @@ class Cluster:
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._stack.close()
+        if self._thread is not None and not self._thread.is_inherited:
+            self._stack.close()
 
     # --- Client addresses ------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ from typing import Any, Final, Self
 
 from quorate.client.shared.session import mark_expired
 from quorate.common.duration import Duration, convert_settings, to_seconds
+from quorate.common.forks import FORKED_MESSAGE
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import CannotStart, NodeStopped
@@ -71,8 +72,8 @@ class Server:
     programs can use it, and its methods can be called from any thread. It does not change signal handlers, garbage
     collector settings, logging or other event loops.
 
-    After a fork, the server keeps running in the parent. The child's clients can connect to it, but the child must not
-    call its methods.
+    After a fork, the server keeps running in the parent. The child's clients can connect to it, but in the child,
+    `stop` does nothing, and `start`, `expire_sessions` and `advance_time` raise `NodeStopped`.
 
     Example:
         ```python
@@ -226,6 +227,7 @@ class Server:
             CannotStart: A port is in use, the data directory cannot be used, or `objects` cannot read the stored data.
             RuntimeError: The server is already running.
         """
+        self._check_process()
         if self._thread is not None:
             raise RuntimeError("the server is already running")
         self._thread = LoopThread("quorate-testing", PausableLoop)
@@ -250,6 +252,8 @@ class Server:
         Raises:
             NodeStopped: The node failed while it was running.
         """
+        if self._is_inherited():
+            return
         thread, self._thread = self._thread, None
         if thread is not None:
             try:
@@ -270,6 +274,7 @@ class Server:
         Raises:
             NodeStopped: The server is not running or has failed.
         """
+        self._check_process()
         if self._thread is None:
             raise NodeStopped("the server is not running")
         self._thread.call(self._expire())
@@ -310,6 +315,7 @@ class Server:
         duration_s = to_seconds(duration)
         if not 0 <= duration_s <= MAX_ADVANCE_S:
             raise ValueError(f"advance_time({duration!r}): the duration must be between 0 and 100 years")
+        self._check_process()
         if self._thread is None:
             raise NodeStopped("the server is not running")
         if self._thread.is_current:
@@ -317,6 +323,13 @@ class Server:
         self._thread.call(self._advance_time(round(duration_s * 1000), to_seconds(timeout)))
         if self._outbound is not None:
             self._outbound._raise_error()
+
+    def _is_inherited(self) -> bool:
+        return (thread := self._thread) is not None and thread.is_inherited
+
+    def _check_process(self) -> None:
+        if self._is_inherited():
+            raise NodeStopped(FORKED_MESSAGE)
 
     def __enter__(self) -> Self:
         self.start()
@@ -344,7 +357,8 @@ class Server:
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._reservation.release()
-        await asyncio.to_thread(self.stop)
+        if not self._is_inherited():
+            await asyncio.to_thread(self.stop)
 
     # --- Methods that run on the server's thread -------------------------------------------------------
 

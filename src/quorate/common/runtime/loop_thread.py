@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine
@@ -21,6 +22,7 @@ class LoopThread:
     def __init__(self, name: str, factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
         self.loop = new_background_loop(factory)
         self._thread: threading.Thread | None = None
+        self._pid = os.getpid()
         self._join = start_daemon_thread(name, self._run)
 
     def _run(self) -> None:
@@ -34,6 +36,11 @@ class LoopThread:
     def is_current(self) -> bool:
         """Whether the caller runs in the loop's thread."""
         return threading.current_thread() is self._thread
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the caller runs in a forked child, which does not have the thread."""
+        return self._pid != os.getpid()
 
     def submit(self, coroutine: Coroutine[Any, Any, R]) -> Future[R]:
         """Start `coroutine` on the loop."""

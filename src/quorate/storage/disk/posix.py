@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from quorate.common.forks import FORKED_MESSAGE, release_in_child
 from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.storage.disk import fsync
 from quorate.storage.disk.api import DiskFullError
@@ -57,6 +58,10 @@ class PosixFile:
     def __init__(self, path: Path, fd: int) -> None:
         self._path = path
         self._fd = fd
+        release_in_child(self)
+
+    def fileno(self) -> int:
+        return self._fd
 
     def read_at(self, offset: int, size: int) -> bytes:
         data = os.pread(self._fd, size, offset)
@@ -127,9 +132,9 @@ class PosixFile:
             os.ftruncate(self._fd, size)
 
     def close(self) -> None:
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+        fd, self._fd = self._fd, -1
+        if fd >= 0:
+            os.close(fd)
 
 
 def _run_and_close(operation: Callable[[int], None], fd: int) -> None:
@@ -164,18 +169,26 @@ class PosixDisk:
     def __init__(self, root: Path) -> None:
         if not IS_POSIX:
             raise OSError(errno.ENOTSUP, f"storing data on disk {NEEDS_POSIX}")
-        self._root = root
+        self._path = root
+        self._pid = os.getpid()
         root.mkdir(0o700, parents=True, exist_ok=True)
-        self._lock_fd = _lock_directory(root)
+        self._lock = PosixFile(root / LOCK_FILE_NAME, _lock_directory(root))
         self._probe_executor = ThreadPoolExecutor(1, "disk-probe")
         """A probe has its own thread, so that waiting behind other work is not mistaken for a hung disk."""
         self._removal_executor = ThreadPoolExecutor(1, "disk-removal")
 
+    @property
+    def _root(self) -> Path:
+        """The directory. A forked child cannot use it, because the cleanup of inherited tasks would remove files."""
+        if os.getpid() != self._pid:
+            raise DataDirInUseError(errno.EBUSY, FORKED_MESSAGE, str(self._path))
+        return self._path
+
     def close(self) -> None:
         """Release the lock on the directory. Close all files first, because open files remain usable."""
-        if self._lock_fd >= 0:
-            os.close(self._lock_fd)
-            self._lock_fd = -1
+        if self._lock.fileno() >= 0 and os.getpid() == self._pid:
+            fcntl.flock(self._lock, fcntl.LOCK_UN)  # A child that was just forked may not have released its copy yet.
+        self._lock.close()
         self._probe_executor.shutdown(wait=False)
         self._removal_executor.shutdown(wait=False)
 
@@ -238,7 +251,7 @@ class PosixDisk:
             size_bytes = status.st_size
             if size_bytes < FREE_STEP_BYTES or status.st_nlink or not _has_no_other_descriptor(fd):
                 return
-            while size_bytes >= FREE_STEP_BYTES and self._lock_fd >= 0:
+            while size_bytes >= FREE_STEP_BYTES and self._lock.fileno() >= 0:
                 if not self._can_free_later(size_bytes):
                     return
                 size_bytes -= FREE_STEP_BYTES

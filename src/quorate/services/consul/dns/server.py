@@ -14,6 +14,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+from quorate.common.forks import release_in_child
 from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
 from quorate.net.listener import Listener
 from quorate.net.server.input_scheduler import InputScheduler
@@ -69,6 +70,7 @@ class UdpSocket:
         except OSError:
             self._socket.close()
             raise
+        release_in_child(self._socket)
         self._loop.add_reader(self._socket.fileno(), self._read)
 
     def send(self, data: bytes, route: Route) -> bool:
