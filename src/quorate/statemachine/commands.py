@@ -22,7 +22,7 @@ from quorate.statemachine.base import StateMachine, find_commands
 
 MAX_DISPLAY_CHARS: Final = 200
 """The maximum length of a call's arguments when they are shown in a message."""
-MAX_DEPTH: Final = 150
+MAX_DEPTH: Final = 100
 """The maximum nesting of encoded arguments. Decoding is recursive, and must succeed on every node's call stack."""
 
 

@@ -11,17 +11,20 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import subprocess
 import sys
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 import quorate
-from quorate.common.runtime.format_version import NEWEST
+from quorate.common.runtime.format_version import NEWEST, OLDEST
 from quorate.node.main import EXIT_BAD_CONFIG
 from tests.formats.frozen import contents
+from tests.formats.frozen.archive import BACKUP, BATCHES, CLUSTER_NAME, archive_path, extract_archive
 from tests.formats.frozen.load import Load
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, fail, running
 from tests.support.e2e.cluster import quorate as run_quorate
@@ -56,8 +59,12 @@ CHANGES = {
 
 @pytest.fixture
 def next_release(tmp_path: Path) -> Path:
-    package = shutil.copytree(Path(quorate.__file__).parent, tmp_path / "next" / "quorate", ignore=lambda *_: ["built"])
-    for name, changes in CHANGES.items():
+    return make_release(tmp_path / "next", CHANGES)
+
+
+def make_release(directory: Path, changes_by_file: dict[str, dict[str, str]]) -> Path:
+    package = shutil.copytree(Path(quorate.__file__).parent, directory / "quorate", ignore=lambda *_: ["built"])
+    for name, changes in changes_by_file.items():
         text = (package / name).read_text(encoding="utf-8")
         for old, new in changes.items():
             assert text.count(old) == 1, f"{name} has changed: change CHANGES as well ({old!r})"
@@ -131,6 +138,35 @@ def test_rolling_upgrade_under_load_allows_rollback_until_complete(
         assert "Traceback" not in node.log_text() and not any(
             word in node.log_text() for word in ("corrupt", "damaged")
         )
+
+
+def test_idle_data_survives_two_upgrades(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    extract_archive(archive_path(NEWEST), tmp_path)
+    batches = msgspec.json.decode((tmp_path / BATCHES).read_bytes(), type=list[contents.Batch])
+    directories = {node: tmp_path / f"node-{node}" / "data" for node in range(3)}
+    options: dict[str, Any] = {"name": CLUSTER_NAME, "services": contents.SERVICES, "protocol": None}
+    cluster = make_cluster(3, contents.cluster_settings(tmp_path), data_directories=directories, **options)
+
+    def upgrade(version: int) -> None:
+        numbers = {
+            f"OLDEST: Final = {OLDEST}": f"OLDEST: Final = {version - 1}",
+            f"NEWEST: Final = {NEWEST}": f"NEWEST: Final = {version}",
+        }
+        release = make_release(tmp_path / str(version), {"common/runtime/format_version.py": numbers})
+        for node in cluster.nodes:
+            node.source = release
+        cluster.start()
+        eventually(lambda: formats_of(cluster) == [version] * 3, "every node writes the new format")
+
+    upgrade(NEXT)
+    for node in cluster.nodes:
+        node.kill()
+    upgrade(NEXT + 1)
+    wait_until_healthy(cluster)
+    contents.check_batches(cluster, batches)
+    restore = ["snapshot", "restore", BACKUP, "--data", "restored", "--node", "0", "--peer", "127.0.0.1:1"]
+    variables = os.environ | {"PYTHONPATH": str(cluster.nodes[0].source)}
+    subprocess.run([sys.executable, "-m", "quorate", *restore], cwd=tmp_path, env=variables, check=True)
 
 
 @pytest.fixture

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 
+import msgspec
 import pytest
 
 from quorate.common.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
 from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.replication.messages import Batch, Forward
 from quorate.services.membership.commands import Add
+from quorate.services.objects.store.commands import Commit
+from quorate.services.objects.store.state import Aborted, AbortReason
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.zookeeper_clients import make_client
+from tests.support.objects_cluster import Cluster
 
 pytestmark = pytest.mark.integration
 
@@ -93,12 +98,15 @@ class UpgradedCluster(ZooKeeperCluster):
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *upgraded: int, spares: int = 0) -> None:
         super().__init__(3, spares=spares)
         self.upgraded = {*upgraded}
+        self.upgraded_twice: set[int] = set()
         for module in ("common.runtime.format_version", "node.replication.messages"):
             monkeypatch.setattr(f"quorate.{module}.NEWEST", NEWEST + 1)
         original = PeerAdmission.local_identity
 
         def patched_identity(admission: PeerAdmission) -> LocalIdentity:
             identity = original(admission)
+            if identity.node in self.upgraded_twice:
+                return dataclasses.replace(identity, formats=(NEWEST + 1, NEWEST + 1))
             newest_readable = NEWEST + 1 if identity.node in self.upgraded else NEWEST
             return dataclasses.replace(identity, formats=(OLDEST, newest_readable))
 
@@ -146,3 +154,54 @@ def test_new_member_must_support_the_cluster_format(monkeypatch: pytest.MonkeyPa
     cluster.wait_for(lambda: cluster.is_settled(2) or None)
     assert cluster.formats() == {(NEWEST + 1, NEWEST + 1)}
     cluster.close()
+
+
+def test_empty_node_of_the_previous_release_joins_during_a_second_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = UpgradedCluster(monkeypatch, 0, 1, 2, 3, spares=1)
+    assert cluster.formats() == {(NEWEST + 1, NEWEST + 1)}
+    cluster.upgraded_twice = {0, 1, 2}
+    cluster.start(3)
+    cluster.change_membership(Add(0, 3, cluster.peer_address(3)))
+    assert cluster.formats() == {(NEWEST + 1, NEWEST + 1)}
+    cluster.close()
+
+
+# --- undecodable commands --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("service", ["zookeeper", "cluster"])
+def test_node_stops_at_a_committed_command_that_it_cannot_decode(service: str) -> None:
+    cluster = ZooKeeperCluster(1)
+    cluster.start_all()
+    cluster.pass_time(1)
+    errors: list[BaseException] = []
+    cluster.on_exit = lambda node, error, served: errors.append(error)
+    cluster.on_quarantine = lambda node, reason: pytest.fail(reason)
+    [group] = [group for group in cluster.nodes[0].groups() if group.service_name == service]
+
+    async def forward_unchecked() -> None:
+        group.proposals.on_forward(1, Forward(group.leadership.term, Batch(1, 1, 1, [b"new"])), group.leadership)
+        group.read_index(lambda _: None)
+
+    cluster.simulation.start(cluster.machine(0), forward_unchecked())
+    cluster.pass_time(1)
+    cluster.start(0)
+    cluster.pass_time(1)
+    assert [type(error) for error in errors] == [UnknownFormatError] * 2
+    assert f"in the log of {service} is committed, but" in str(errors[0])
+    cluster.close()
+
+
+def test_undecodable_commands_are_refused_before_the_log() -> None:
+    cluster = Cluster()
+    leader = cluster.leader
+
+    async def submit() -> None:
+        frontend = cluster.nodes.nodes[leader].cluster_frontend
+        assert frontend is not None
+        for command in (Add(0, True, "a:1"), Add(0, 1 << 64, "a:1"), Add(0, 3, "\ud800")):
+            assert (await frontend.submit(command)).problem
+        outcome = await cluster.shard(leader).submit(msgspec.msgpack.encode(Commit((), slot=-1)))
+        assert outcome == Aborted(AbortReason.INVALID_COMMAND)
+
+    cluster.run(leader, submit())

@@ -265,8 +265,8 @@ class Handshake:
             )
         oldest, newest = remote.formats
         # A node with an empty data directory adopts the cluster's format when it joins.
-        writable = local.format if local.cluster_id else local.formats[1]
-        if writable < oldest or local.format > newest:
+        can_adopt = not local.cluster_id and local.format < oldest <= local.formats[1]
+        if not (oldest <= local.format <= newest or can_adopt):
             # Check only that the peer can read what this node writes. The peer checks the opposite direction.
             readable_formats = f"format {newest}" if oldest == newest else f"formats {oldest} to {newest}"
             raise HandshakeError(

@@ -19,6 +19,7 @@ from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
+from quorate.net.wire.zookeeper.protocol import Op
 from quorate.node.replication.messages import (
     MAX_CACHED_PAYLOADS,
     AppliedIndexes,
@@ -35,6 +36,7 @@ from quorate.node.replication.messages import (
     PeerFrameDecoder,
     ServiceMessage,
 )
+from quorate.services.zookeeper.store.commands import write
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 GROUPS = {0: PROTOCOLS["raft"], 1: PROTOCOLS["zab"], 2: PROTOCOLS["paxos"]}
@@ -230,6 +232,8 @@ def test_arbitrary_peer_messages_do_not_crash_a_node() -> None:
         send(follower, leader, message)
         send(leader, follower, message)
         send(leader, follower, Forward(term, batch))
+        writes = [write(1, 1, Op.CREATE, body) for body in batch.commands]
+        send(leader, follower, Forward(term, Batch(batch.origin, batch.boot_id, batch.sequence, writes)))
         cluster.pass_time(0.1)
         assert not any(node.failed.done() for node in cluster.nodes.values())
 

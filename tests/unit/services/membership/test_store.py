@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.common.runtime.format_version import UndecodableCommandError, UnknownFormatError
 from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 from quorate.services.api import Store
 from quorate.services.membership.addresses import normalize_address
@@ -20,7 +20,6 @@ from quorate.services.membership.commands import (
     Swap,
     UpdateAddresses,
     VersionReached,
-    decode,
     encode,
 )
 from quorate.services.membership.store import MAX_CORE_NODES, ClusterStore
@@ -454,14 +453,12 @@ def test_recover_keeps_only_the_survivor_under_a_new_cluster_id() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x91\xa3Foo", encode(Remove(0, 1))[:-1], encode(Remove(0, 1)) + b"x"])
-def test_malformed_command_returns_an_error_result(data: bytes) -> None:
-    with pytest.raises(ValueError, match="invalid membership command"):
-        decode(data)
-    harness = MembershipHarness(3)
-    before = harness.store.serialize()
-    first, second = harness.store.apply([data, encode(Remove(0, 3))], 0)
-    assert first.version == 1 and "invalid membership command" in str(first.problem) and not first.changed
-    assert second.version == 2 and harness.store.serialize() != before
+def test_malformed_command_is_not_skipped(data: bytes) -> None:
+    store = MembershipHarness(3).store
+    before = store.serialize()
+    with pytest.raises(UndecodableCommandError, match="invalid membership command"):
+        store.apply([data, encode(Remove(0, 3))], 0)
+    assert store.serialize() == before
 
 
 def test_invalid_snapshot_is_rejected_and_leaves_store_unchanged() -> None:

@@ -7,7 +7,7 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.common.runtime.format_version import UndecodableCommandError, UnknownFormatError
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.services.objects.store import result_cache
 from quorate.services.objects.store.commands import Commit, Postpone, Task, object_key
@@ -113,11 +113,10 @@ def test_task_completes_once_and_is_replaced_by_a_task_of_the_same_name() -> Non
     assert task is not None and (task.attempts, store.tasks.due(NOW_MS + 49, 9)) == (1, [])
 
 
-def test_invalid_command_is_aborted() -> None:
-    assert (
-        ObjectsStore().apply([b"", b"\xc1", msgspec.msgpack.encode((3, 1))], NOW_MS)
-        == [Aborted(AbortReason.INVALID_COMMAND)] * 3
-    )
+@pytest.mark.parametrize("command", [b"", b"\xc1", msgspec.msgpack.encode((3, 1))])
+def test_undecodable_command_is_not_skipped(command: bytes) -> None:
+    with pytest.raises(UndecodableCommandError):
+        ObjectsStore().apply([command], NOW_MS)
 
 
 def random_commit(random: Random, store: ObjectsStore) -> Commit:

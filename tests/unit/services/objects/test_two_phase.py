@@ -9,6 +9,7 @@ from random import Random
 import msgspec
 import pytest
 
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.objects.store.commands import (
@@ -134,7 +135,8 @@ def test_commands_for_slots_of_other_shards_are_refused() -> None:
         Decide(foreign),
     ]
     assert reasons(store, *commands) == [AbortReason.WRONG_SHARD] * len(commands)
-    assert reasons(store, Commit((), slot=SLOT_COUNT)) == [AbortReason.INVALID_COMMAND]
+    with pytest.raises(UndecodableCommandError):
+        reasons(store, Commit((), slot=SLOT_COUNT))
     assert not store.revision and not store.decisions
 
 

@@ -111,7 +111,6 @@ def test_snapshot_preserves_users_roles_and_permissions() -> None:
         commands.encode_user_prefix("ann", revision - 1) + put(b"a"),
         put(b"a"),
         commands.expire(1, 1),
-        commands.AS_USER,
     ]
     for replica in (store, restored):
         assert [result.error for result in apply_all(replica, batch)] == [
@@ -120,7 +119,6 @@ def test_snapshot_preserves_users_roles_and_permissions() -> None:
             EtcdError.AUTH_REVISION_OLD,
             EtcdError.NO_USER,
             None,
-            EtcdError.MALFORMED,
         ]
     finish_compaction(store)
 

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.fast_encode import bytes_field, read_two_fields, varint
@@ -92,19 +93,14 @@ def test_fast_put_decoding_matches_protobuf(key: bytes, value_bytes: int) -> Non
 @pytest.mark.parametrize(
     "command",
     [
-        b"",
-        b"?",
         b"p\xff",
         b"d\x0a\x05a",
         b"t\x12\xff\xff",
         b"c\x08",
-        commands.GRANT,
-        commands.REVOKE + bytes(7),
-        commands.EXPIRE + bytes(17),
         b"t" + b"\x12\x04\x22\x02\x12\x01" * 3,
     ],
 )
-def test_malformed_command_returns_error_and_changes_nothing(store: EtcdStore, command: bytes) -> None:
+def test_malformed_request_returns_error_and_changes_nothing(store: EtcdStore, command: bytes) -> None:
     put(store, b"a")
     before = store.digest()
     (result,) = store.apply([command], store.time_ms)
@@ -112,9 +108,18 @@ def test_malformed_command_returns_error_and_changes_nothing(store: EtcdStore, c
     assert store.digest() == before
 
 
-@given(st.lists(st.builds(bytes.__add__, st.sampled_from([b"p", b"d", b"t", b"c", b"g", b"r", b"e"]), st.binary())))
+@given(st.lists(st.builds(bytes.__add__, st.sampled_from([b"p", b"d", b"t", b"c"]), st.binary())))
 def test_apply_never_raises_on_arbitrary_bytes(commands_: list[bytes]) -> None:
     assert len(EtcdStore().apply(commands_, 1)) == len(commands_)
+
+
+@pytest.mark.parametrize("state", ["normal", "auth", "halted"])
+@pytest.mark.parametrize("prefix", [b"", commands.encode_user_prefix("ann", 1)])
+@pytest.mark.parametrize("command", [b"", b"?", b"u?", b"@", commands.GRANT, commands.EXPIRE + bytes(17)])
+def test_undecodable_command_is_not_skipped(store: EtcdStore, state: str, prefix: bytes, command: bytes) -> None:
+    store.auth_store.enabled, store.is_halted = state == "auth", state == "halted"
+    with pytest.raises(UndecodableCommandError):
+        store.apply([prefix + command], store.time_ms)
 
 
 def test_too_deeply_nested_txn_is_rejected(store: EtcdStore) -> None:

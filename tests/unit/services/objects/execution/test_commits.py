@@ -6,25 +6,33 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, cast
 
+import msgspec
+
 from quorate.node.replication.admission import BACKLOG_BYTES, WINDOW
 from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter, submit_commit
+from quorate.services.objects.store.commands import Forget
 from quorate.services.objects.store.state import Aborted, AbortReason
 from tests.support.fake_groups import FakeGroupBase
 
 
+def command_with(content: bytes) -> bytes:
+    """Return a valid command that ends with `content`."""
+    return msgspec.msgpack.encode(Forget((content,)))
+
+
 class FakeGroup(FakeGroupBase):
-    """A group that records the first byte of each admitted command."""
+    """A group that records the last byte of each admitted command."""
 
     def __init__(self) -> None:
         self.names = b""
         self.waiters: list[Any] = []
 
     def append(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None) -> None:
-        self.names += commands[0][:1]
+        self.names += commands[0][-1:]
         self.waiters += waiters
 
     def commit(self, command: bytes, rows: int = 1, is_dependent: bool = False) -> None:
-        submit_commit(cast(Any, self), command, cast(Any, object()), rows, is_dependent=is_dependent)
+        submit_commit(cast(Any, self), command_with(command), cast(Any, object()), rows, is_dependent=is_dependent)
 
     def apply_all(self) -> bytes:
         self.release(self.waiters)
@@ -64,8 +72,10 @@ def test_queued_commits_are_aborted_once_the_quota_is_reached() -> None:
     async def check() -> None:
         group, waiters = FakeGroup(), [FutureWaiter() for _ in range(4)]
         for name, waiter in zip((b"A", b"B", b"C"), waiters, strict=False):
-            submit_commit(cast(Any, group), name * WINDOW, waiter, 1, is_over_quota=lambda: len(group.names) >= 2)
-        submit_commit(cast(Any, group), b"D" * WINDOW, waiters[3], 1, is_over_quota=lambda: False)
+            submit_commit(
+                cast(Any, group), command_with(name * WINDOW), waiter, 1, is_over_quota=lambda: len(group.names) >= 2
+            )
+        submit_commit(cast(Any, group), command_with(b"D" * WINDOW), waiters[3], 1, is_over_quota=lambda: False)
         assert [group.apply_all(), group.apply_all()] == [b"AB", b"ABD"]
         assert waiters[2].future.result() == Aborted(AbortReason.OVER_QUOTA)
 

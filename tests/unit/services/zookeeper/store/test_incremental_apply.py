@@ -135,7 +135,7 @@ def test_commands_wait_for_long_command_and_results_stay_in_order() -> None:
     writer = make_writer()
     long_command = commands.write(SESSION, writer.epoch, Op.MULTI, pack_multi(mixed_operations(ZNODE_COUNT)))
     create = commands.write(SESSION, writer.epoch, Op.CREATE, Create(b"/after", b"").encode())
-    results = apply_all(writer.store, [create, long_command, create, b"", long_command], 7)
+    results = apply_all(writer.store, [create, long_command, create, create[:-1], long_command], 7)
     assert [result[:2] for result in results] == [(0, 5), (0, 6), (-110, 7), (-5, 8), (0, 9)]
 
 

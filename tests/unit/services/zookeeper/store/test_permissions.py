@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import NULL, pack_buffer
 from quorate.net.wire.zookeeper.protocol import (
@@ -198,7 +199,13 @@ def test_acls_are_enforced_on_running_and_restored_replicas() -> None:
 def test_truncated_command_with_identities_is_an_error() -> None:
     client = Client()
     command = commands.write(client.session_id, client.epoch, Op.CREATE, Create(b"/a", b"").encode(), ANN)
-    assert {client.apply(command[:size])[0] for size in range(len(command))} == {ErrorCode.MARSHALLING_ERROR}
+    body_offset = commands.read_operation(command)[1]
+    for size in range(body_offset):
+        with pytest.raises(UndecodableCommandError):
+            client.apply(command[:size])
+    assert {client.apply(command[:size])[0] for size in range(body_offset, len(command))} == {
+        ErrorCode.MARSHALLING_ERROR
+    }
 
 
 def test_batch_checks_each_write_with_its_own_identities() -> None:
@@ -207,7 +214,7 @@ def test_batch_checks_each_write_with_its_own_identities() -> None:
     impostor = Identities([(b"ip", b"10.1.2.3"), (b"digest", b"ann:hasH")])
     body = SetData(b"/a", b"").encode()
     good, bad = [commands.write(client.session_id, client.epoch, Op.SET_DATA, body, who) for who in (ANN, impostor)]
-    results = apply_all(client.store, [good, good, bad, bad, good, bad[:30], good], client.store.time_ms)
+    results = apply_all(client.store, [good, good, bad, bad, good, bad[:-1], good], client.store.time_ms)
     expected = [0, 0, ErrorCode.NO_AUTH, ErrorCode.NO_AUTH, 0, ErrorCode.MARSHALLING_ERROR, 0]
     assert [result[0] for result in results] == expected
 

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.net.wire.zookeeper.jute import NULL, JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import (
     OPEN_ACL_UNSAFE,
@@ -246,12 +247,14 @@ def test_set_acl_checks_version_and_validates_acl(writer: Writer) -> None:
 
 def test_every_command_takes_one_zxid() -> None:
     store = ZooKeeperStore(first_zxid=7 << 32)
-    results = store.apply([b"", commands.write(1, 1, Op.CREATE, b""), commands.write(1, 1, 999, b"")], 5)
-    assert [result[:2] for result in results] == [
-        (MARSHALLING, (7 << 32) + 1),
-        (-112, (7 << 32) + 2),
-        (UNIMPLEMENTED, (7 << 32) + 3),
-    ]
+    results = store.apply([commands.write(1, 1, Op.CREATE, b""), commands.expire_session(1, 1)], 5)
+    assert [result[:2] for result in results] == [(-112, (7 << 32) + 1), (-112, (7 << 32) + 2)]
+
+
+@pytest.mark.parametrize("command", [b"", commands.write(1, 1, 999, b""), commands.expire_session(1, 1) + b"new field"])
+def test_undecodable_command_is_not_skipped(command: bytes) -> None:
+    with pytest.raises(UndecodableCommandError):
+        ZooKeeperStore().apply([command], 5)
 
 
 VALID_BODIES = [
@@ -275,13 +278,13 @@ def test_truncated_commands_return_marshalling_error(writer: Writer, op: int, bo
 
 
 @given(st.sampled_from([*VALID_BODIES, (Op.CLOSE_SESSION, b""), (commands.ATTACH, b"")]), st.binary(), st.data())
-def test_corrupt_commands_always_produce_a_result(case: tuple[int, bytes], noise: bytes, data: st.DataObject) -> None:
+def test_corrupt_requests_always_produce_a_result(case: tuple[int, bytes], noise: bytes, data: st.DataObject) -> None:
     writer = Writer()
     op, body = case
     offset = data.draw(st.integers(0, len(body)))
     writer.write(op, body[:offset] + noise)
     writer.write(op, body[:offset] + noise + body[offset + len(noise) :])
-    writer.apply(noise)
+    writer.write(op, noise)
     assert writer.store.zxid == 4
 
 
