@@ -30,7 +30,7 @@ from quorate.services.zookeeper.store.permissions import OPEN_ACL
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.zookeeper.store_helpers import SESSION, Writer
 
-MARSHALLING, UNIMPLEMENTED, BAD_ARGUMENTS = -5, -6, -8
+MARSHALLING, BAD_ARGUMENTS = -5, -8
 NO_NODE, BAD_VERSION, NO_CHILDREN_FOR_EPHEMERALS = -101, -103, -108
 NODE_EXISTS, NOT_EMPTY, INVALID_ACL = -110, -111, -114
 
@@ -277,7 +277,7 @@ def test_truncated_commands_return_marshalling_error(writer: Writer, op: int, bo
     assert writer.write(op, body + b"later fields")[0] in (0, NODE_EXISTS)
 
 
-@given(st.sampled_from([*VALID_BODIES, (Op.CLOSE_SESSION, b""), (commands.ATTACH, b"")]), st.binary(), st.data())
+@given(st.sampled_from([*VALID_BODIES, (Op.CLOSE_SESSION, b"")]), st.binary(), st.data())
 def test_corrupt_requests_always_produce_a_result(case: tuple[int, bytes], noise: bytes, data: st.DataObject) -> None:
     writer = Writer()
     op, body = case

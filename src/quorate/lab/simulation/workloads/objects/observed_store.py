@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -51,7 +51,7 @@ class ObservedStore(ObjectsStore):
         self._decode_command = self._decode
         self._decode = self._observe_command
 
-    def _observe_command(self, data: Any, /) -> Command:
+    def _observe_command(self, data: bytes) -> Command:
         """Decode a command, and forget the scheduled times that it makes unreliable."""
         command: Command = self._decode_command(data)
         if isinstance(command, RetryTask):  # An operator may request an additional run before the scheduled time.
