@@ -16,6 +16,7 @@ from quorate.net.peer.handshake import make_hello
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HelloAck, HelloReject, RejectionCode
 from quorate.net.peer.listener import MAX_NON_MEMBER_FRAME_BYTES
 from quorate.node.replication.messages import Batch, Forward
+from quorate.services.zookeeper.store.commands import close_session
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 NON_MEMBER, UNKNOWN_INCARNATION = 9, "f" * 32
@@ -95,7 +96,7 @@ def test_writes_forwarded_by_a_non_member_are_ignored() -> None:
     term = group.leadership.term
 
     def last_index_after_forward(sender: int) -> int:
-        forward = Forward(term, Batch(sender, 1, 1, [b"whatever"]))
+        forward = Forward(term, Batch(sender, 1, 1, [close_session(1, 1)]))
         cluster.run(deliver(sender, forward))
         cluster.pass_time(1.0)
         assert group is not None
