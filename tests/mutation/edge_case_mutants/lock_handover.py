@@ -24,7 +24,7 @@ MUTANTS: Final = (
     _handover(
         "semaphore_waiter_ignores_own_claim",
         "A semaphore never exceeds its limit: a waiter gets a permit although its claim was deleted",
-        Change("quorate.client.recipes.permit_queue", " if position in window else 0", ""),
+        Change("quorate.client.recipes.semaphore", " if position in window else 0", ""),
         "test_waiter_whose_claim_was_deleted_rejoins_at_the_back",
     ),
     _handover(

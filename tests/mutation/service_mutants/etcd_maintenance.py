@@ -54,10 +54,10 @@ MUTANTS: Final = (
         "Mutual exclusion: a waiter acquires the lock when its predecessor leaves, even if that was not the holder",
         Change(
             _LOCK_ELECTION,
-            """await _next_event(local_client, predecessors[0].key, b"", txn_response.header, pb.Event.DELETE)
+            """await _next_event(local_client, ranges, txn_response.header, pb.Event.DELETE)
 """,
-            """await _next_event(local_client, predecessors[0].key, b"", txn_response.header, pb.Event.DELETE)
-            return txn_response.header
+            """await _next_event(local_client, ranges, txn_response.header, pb.Event.DELETE)
+                return txn_response.header
 """,
         ),
         check="locks",

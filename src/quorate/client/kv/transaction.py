@@ -16,8 +16,7 @@ from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, PutReque
 class LockLike(Protocol):
     """A lock, permit or leadership that a transaction can require to be held at commit."""
 
-    @property
-    def token(self) -> int: ...
+    def _lock_token(self) -> int: ...
 
     def _lock_key(self) -> bytes: ...
 
@@ -91,7 +90,7 @@ class AsyncKVTransaction:
         if isinstance(what, Entry):
             self._expect(encode_key(what.key), what)
         else:
-            self._required_locks[what._lock_key()] = what, what.token
+            self._required_locks[what._lock_key()] = what, what._lock_token()
 
     def require_missing(self, key: Key) -> None:
         """Require that a key does not exist when the transaction commits.

@@ -141,6 +141,10 @@ class AsyncBaseLock:
             raise RuntimeError(f"{self._description} is not acquired")
         return self._claim.token
 
+    def _lock_token(self) -> int:
+        """Return `token`, for `LockLike`, which has no public members."""
+        return self.token
+
     def _lock_key(self) -> bytes:
         """Return the key that exists in the cluster while the lock is held.
 
@@ -429,6 +433,7 @@ class BaseLock(SyncWrapper[H]):
         """
         return self._wrapped.token
 
+    _lock_token = passthrough(AsyncBaseLock._lock_token)
     _lock_key = passthrough(AsyncBaseLock._lock_key)
     _lost_error = passthrough(AsyncBaseLock._lost_error)
 
