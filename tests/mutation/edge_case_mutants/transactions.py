@@ -53,7 +53,7 @@ MUTANTS: Final = (
     Mutant(
         "coordinator_resends_prepare",
         "Atomicity: a participant can log the same `Prepare` twice",
-        (Change(_COORDINATOR, "lock_id), resend=False)", "lock_id))"),),
+        (Change(_COORDINATOR, "lock_id, purpose), resend=False)", "lock_id, purpose))"),),
         check=f"{_COMMITMENT_TESTS}::test_all_shards_agree_after_a_fault_at_any_step",
     ),
     Mutant(
