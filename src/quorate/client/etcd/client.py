@@ -356,7 +356,7 @@ class EtcdClient:
     def request_progress(self) -> None:
         """Request a progress notification for all watches, once they have caught up.
 
-        Does nothing while disconnected, or behind `etcd grpc-proxy`.
+        Does nothing while disconnected. `etcd grpc-proxy` ignores the request.
         """
         self._watches.request_progress()
 

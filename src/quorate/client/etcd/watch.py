@@ -177,7 +177,7 @@ class WatchStream:
             self._stream.send(WatchRequest(create_request=request).SerializeToString())
         if self._unsent and self._create_timeout.when() is None:
             self._create_timeout.reschedule(asyncio.get_running_loop().time() + CREATE_TIMEOUT_S)
-        if self._wants_progress and self._accepts_ids:  # The proxy of etcd 3.4 crashes on this request.
+        if self._wants_progress and not self._unsent:
             self._wants_progress = False
             self._stream.send(WatchRequest(progress_request=WatchProgressRequest()).SerializeToString())
 

@@ -361,3 +361,11 @@ def test_agent_disables_acls_only_after_a_lookup(cluster: AgentCluster, monkeypa
         patch.setattr(client_agents, "_heartbeat_response", lambda request, index: request.respond(stale))
         assert status_with_mode(Mode.ALLOW) == 403
     assert status_with_mode(Mode.DISABLED) == 200
+
+
+@pytest.mark.integration
+def test_heartbeat_names_the_cluster_of_the_members(cluster: AgentCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    ids: list[str] = []
+    monkeypatch.setattr(servers.ServerPool, "set_members", lambda pool, addresses, cluster_id: ids.append(cluster_id))
+    cluster.wait_until(lambda: bool(ids))
+    assert ids[0] == cluster.frontend(0).backend.config.cluster_id != ""
