@@ -72,6 +72,30 @@ def test_full_queue_is_drained_although_every_job_fails_first(address: str, size
         jobs.put("x")
 
 
+@pytest.mark.soak
+def test_new_client_takes_locks_while_a_full_queue_waits_for_retries(address: str) -> None:
+    """Even without its error, a failed job has grown by its attempt count and the time of its retry."""
+
+    async def fail_all() -> None:
+        async with quorate.AsyncClient(address) as client, asyncio.timeout(scaled(60)):
+            jobs = client.queue("jobs", backoff=quorate.Backoff(initial=3600))
+            remaining = iter(range((await jobs.counts()).waiting))
+
+            async def process() -> None:
+                for _ in remaining:
+                    with suppress(ValueError):
+                        async with jobs.get():
+                            raise ValueError("the database is down" * 10)
+
+            await asyncio.gather(*[process() for _ in range(16)])
+
+    with quorate.Client(address) as client:
+        fill(client.queue("jobs"), 1)
+    asyncio.run(fail_all())
+    with quorate.Client(address) as client, client.lock("a"), client.semaphore("b", limit=2), client.election("c"):
+        pass
+
+
 def test_scan_and_watch_finish_under_writes_with_95_percent_live_data(address: str) -> None:
     key_count = int(0.95 * QUOTA_BYTES) // 366  # Each key has 10 bytes, a value of 100 and an overhead of 256.
     with quorate.Client(address) as client:

@@ -154,7 +154,7 @@ class JobConsumer:
         self._waiting_prefix = policy.waiting_key(b"")
         self._delayed_prefix = policy.root + b"later/"
         self._taken_prefix = policy.root + b"taken/"
-        self._batcher: Batcher[bool, TakeResult] = Batcher(
+        self._batcher: Batcher[bool, TakeResult | None] = Batcher(
             context, self._take_batch, TAKE_BATCH_SIZE, on_abandoned=self._requeue_abandoned
         )
         self._candidate_count = 1
@@ -164,7 +164,7 @@ class JobConsumer:
         self._worker_count = 1
         self._last_recovery_s = 0.0
         self.last_move_s = -inf
-        """The loop time at which the cluster last responded to a move of due jobs."""
+        """The loop time at which the cluster last responded to a move of due or waiting jobs."""
 
     async def take(self, *, is_first_waiter: bool = False) -> TakeResult:
         """Take the first ready job, or return the revision at which there was none.
@@ -172,14 +172,16 @@ class JobConsumer:
         Transient errors are retried indefinitely, and other errors raise `Refused`. The first waiter of an empty queue
         checks for orphaned jobs more often than other consumers.
         """
-        return await self._batcher.submit(is_first_waiter)
+        while (result := await self._batcher.submit(is_first_waiter)) is None:
+            pass
+        return result
 
-    def _requeue_abandoned(self, result: TakeResult) -> None:
+    def _requeue_abandoned(self, result: TakeResult | None) -> None:
         """Requeue a job whose caller was cancelled before it received the job."""
         if isinstance(result, AsyncJob):
             self._context.tasks.spawn(result.requeue())
 
-    async def _take_batch(self, first_waiter_flags: Sequence[bool]) -> Sequence[TakeResult]:
+    async def _take_batch(self, first_waiter_flags: Sequence[bool]) -> Sequence[TakeResult | None]:
         backoff = self._context.etcd.backoff()
         while True:
             try:
@@ -196,22 +198,27 @@ class JobConsumer:
                 if results:
                     return results
 
-    async def _try_take(self, count: int) -> Sequence[TakeResult]:
-        """Return `count` results, or an empty list if other consumers took all candidates first."""
-        jobs, revision = await self._peek(count + self._candidate_count - 1)
+    async def _try_take(self, count: int) -> Sequence[TakeResult | None]:
+        """Return `count` results, or an empty list if other consumers took all candidates first.
+
+        A result is `None` if its caller must try again, because it got no job although some may still be waiting.
+        """
+        jobs, waiting_count, revision = await self._peek(count + self._candidate_count - 1)
         taken = await self._claim_jobs(jobs, count) if jobs else []
         if jobs and not taken:
             self._candidate_count = min(self._candidate_count * 2, MAX_CANDIDATES)
             return []
         if taken:
+            self.last_move_s = asyncio.get_running_loop().time()
             was_first = taken[0].id == decode_key(job_id_of(jobs[0]))
             self._candidate_count = (
                 max(self._candidate_count - 1, 1) if was_first else min(self._candidate_count + 1, MAX_CANDIDATES)
             )
-        return [*taken, *[revision] * (count - len(taken))]
+        no_job = None if 0 < len(taken) < waiting_count else revision
+        return [*taken, *[no_job] * (count - len(taken))]
 
-    async def _peek(self, limit: int) -> tuple[list[KeyValue], int]:
-        """Return up to `limit` ready jobs and the revision of the read, after promoting delayed jobs that are due."""
+    async def _peek(self, limit: int) -> tuple[list[KeyValue], int, int]:
+        """Promote due jobs, and return up to `limit` ready jobs, the number of all ready jobs, and the revision."""
         read_waiting = RangeRequest(
             key=self._waiting_prefix, range_end=prefix_range_end(self._waiting_prefix), limit=limit
         )
@@ -228,7 +235,7 @@ class JobConsumer:
             if not (may_be_due and delayed_jobs and self._next_due_ms <= self._policy.now_ms()):
                 break
             await self._move_due()
-        return _limit_to_txn_size(jobs), response.header.revision
+        return _limit_to_txn_size(jobs), response.responses[0].response_range.count, response.header.revision
 
     async def _move_due(self) -> None:
         """Move all due jobs to the waiting state, because the last of them may have the highest priority."""

@@ -275,7 +275,7 @@ class AsyncQueue:
 
         Raises:
             QueueEmpty: The cluster confirmed that no job was waiting after the timeout.
-            Unavailable: The cluster did not respond. This is raised at most 2 seconds after the timeout.
+            Unavailable: The cluster did not respond for 2 seconds after the timeout.
         """
         return JobRequest(self, timeout)
 
@@ -493,7 +493,7 @@ class Queue(SyncWrapper[AsyncQueue]):
 
         Raises:
             QueueEmpty: The cluster confirmed that no job was waiting after the timeout.
-            Unavailable: The cluster did not respond. This is raised at most 2 seconds after the timeout.
+            Unavailable: The cluster did not respond for 2 seconds after the timeout.
         """
         return self._take(partial(AsyncQueue._next_job, timeout=timeout))
 

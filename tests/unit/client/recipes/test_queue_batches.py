@@ -44,6 +44,18 @@ def test_batch_is_ordered_and_split_into_atomic_groups(client: quorate.Client) -
     assert client.queue("many").put_many([]) == []
 
 
+def test_concurrent_gets_take_more_jobs_than_fit_into_one_transaction(address: str) -> None:
+    async def scenario() -> None:
+        async with quorate.AsyncClient(address) as client:
+            jobs = client.queue("large-takes")
+            ids = await jobs.put_many(["x" * 250_000] * 4)
+            *taken, last = await asyncio.gather(*[jobs.get(timeout=0) for _ in range(5)], return_exceptions=True)
+            assert [job if isinstance(job, BaseException) else job.id for job in taken] == ids
+            assert isinstance(last, quorate.QueueEmpty)
+
+    asyncio.run(scenario())
+
+
 def test_invalid_batch_adds_nothing(client: quorate.Client) -> None:
     jobs = client.queue("invalid-batch")
     with pytest.raises(TypeError, match="not JSON serializable"):

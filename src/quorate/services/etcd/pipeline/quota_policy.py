@@ -18,10 +18,11 @@ COMPACTION_RATIO: Final = 0.75
 MAX_IN_FLIGHT_BYTES: Final = 8 << 20
 """An allowance for the writes that the nodes have admitted but not applied yet."""
 HEADROOM_SHARES: Final = MappingProxyType(
-    {GrowthKind.LARGER_VALUES: 0.25, GrowthKind.LEASED: 0.75, GrowthKind.REPLACEMENT: 1.0}
+    {GrowthKind.LARGER_VALUES: 1 / 8, GrowthKind.LEASED: 7 / 8, GrowthKind.REPLACEMENT: 1.0}
 )
 """How far each kind of small write may fill the headroom. The errors of failed jobs thus leave room for sessions and
-locks, which leave room for taking and finishing jobs.
+locks, which leave room for taking and finishing jobs. The first two shares are far apart, because tiny jobs that wait
+for a retry can fill 70% of the headroom with their attempt counts and due times alone.
 """
 
 

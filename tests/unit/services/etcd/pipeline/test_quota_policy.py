@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from random import Random
 from typing import Any
 
 import pytest
 from google.protobuf.message import Message
 
+from quorate.client.recipes.job import JobRecord, QueuePolicy
+from quorate.common.retry_policy import Backoff, RetryPolicy
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.common.quota import SMALL_WRITE_BYTES, StorageQuota
@@ -103,6 +106,20 @@ def test_each_kind_of_growth_leaves_room_for_the_next_until_the_hard_limit() -> 
     assert 0 <= harness.store.live_bytes - harness.quota.hard_limit_bytes < SMALL_WRITE_BYTES
     assert harness.write(commands.revoke(LEASE)) and harness.write(txn(delete(b"filler")))
     assert not harness.quota.is_reached()
+
+
+def test_backlog_of_tiny_jobs_that_wait_for_retries_leaves_room_for_sessions() -> None:
+    harness = QuotaHarness(0)
+    harness.write(txn(delete(b"job")))
+    queue = QueuePolicy("q", RetryPolicy(None, Backoff()), lambda: 0, Random(0))
+    jobs: list[pb.KeyValue] = []
+    while not harness.quota.is_reached():
+        key = queue.waiting_key(b"099/%027d" % len(jobs))
+        harness.write(pb.PutRequest(key=key, value=JobRecord(0).encode()))
+        jobs.append(pb.KeyValue(key=key, value=JobRecord(0, attempts=10).encode(), mod_revision=harness.store.revision))
+    for job in jobs:
+        assert any(harness.write(txn(operation)) for operation in queue.fail_job_ops(job, "x" * 500))
+    assert harness.write(commands.grant(2, 10))
 
 
 @pytest.mark.parametrize("has_auto_compaction", [False, True])
