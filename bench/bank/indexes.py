@@ -22,7 +22,8 @@ MAX_QUERY_RATIO = 2.0
 MAX_WRITE_COST = 0.25
 
 
-async def _fill(shop: quorate.AsyncObjects, start: int, end: int) -> None:
+async def fill(shop: quorate.AsyncObjects, start: int, end: int) -> None:
+    """Create the indexed orders whose numbers are in [start, end)."""
     starts = iter(range(start, end, FILL_BATCH))
 
     async def create() -> None:
@@ -50,7 +51,7 @@ async def measure_queries(port: int, large_count: int) -> bool:
     async with quorate.AsyncObjects(f"http://127.0.0.1:{port}", timeout=60) as shop:
         for start, end in ((0, SMALL_COUNT), (SMALL_COUNT, large_count)):
             start_s = time.perf_counter()
-            await _fill(shop, start, end)
+            await fill(shop, start, end)
             fill_s = time.perf_counter() - start_s
             times_ms.append(await _query_ms(shop, end))
             print(f"query for {MATCHES} of {end:9,}: {times_ms[-1]:6.2f} ms (filled in {fill_s:.0f} s)", flush=True)

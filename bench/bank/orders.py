@@ -1,4 +1,4 @@
-"""The classes that Quorate serves in the benchmarks of indexes."""
+"""The classes that Quorate serves in the benchmarks of indexes and capacity."""
 
 import asyncio
 
@@ -25,3 +25,14 @@ async def create_orders(t: quorate.Transaction, start: int, end: int, per_custom
     await asyncio.gather(
         *[t.create(IndexedOrder, f"{n:07}", customer=f"c{n // per_customer}") for n in range(start, end)]
     )
+
+
+class DetailedOrder(IndexedOrder):
+    """An indexed order of any size."""
+
+    details: str = ""
+
+
+@quorate.transaction
+async def create_detailed_orders(t: quorate.Transaction, keys: list[str], size_bytes: int) -> None:
+    await asyncio.gather(*[t.create(DetailedOrder, key, customer=key[-8:], details="x" * size_bytes) for key in keys])

@@ -33,6 +33,7 @@ LOG4J_DIR = Path("/etc/zookeeper/conf")
 START_TIMEOUT_S = 180.0
 """Long enough for a restart with millions of keys."""
 STOP_TIMEOUT_S = 20.0
+SNAPSHOT_TIMEOUT_S = 600.0
 IDLE_TIMEOUT_S = 30.0
 """The maximum time to wait for background work left over from an earlier load."""
 IDLE_CPU_FRACTION = 0.15
@@ -556,19 +557,39 @@ class QuorateCluster:
 
     def admin_request(self, node: int, method: str, path: str) -> dict[str, Any]:
         """Send a request to a node's admin listener and return the JSON response. Raise `BenchmarkError` on failure."""
-        url = f"http://127.0.0.1:{self._base_port + ADMIN_PORT_OFFSET + node}{path}"
-        headers = {"Content-Type": "application/json"}
-        try:
-            headers["Authorization"] = f"Bearer {(self.directory / 'operators').read_text().strip()}"
-            request = urllib.request.Request(url, method=method, headers=headers)
-            with urllib.request.urlopen(request, timeout=30) as response:
-                body = response.read()
-        except OSError as error:
-            raise BenchmarkError(f"{method} {url}: {error}") from error
-        document = json.loads(body or b"{}")
-        if not isinstance(document, dict):
-            raise BenchmarkError(f"{method} {url}: expected an object, got {body[:100]!r}")
-        return document
+        return admin_request(self.endpoints[node], method, path, self.directory / "operators")
+
+
+def admin_request(endpoint: str, method: str, path: str, token_file: Path | None = None) -> dict[str, Any]:
+    """Call the admin API of the node that serves clients at `endpoint`. Raise `BenchmarkError` on failure."""
+    url = f"http://127.0.0.1:{int(endpoint.rpartition(':')[2]) + ADMIN_PORT_OFFSET}{path}"
+    headers = {"Content-Type": "application/json"}
+    try:
+        if token_file is not None:
+            headers["Authorization"] = f"Bearer {token_file.read_text().strip()}"
+        request = urllib.request.Request(url, method=method, headers=headers)
+        with urllib.request.urlopen(request, timeout=30) as response:
+            body = response.read()
+    except OSError as error:
+        raise BenchmarkError(f"{method} {url}: {error}") from error
+    document = json.loads(body or b"{}")
+    if not isinstance(document, dict):
+        raise BenchmarkError(f"{method} {url}: expected an object, got {body[:100]!r}")
+    return document
+
+
+def start_snapshot(endpoint: str) -> Callable[[], bool]:
+    """Ask a node for a snapshot of its first group, and return a function that tells whether it is complete."""
+    index = admin_request(endpoint, "GET", "/status")["groups"][0]["applied_index"]
+
+    def is_complete() -> bool:
+        if time.monotonic() > deadline:
+            raise BenchmarkError(f"no snapshot within {SNAPSHOT_TIMEOUT_S:g} s")
+        return bool(admin_request(endpoint, "GET", "/status")["groups"][0]["snapshot_index"] >= index)
+
+    deadline = time.monotonic() + SNAPSHOT_TIMEOUT_S
+    admin_request(endpoint, "POST", "/snapshot")
+    return is_complete
 
 
 @contextlib.contextmanager
