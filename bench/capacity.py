@@ -4,8 +4,8 @@
     python bench/capacity.py --quota-mib 1280   # the quota of a single service with 4 GiB
     python bench/capacity.py --only orders-1000
 
-Each case fills a new node up to its quota, and then takes a snapshot. It prints the number of items and the peak resident
-memory of the node and of its worker processes. docs/operations/capacity.md has the results.
+Each case fills a new node up to its quota, and then takes a snapshot. It prints the number of items and the peak
+resident memory of the node and of its worker processes. docs/operations/capacity.md has the results.
 """
 
 from __future__ import annotations

@@ -22,9 +22,11 @@ import asyncio
 import gc
 import platform
 import random
+import re
 import statistics
 import tempfile
 import time
+import urllib.request
 from collections import deque
 from contextlib import ExitStack
 from pathlib import Path
@@ -36,6 +38,7 @@ from bank import indexes, orders
 from bank.raw_clients import HttpClient, post, run_load
 from harness import gc_logging_node
 from harness.cluster import (
+    ADMIN_PORT_OFFSET,
     BenchmarkError,
     QuorateNodes,
     admin_request,
@@ -119,6 +122,17 @@ class OrderCluster:
     def _leader(self) -> str:
         return next(endpoint for endpoint, mode in self._nodes.modes().items() if mode == "leader")
 
+    def _transfer_reasons(self) -> list[str]:
+        """Return the reason of each leadership transfer, including those of the membership group."""
+        reasons = []
+        for endpoint in self._nodes.endpoints:
+            port = int(endpoint.rpartition(":")[2]) + ADMIN_PORT_OFFSET
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=30) as response:
+                metrics = response.read().decode()
+            for reason, count in re.findall(r'quorate_leader_transfers_total\{.*reason="(\w+)".* (\d+)', metrics):
+                reasons += [reason] * int(count)
+        return reasons
+
     def _cpu_s(self) -> float:
         return sum(cpu_seconds(process.pid) + worker_cpu_seconds(process.pid) for process in self._nodes.processes)
 
@@ -128,6 +142,9 @@ class OrderCluster:
         async with quorate.AsyncObjects(f"http://{self._leader()}", timeout=60) as shop:
             await indexes.fill(shop, 0, self._count)
         print(f"created {self._count:,} objects in {time.monotonic() - started_s:.0f} s", flush=True)
+        pauses = [line.split() for log in self._logs for line in log.read_text().splitlines()]
+        kind, pause_ms = max(pauses, key=lambda pause: float(pause[1]))
+        print(f"  longest collection so far: {float(pause_ms):.1f} ms ({kind})", flush=True)
         snapshots = [start_snapshot(endpoint) for endpoint in self._nodes.endpoints]
         await self.write(1.0)
         while not all(is_complete() for is_complete in snapshots):
@@ -159,7 +176,7 @@ class OrderCluster:
         rounds = ", ".join(f"{each:.0f}" for each in self.cpu_per_write_us)
         print(f"  CPU time per write: {statistics.mean(self.cpu_per_write_us):.0f} us (rounds: {rounds})")
         changes = self._term() - self._first_term
-        print(f"  leader changes: {changes}")
+        print(f"  leader changes: {changes}; reasons of transfers: {', '.join(self._transfer_reasons()) or 'none'}")
         routine_ms = self._pauses_ms["routine"]
         return bool(routine_ms) and statistics.median(routine_ms) < MAX_MEDIAN_PAUSE_MS and not changes
 

@@ -37,6 +37,21 @@ def test_benchmark_refuses_nodes_of_another_build(monkeypatch: pytest.MonkeyPatc
         run_benchmark("production.py", "etcd", "--rounds=1", "--only=fill", "--skip-peer")
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (["gc_pauses.py", "--objects=2000", "--seconds=1"], r"(?s)routine collections: \d+, median.*ratio of the CPU"),
+        (["capacity.py", "--quota-mib=2"], r"(?s)orders-100 +[\d,]+ items.*consul-1000 +[\d,]+ items"),
+    ],
+    ids=["gc_pauses", "capacity"],
+)
+def test_benchmark_of_large_stores_prints_its_results(arguments: list[str], expected: str) -> None:
+    command = [sys.executable, *arguments]
+    result = subprocess.run(command, cwd=ROOT / "bench", capture_output=True, text=True, check=False)
+    assert re.search(expected, result.stdout), result.stdout + result.stderr
+
+
 def test_endurance_benchmark_reports_failures_elections_and_the_catch_up() -> None:
     output = run_benchmark("endurance.py", "mixed", "--minutes=0.1")
     assert re.search(r"(?s)failed txn requests.*elections.*catch-up after losing the disk", output)
