@@ -124,6 +124,7 @@ nav:
           - guides/object-http.md
           - guides/object-debugging.md
           - guides/object-export.md
+          - guides/object-archive.md
           - guides/object-inheritance.md
           - guides/object-repair.md
           - guides/object-upgrades.md
@@ -168,6 +169,7 @@ nav:
       - operations/sharding.md
       - operations/data-nodes.md
       - operations/tuning.md
+      - operations/capacity.md
       - operations/migrate-from-etcd.md
       - operations/migrate-from-zookeeper.md
       - operations/migrate-from-consul.md
