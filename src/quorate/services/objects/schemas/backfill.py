@@ -40,6 +40,8 @@ from quorate.services.objects.workers.client import WorkerClient
 _log = logging.getLogger(__name__)
 
 BATCH_ROWS: Final = 100
+COUNTED_OBJECTS_PER_TICK: Final = 50_000
+"""Looking for missing entries takes longer in a larger shard, which therefore does so less often."""
 RETRY_DELAY_S: Final = 0.1
 MAX_RETRY_DELAY_S: Final = 5.0
 """Objects that were locked, changed or unreadable are tried again in another pass, at growing intervals."""
@@ -78,11 +80,16 @@ class IndexBackfill:
         self._tasks: Final = BackgroundTasks()
         self._unchecked: Final[dict[str, set[bytes]]] = {}
         """For each class that this leader has passed over, the objects whose entries it has yet to check."""
+        self._ticks_since_count = 0
         self.is_active = False
 
     def tick(self) -> None:
         if self._unchecked and not self._is_leader():
             self._unchecked.clear()
+        self._ticks_since_count += 1
+        if self._ticks_since_count * COUNTED_OBJECTS_PER_TICK < len(self._shard.store.objects):
+            return
+        self._ticks_since_count = 0
         if not self.is_active and self._outdated_classes():
             self.is_active = True
             self._tasks.spawn(self._run())
