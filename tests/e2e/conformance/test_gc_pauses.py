@@ -21,7 +21,7 @@ from tests.support.interpreters import needs_tested_interpreter
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("new_interpreters"), needs_tested_interpreter]
 
 PROBE = """
-import gc, pathlib, signal
+import asyncio, gc, pathlib, signal
 
 counts = []
 
@@ -29,7 +29,7 @@ def count(phase, _):
     if phase == "start" and gc.get_freeze_count():  # Nothing is frozen during a full collection.
         counts.append(sum(map(len, map(gc.get_referents, gc.get_objects()))))
 
-def report_and_freeze(*_):
+def report_and_freeze():
     gc.collect()
     gc.freeze()
     with pathlib.Path(__file__).with_name("counts").open("a") as file:
@@ -37,11 +37,14 @@ def report_and_freeze(*_):
     counts.clear()
 
 gc.callbacks.append(count)
-signal.signal(signal.SIGUSR1, report_and_freeze)
+# The handler itself may run in the middle of a collection.
+signal.signal(signal.SIGUSR1, lambda *_: asyncio.get_running_loop().call_soon_threadsafe(report_and_freeze))
 """
 """Makes a node report on SIGUSR1 the most references that a routine collection has followed since the last signal."""
 ROUND_BYTES = 32 << 10
 FILL_ROUNDS = 50
+CACHE_REFERENCES = {"eventual-objects": 2 * 4_096}
+"""The `lru_cache` of `merkle.position_of` has a plain dict, which grows only up to this size."""
 CASES = [
     pytest.param(service, shape, marks=() if shape in ("tiny-entries", "tasks") else pytest.mark.soak)
     for service in SERVICES
@@ -75,4 +78,4 @@ def test_routine_collection_does_not_traverse_the_stored_data(
     count_after(FILL_ROUNDS * round_batches)
     with_much_data = min(count_after(round_batches) for _ in range(4))
     print(f"{service} {shape}: {with_little_data} references with little data, and {with_much_data} with much")
-    assert with_much_data < 1.5 * with_little_data + 1_000
+    assert with_much_data < 1.5 * with_little_data + 1_000 + CACHE_REFERENCES.get(shape, 0)
