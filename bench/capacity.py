@@ -68,7 +68,7 @@ def znode_writer(endpoint: str, stack: ExitStack) -> Writer:
     def write(keys: list[str], value: bytes) -> None:
         transaction = client.transaction()
         for key in keys:
-            transaction.create(f"/{key}", value)
+            transaction.create(f"/{key}", key.encode() + value[KEY_BYTES:])  # Equal values would share their memory.
         if errors := [result for result in transaction.commit() if isinstance(result, Exception)]:
             raise BenchmarkError(f"cannot create znodes: {errors[0]!r}")
 
