@@ -622,7 +622,9 @@ class CallQueues:
 
     def _on_commit_aborted(self, batch: _Batch, aborted: Aborted) -> None:
         if aborted.reason is AbortReason.INVALID_COMMAND:
-            self._reject_batch(batch, unavailable(aborted.reason.value))
+            for queued in batch.calls:
+                self._respond(queued, outcome_unknown() if queued.is_retry else unavailable(aborted.reason.value))
+            self._finish_batch(batch)
             return
         if aborted.reason is AbortReason.TOO_OLD:
             batch.calls = [queued for queued in batch.calls if not self._reject_if_too_old(queued, aborted.key)]
