@@ -78,16 +78,22 @@ class Link:
     rest: Link | None
 
 
+@dataclass
+class SubLink(Link):
+    """An instance of a subclass is encoded inside a marker."""
+
+
 class Chain(quorate.StateMachine):
     @quorate.command
     def follow(self, link: Link | None) -> None: ...
 
 
-def test_accepted_arguments_also_decode_on_a_deeper_stack() -> None:
+@pytest.mark.parametrize("link_type", [Link, SubLink])
+def test_accepted_arguments_also_decode_on_a_deeper_stack(link_type: type[Link]) -> None:
     codec, link, command = MachineDefinition(Chain).command_codec, None, b""
     with pytest.raises(InvalidCommand, match="nested too deeply"):
         while True:
-            command, link = codec.encode(Chain.follow, [link], {}), Link(link)
+            command, link = codec.encode(Chain.follow, [link], {}), link_type(link)
 
     def decode(extra_frames: int) -> object:
         return decode(extra_frames - 1) if extra_frames else codec.decode(command)

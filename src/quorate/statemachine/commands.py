@@ -13,10 +13,11 @@ from itertools import chain
 from typing import Any, Final
 
 import msgspec
+from msgspec.msgpack import Ext
 
 from quorate.common.serialization.codec import ArgumentsCodec
 from quorate.common.serialization.schema import resolve_hints
-from quorate.common.serialization.type_codecs import SerializationError
+from quorate.common.serialization.type_codecs import SerializationError, decode_marker
 from quorate.errors import InvalidCommand
 from quorate.statemachine.base import StateMachine, find_commands
 
@@ -94,13 +95,14 @@ class CommandCodec:
 
 
 def _check_depth(encoded: msgspec.Raw) -> None:
-    """Raise `SerializationError` if MessagePack data has more than `MAX_DEPTH` levels."""
+    """Raise `SerializationError` if MessagePack data has more than `MAX_DEPTH` levels, including those in markers."""
     if len(encoded) <= MAX_DEPTH:
         return
     level = [msgspec.msgpack.decode(encoded)]
     for _ in range(MAX_DEPTH):
         items = chain.from_iterable(chain(each, each.values()) if type(each) is dict else each for each in level)
-        level = [item for item in items if type(item) in (list, tuple, dict)]
+        nested = [item for item in items if type(item) in (list, tuple, dict, Ext)]
+        level = [decode_marker(item) if type(item) is Ext else item for item in nested]
         if not level:
             return
     raise SerializationError(f"the arguments are nested too deeply: the limit is {MAX_DEPTH} levels")
