@@ -145,6 +145,22 @@ def test_one_reused_configured_address_does_not_move_the_client(own: Site, other
         assert [client.call(Account.add, "reused", 1) for _ in range(3)] == [101, 102, 103]
 
 
+def test_election_does_not_move_the_client_to_a_reused_address(own: Site, other: Site, tunnel: Tunnel) -> None:
+    open_accounts("election", own, other)
+    with connect(tunnel.address, own.address("objects"), timeout_s=1) as client:
+        wait_until_used(client, "election", own.advertised)
+        tunnel.lead_to(other.address("objects"))
+        own.cluster.node(1).suspend()
+        try:
+            eventually(lambda: own.cluster.node(0).require_status().leader is None, "the cluster has no leader")
+            for _ in range(2):
+                with pytest.raises((quorate.Unavailable, quorate.OutcomeUnknown)):
+                    client.call(Account.add, "election", 1)
+        finally:
+            own.cluster.node(1).resume()
+            own.cluster.leader()
+
+
 @pytest.mark.parametrize("listener", ["objects", "consul", "admin"])
 def test_node_refuses_a_request_for_another_cluster(own: Site, other: Site, listener: str) -> None:
     client = HttpClient(*other.address(listener))

@@ -250,6 +250,7 @@ class Node:
             data_dir=str(config.data),
             wal_size_bytes=self._wal.size_bytes,
             is_disk_hung=self._monitor.stall_detector.is_disk_hung,
+            exclusion_reason=self._admission.exclusion_reason,
             unready_reason=partial(self._reporter.unready_reason, hosted.service.name),
             heartbeat_interval_ms=config.timing.heartbeat_interval_ms,
             election_timeout_ms=config.timing.election_timeout_ms,

@@ -927,6 +927,8 @@ class FrontendConfig:
     """Returns the size of the WAL, which all groups of the node share."""
     is_disk_hung: Callable[[], bool] = lambda: False
     """Returns whether the node's disk has stopped responding. Even a check that needs no leader must fail then."""
+    exclusion_reason: Callable[[], str | None] = lambda: None
+    """Returns why this node no longer belongs to the cluster, as after a restore without it, or None."""
     unready_reason: Callable[[], str | None] = lambda: None
     """Returns the code of a condition that makes the node unready for this unsharded service, or None.
 

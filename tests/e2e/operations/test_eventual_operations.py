@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import re
 import urllib.request
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from quorate import Objects
 from tests.support.deadlines import scaled
+from tests.support.e2e.cart import Cart
 from tests.support.e2e.cart_cluster import (
     CODE,
     EMPTY,
@@ -90,11 +93,20 @@ def used_bytes(node: Node) -> int:
     return int(node.require_status().raw["routers"][0]["frontend"]["eventual_bytes"])
 
 
-def test_node_of_the_cluster_before_a_recovery_refuses_requests(make_cluster: MakeCluster) -> None:
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def test_node_of_the_cluster_before_a_recovery_refuses_requests(make_cluster: MakeCluster, stack: ExitStack) -> None:
     cluster = start_cluster(make_cluster)
     survivor, former, _ = cluster.nodes
+    urls = [f"http://{node.config.listen['objects']}" for node in (former, survivor)]
+    client = stack.enter_context(Objects(urls, timeout=scaled(20)))
     for node in cluster.nodes:
         call(node, "ann/view", "all")
+        client.get(Cart, "ann")
     for node in cluster.nodes:
         node.kill()
     succeed(quorate("recover", "--data", str(survivor.data), "--yes"))
@@ -112,6 +124,7 @@ def test_node_of_the_cluster_before_a_recovery_refuses_requests(make_cluster: Ma
     cluster.start_node(former)
     eventually(is_refused, "the former member refuses writes")
     assert former.get_json("/readyz/eventual") is None
+    assert client.call(Cart.view, "bob") == 1, "the former member does not keep a client from the new cluster"
     survivor.kill()
     former.kill()
     cluster.start_node(former)

@@ -239,15 +239,16 @@ class NodePool:
         """Return whether the client uses the cluster that a node has reported, after moving to it if appropriate.
 
         The client stays while another configured address leads to its cluster, because one address may just be reused.
+        That node needs no leader, or any election would move the client.
         """
         previous_id = self._cluster_id
         if cluster_id == previous_id:
             return node in self.failover.nodes
         if node.client.is_discovered:
             return False
-        healthy = [other for other in self._configured if other is not node and other.health is Health.HEALTHY]
-        if previous_id and healthy:
-            for other in healthy:
+        responding = [other for other in self._configured if other is not node and other.health >= Health.LEADERLESS]
+        if previous_id and responding:
+            for other in responding:
                 self.failover.probe(other)
             return False
         self._cluster_id = cluster_id

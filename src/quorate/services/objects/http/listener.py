@@ -542,6 +542,8 @@ class HttpListener:
         if request.path == "/-/nodes":
             if self._config.is_disk_hung():  # Clients use this path as the health check.
                 return _to_response(unavailable("the disk of this node is hung"))
+            if (reason := self._config.exclusion_reason()) is not None:
+                return _to_response(unavailable(reason))
             return self._describe_nodes()
         if request.path == "/-/shards":
             return self._describe_shards()
