@@ -31,7 +31,6 @@ from quorate.node.disaster_recovery import (
 )
 from quorate.node.groups.metadata import SavedDirectory, SavedRecord
 from quorate.node.replication.messages import PayloadCodec
-from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.backup import DataDirNotEmptyError
 from quorate.storage.datadir.metadata import Identity
@@ -195,7 +194,9 @@ def test_recovery_writes_the_records_from_which_the_node_starts(disk: PosixDisk)
     recover_survivor(disk, OPTIONS)
     metadata, directory = WriteAheadLog.read(disk)[1].metadata, inspect_data_dir(disk).members.directory
     assert msgspec.msgpack.decode(metadata[0], type=SavedDirectory).version == directory.version
-    assert msgspec.msgpack.decode(metadata[1], type=GroupRecord) == directory.groups[1]
+    assert msgspec.msgpack.decode(metadata[1], type=SavedRecord) == SavedRecord(
+        *msgspec.structs.astuple(directory.groups[1])
+    )
 
 
 def test_gap_in_a_raft_log_is_rejected(disk: PosixDisk) -> None:
