@@ -3,6 +3,9 @@
 The clients place orders until the quota refuses each client. Then they pay them, which grows each order and starts an
 activity, a callback and a call to an object on any shard. They delete each finished order, and place one more.
 
+If nodes hold different shards, moved replicas and late usage reports can fill a node's headroom with orders. Only then
+do the clients apply the documented remedy, and delete unpaid orders.
+
 `pytest tests/simulation/workloads/test_objects_quota.py -m 'soak or not soak'` runs 100 seeds.
 """
 
@@ -114,8 +117,15 @@ async def retry(client: ClientWorld, request: Callable[..., Awaitable[T]], *argu
 class Shop:
     """The clients of one run, and the highest usage that they have caused."""
 
-    def __init__(self, order_bytes: int) -> None:
+    def __init__(self, order_bytes: int, quota_bytes: int) -> None:
         self.order_bytes = order_bytes
+        self.quota_bytes = quota_bytes
+        self.has_uneven_nodes = False
+        """Whether there have been several shards and more nodes than replicas."""
+        self.is_overfilled = False
+        """Whether the objects alone take the half of a node's headroom in which clients may add tasks."""
+        self.placements: set[tuple[int, frozenset[int]]] = set()
+        """Each shard with each set of nodes that it has had."""
         self.refused_clients = 0
         self.recovered_clients = 0
         self.peak_bytes = 0
@@ -125,10 +135,15 @@ class Shop:
             assert workload.world is not None
             workload.world.shards.synchronize_clocks()  # A postponed task would otherwise wait for minutes.
             cluster = workload.world.cluster
+            self.has_uneven_nodes |= cluster.settings.shards > 1 and len(cluster.nodes) > 3
+            self.placements |= {(shard, frozenset(nodes)) for shard, nodes in workload.world.shards.placement().items()}
+            self.is_overfilled = False
             for node, instance in cluster.nodes.items():
                 for host in instance.routers() if cluster.is_up(node) else ():
                     router: Any = host.router
                     used_bytes = sum(shard.quota.used_bytes() for shard in router.shards.values())
+                    object_bytes = sum(shard.store.objects.memory_bytes() for shard in router.shards.values())
+                    self.is_overfilled |= 16 * object_bytes >= 17 * self.quota_bytes
                     if used_bytes > self.peak_bytes:
                         self.peak_bytes = max(self.peak_bytes, used_bytes - duplicate_bytes(router))
             workload.simulation.after(0.05, measure)
@@ -142,10 +157,16 @@ class Shop:
         self.refused_clients += 1
         while self.refused_clients < CLIENTS:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-        for start in range(0, len(keys), 4):
-            await asyncio.gather(*[self.finish_order(client, shop, key) for key in keys[start : start + 4]])
-        while keys and (orders := (await retry(client, shop.get, Customer, customer)).orders) != len(keys):
-            assert orders < len(keys)
+        paid = 0
+        while batch := keys[paid : paid + 4]:
+            paid += len(batch)
+            finished = asyncio.gather(*[self.finish_order(client, shop, key) for key in batch])
+            while not (await asyncio.wait([finished], timeout=0.5))[0]:
+                if self.has_uneven_nodes and self.is_overfilled and len(keys) > paid:
+                    await retry(client, shop.delete, Order, keys.pop())
+            await finished
+        while paid and (orders := (await retry(client, shop.get, Customer, customer)).orders) != paid:
+            assert orders < paid
             await asyncio.sleep(0.5)
         await retry(client, shop.call, Order.place, customer, self.order_bytes)
         self.recovered_clients += 1
@@ -187,21 +208,16 @@ class Shop:
 def test_admitted_orders_finish_and_usage_stays_bounded(seed: int) -> None:
     order_bytes, quota_bytes = SIZES[seed % 2]
     nodes, shards = ((3, 1), (3, 3), (5, 4))[seed % 3]
-    shop, create = Shop(order_bytes), partial(create_service, quota_bytes)
+    shop, create = Shop(order_bytes, quota_bytes), partial(create_service, quota_bytes)
     service = SimulatedService("objects", create, describe_http, shop.create_scenario, clients_can_restart=False)
-    # A recovery loses orders. If nodes hold different shards, moving data can take one of them beyond its hard limit.
-    faults = tuple(
-        name
-        for name, fault in FAULTS.items()
-        if name != RecoverShards.name
-        and not (shards > 1 and fault.changes_membership)
-        and not (nodes > 3 and fault.needs_shards)
-    )
+    faults = tuple(name for name in FAULTS if name != RecoverShards.name)  # A recovery loses orders.
     protocol = ("raft", "paxos", "zab")[seed // 6 % 3]
     options = PlanOptions(protocol, "objects", nodes, CLIENTS, duration_s=20.0, faults=faults, shards=shards)
     result = run(generate_plan(seed, options, service=service), service=service)
     print(f"peak usage: {shop.peak_bytes / quota_bytes:.2f} quotas")
     assert result.violation is None, result.violation
     assert shop.recovered_clients == CLIENTS
+    # A node that is just below its quota may receive a whole replica.
+    has_moved_replica = shop.has_uneven_nodes and len(shop.placements) > len(dict(shop.placements))
     # The quota is so small that the commits in flight can add a third of it to the hard limit.
-    assert 0.9 * quota_bytes < shop.peak_bytes < 1.5 * quota_bytes
+    assert 0.9 * quota_bytes < shop.peak_bytes < (2.5 if has_moved_replica else 1.5) * quota_bytes

@@ -16,7 +16,7 @@ Deleting objects frees no cached results, so they must not be able to fill the q
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 import msgspec
@@ -125,15 +125,23 @@ class Quota:
             self._outcome_bytes = 0
         return self._outcome_bytes <= self._quota.limit_bytes // 32 // self.shard_count
 
-    def has_room_for(self, size_bytes: int) -> bool:
-        """Return whether the shard may adopt rows. Other shards do not count, because one may be the rows' source."""
-        return not size_bytes or self.used_bytes() + size_bytes <= self._quota.limit_bytes
+    def has_room_for(self, size_bytes: int, receivers: Collection[int], own_node: int) -> bool:
+        """Return whether the shard may adopt rows. `receivers` are those of its nodes that do not hold their source.
+
+        Other shards count only on these nodes, because the rest free as much as they adopt.
+        """
+        used_bytes = self.used_bytes() + (self.other_shards_bytes if own_node in receivers else 0)
+        has_full_receiver = any(node in self._quota.full_peers for node in receivers)
+        return not size_bytes or (used_bytes + size_bytes <= self._quota.limit_bytes and not has_full_receiver)
 
     def rejects(self, commit: Commit, purpose: Purpose | None = None) -> bool:
         """Return whether the quota forbids a commit. `purpose` is required if the commit is a part of a larger one."""
         has_excess = self.excess_result_bytes() > 0
         if has_excess and not commit.deleted and purpose is not Purpose.DELETION and self._has_future_result(commit):
             return True
+        return self._lacks_room(commit, purpose, has_excess)
+
+    def _lacks_room(self, commit: Commit, purpose: Purpose | None, has_excess: bool) -> bool:
         if not self.is_exhausted():
             return False
         if purpose is None:
@@ -153,11 +161,11 @@ class Quota:
             return True
         return task_bytes > 0 and not self._has_headroom_for_tasks(commit, task_bytes)
 
-    def error_for(self, commit: Commit, in_doubt: bool) -> RequestResult:
-        """Return the error for a rejected commit. If the client's clock is at fault, it tells the client the time."""
-        if not in_doubt and self._has_future_result(commit):
-            return too_old(self._store, self._wall_ms())
-        return over_quota(in_doubt)
+    def error_for(self, commit: Commit, in_doubt: bool, purpose: Purpose | None = None) -> RequestResult:
+        """Return the error for a rejected commit. If only the client's clock is at fault, it reports the time."""
+        if in_doubt or self._lacks_room(commit, purpose, self.excess_result_bytes() > 0):
+            return over_quota(in_doubt)
+        return too_old(self._store, self._wall_ms())
 
     def _has_headroom_for_tasks(self, commit: Commit, task_bytes: int) -> bool:
         """Return whether a client may add tasks. They may carry a copy of their objects, for example to an archive.

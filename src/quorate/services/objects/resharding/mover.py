@@ -287,7 +287,8 @@ class SlotMover:
 
     async def on_offer(self, offer: OfferSlots) -> OfferOutcome | None:
         """Check the quota and the disks, and log an empty part to find out whether the shard has a quorum."""
-        if not self._shard.quota.has_room_for(offer.size_bytes):
+        receivers = {*self._host.replicas(offer.move.target)} - {*self._host.replicas(offer.move.source)}
+        if not self._shard.quota.has_room_for(offer.size_bytes, receivers, self._host.node_id):
             return OfferOutcome(MoveObstacle.QUOTA)
         # Clients keep writing until the rows arrive, so the disks need more space than the rows alone.
         if not self._shard.group.has_space_for(max(1, 2 * offer.size_bytes)):

@@ -476,7 +476,7 @@ class TransactionExecutor:
             command, parts = txn.coordinator.split(whole)
         txn.purpose = purpose_of(whole) if parts else None
         if self._replica.quota.rejects(command, txn.purpose):
-            return self._replica.quota.error_for(command, txn.in_doubt)
+            return self._replica.quota.error_for(command, txn.in_doubt, txn.purpose)
         was_in_doubt = txn.in_doubt
         if parts:
             result = await self._commit_across_shards(txn, command, cached, parts, locks)

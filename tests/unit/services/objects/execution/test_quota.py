@@ -12,10 +12,12 @@ import quorate
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.quota import StorageQuota
+from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, Task
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.task_scheduler import MAX_CONCURRENT_CALLS
+from tests.support.objects.resharding import MOVING, STAYING
 from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster, SynchronizedCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
@@ -210,3 +212,57 @@ def test_results_that_cannot_be_evicted_do_not_fill_the_quota(is_opaque: bool) -
     assert problems[-1].name == ("IdempotencyCacheFull" if is_opaque else "RequestTooOld")
     cluster.sleep(120)
     assert cluster.add(0, PEARS, 1).problem is None
+
+
+def test_full_quota_is_reported_to_a_client_with_a_fast_clock() -> None:
+    cluster = Cluster(quota_bytes=100_000, node_count=1)
+    exhaust_quota(cluster)
+    request_id = f"{cluster.time_ms() + 3_600_000}-abcdefgh"
+    problem = cluster.add(0, APPLES, 1, request_id).problem
+    assert problem is not None and problem.name == "OverQuota"
+
+
+def test_call_is_not_repeated_after_the_early_eviction_of_its_result() -> None:
+    cluster = SynchronizedCluster(quota_bytes=10_000, node_count=1)
+    request_id = f"{cluster.time_ms()}-abcdefgh"
+    assert cluster.add(0, PEARS, 1, request_id).value == b"1"
+    for _ in range(60):
+        cluster.add(0, APPLES, 1)
+    cluster.sleep(2)
+    problem = cluster.add(0, PEARS, 1, request_id).problem
+    assert problem is not None and problem.code == "too_old"
+    assert cluster.add(0, PEARS, 0).value == b"1"
+
+
+def test_other_shards_limit_a_slot_move_only_if_its_source_is_on_another_node() -> None:
+    quota = Quota(ObjectsStore(), StorageQuota(1_000), lambda: 0)
+    quota.other_shards_bytes = 900
+    assert quota.has_room_for(200, [1], own_node=0) and not quota.has_room_for(200, [0], own_node=0)
+
+
+def test_slots_do_not_move_to_a_full_follower() -> None:
+    cluster = sharded_cluster(5, 2, quota_bytes=100_000)
+    cluster.add(0, MOVING[0], 1)
+    full = min(cluster.replicas(0).keys() - cluster.replicas(1).keys() - {cluster.leader_of(0)})
+    quota = cluster.shard(full).context.config.quota
+    quota.measure = lambda: quota.own_limit_bytes
+    cluster.sleep(2)
+    cluster.start_reshard(1)
+    sources = cluster.replicas(1).values()
+    cluster.wait_until(lambda: any(source.stats()["move_obstacle"] == MoveObstacle.QUOTA for source in sources), 10)
+    quota.measure = lambda: 0
+    cluster.wait_until(lambda: cluster.is_resharded(1))
+
+
+def test_node_that_a_moved_replica_overfills_reports_it_and_accepts_deletions(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = sharded_cluster(6, 2, quota_bytes=100_000)
+    cluster.wait_until(lambda: cluster.replicas(0).keys().isdisjoint(cluster.replicas(1)))
+    for cell in (STAYING[0], MOVING[0]):
+        assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 68000}')).problem is None
+    target, source = cluster.leader_of(0), cluster.leader_of(1)
+    cluster.run(0, cluster.nodes.nodes[0].shard_operations.move(1, source, target))
+    cluster.wait_until(lambda: "objects has reached its storage quota" in caplog.text)
+    cluster.wait_until(cluster.shard(target).quota.is_far_exceeded)
+    assert cluster.run(0, cluster.frontend(0).delete(MOVING[0])).value == b"true"
+    cluster.wait_until(lambda: "objects is below its storage quota" in caplog.text)
+    assert cluster.add(0, APPLES, 1).problem is None
