@@ -148,8 +148,8 @@ _SPECS: Final = (
         is_default=True,
         restore_effect="the revision is marked compacted, so a watch that resumes is cancelled and must list again",
         default_request_bytes=ETCD_REQUEST_BYTES,
-        free_space_advice="drain queues or delete keys (`etcdctl del`; then `etcdctl compact REVISION` if automatic "
-        "compaction is off)",
+        free_space_advice="delete keys and then compact the history (`etcdctl del`, and `etcdctl compact REVISION` if "
+        "automatic compaction is off), drain queues",
     ),
     ServiceSpec(
         name="objects",

@@ -111,7 +111,7 @@ def error_for(error: GrpcError, operation: str) -> EtcdClientError:
     if etcd_error is EtcdError.NO_SPACE:
         message += (
             "; the storage quota (limits.quota_bytes) or a disk is full, and `quorate doctor` shows which: drain "
-            "queues, delete keys, compact the history if automatic compaction is off, or raise the quota"
+            "queues, delete keys and compact the history (automatic by default), or raise the quota"
         )
     if etcd_error is None and error.code in _PERMANENT_CODES:
         return Rejected(message)
