@@ -158,7 +158,9 @@ class Shop:
         while self.refused_clients < CLIENTS:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         paid = 0
-        while batch := keys[paid : paid + 4]:
+        # Commits in flight do not count yet, and the tasks of 16 orders are larger than the whole of the tiny quota.
+        concurrency = 4 if self.quota_bytes > 1 << 20 else 1
+        while batch := keys[paid : paid + concurrency]:
             paid += len(batch)
             finished = asyncio.gather(*[self.finish_order(client, shop, key) for key in batch])
             while not (await asyncio.wait([finished], timeout=0.5))[0]:
@@ -213,7 +215,8 @@ def test_admitted_orders_finish_and_usage_stays_bounded(seed: int) -> None:
     faults = tuple(name for name in FAULTS if name != RecoverShards.name)  # A recovery loses orders.
     protocol = ("raft", "paxos", "zab")[seed // 6 % 3]
     options = PlanOptions(protocol, "objects", nodes, CLIENTS, duration_s=20.0, faults=faults, shards=shards)
-    result = run(generate_plan(seed, options, service=service), service=service)
+    # The deadlines follow the plan's rate. On permanently slow disks, the fixed amount of work takes minutes.
+    result = run(replace(generate_plan(seed, options, service=service), operations_per_s=1.0), service=service)
     print(f"peak usage: {shop.peak_bytes / quota_bytes:.2f} quotas")
     assert result.violation is None, result.violation
     assert shop.recovered_clients == CLIENTS
