@@ -113,9 +113,7 @@ _RECIPES = SimulatedService(
 )
 _SMALL_QUOTA = replace(
     _RECIPES,
-    create=lambda node, checker: replace(
-        make_observed_etcd(checker, node), create_store=lambda: small_quota.BoundedStore(checker, node)
-    ),
+    create=lambda node, checker: make_observed_etcd(checker, node, small_quota.MAX_SIZE_BYTES),
     create_scenario=lambda workload: small_quota.SmallQuotaClients(workload).scenario(),
     required_coverage=small_quota.REQUIRED_COVERAGE,
     storage=StorageConfig(segment_bytes=1 << 18),

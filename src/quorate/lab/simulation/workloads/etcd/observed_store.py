@@ -7,6 +7,7 @@ agree, and also:
   decreases and never exceeds the current revision.
 - "time order": The time at which batches are applied never decreases, even across a snapshot.
 - "attached keys": A key is listed by the lease that its version names and by no other, and that lease exists.
+- "quota": The keys and their history stay within `max_size_bytes`, if the workload sets it.
 - "state machine agreement": A store that was restored from a snapshot equals the store that wrote the snapshot.
 
 Not every command increments the revision, so the store identifies its state by the number of applied commands, and
@@ -51,10 +52,10 @@ COMMAND_COUNT: Final = Struct(">q")
 _RANGE_ALL: Final = pb.RangeRequest(key=b"\0", range_end=b"\0")
 
 
-def make_observed_etcd(checker: StateHashChecker, node: NodeId) -> Service:
+def make_observed_etcd(checker: StateHashChecker, node: NodeId, max_size_bytes: int | None = None) -> Service:
     """Return the etcd service for one node, with a store that reports to the group's state hash checker."""
     service = create_service(OPTIONS)
-    return replace(service, create_store=lambda: ObservedStore(checker, node))
+    return replace(service, create_store=lambda: ObservedStore(checker, node, max_size_bytes))
 
 
 class SmallChunkStore(EtcdStore):
@@ -69,13 +70,14 @@ class SmallChunkStore(EtcdStore):
 class ObservedStore(SmallChunkStore):
     """An etcd store for simulations that checks invariants and reports results and state to compare replicas."""
 
-    def __init__(self, checker: StateHashChecker, node: NodeId) -> None:
+    def __init__(self, checker: StateHashChecker, node: NodeId, max_size_bytes: int | None = None) -> None:
         super().__init__()
         self.delete_batch_size = DELETE_BATCH_SIZE
         self.applied_count = 0
         """The number of commands applied so far."""
         self._checker = checker
         self._node = node
+        self._max_size_bytes = max_size_bytes
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
         revision, compacted = self.revision, self.compacted_revision
@@ -87,6 +89,8 @@ class ObservedStore(SmallChunkStore):
         applied = commands[: len(results)]
         self.applied_count += len(applied)
         self._check_revisions(revision, compacted, len(applied))
+        if self._max_size_bytes is not None and self.size_bytes > self._max_size_bytes:
+            self._report_violation("quota", f"the store has {self.size_bytes} bytes, more than {self._max_size_bytes}")
         # Build lazy responses as the responding node would: immediately after the batch, wherever it ended on this
         # replica.
         responses = [

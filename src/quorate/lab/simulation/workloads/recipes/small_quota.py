@@ -7,7 +7,7 @@ fills it completely, and new workers must drain the queue. Only new jobs may eve
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -18,13 +18,11 @@ from quorate.client.recipes.queue import AsyncQueue
 from quorate.common.retry_policy import Backoff
 from quorate.errors import LockLost, OutcomeUnknown, Refused
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, Workload
-from quorate.lab.simulation.workloads.etcd.observed_store import ObservedStore
 from quorate.lab.simulation.workloads.key_probes import probe_etcd
 from quorate.lab.simulation.workloads.recipes.checker import FencedResource, Holder
 from quorate.lab.simulation.workloads.recipes.client import CALL_TIMEOUT_S
 from quorate.lab.simulation.workloads.recipes.queues import Failed, JobObservations
 from quorate.net.wire.etcd.errors import EtcdError
-from quorate.services.etcd.store.result import Result
 
 QUOTA_BYTES: Final = 1 << 20
 JOB_SIZES_BYTES: Final = ((0,), (1_000,), (100_000,), (0, 1_000, 30_000))
@@ -33,16 +31,6 @@ MAX_SIZE_BYTES: Final = 3 * QUOTA_BYTES
 """The hard limit and the retained history, plus the writes in flight, which are large compared with this quota."""
 DRAINING_TASKS: Final = 32
 REQUIRED_COVERAGE: Final = ("jobs refused by the quota", "jobs done", "jobs failed", "lock acquired", "queues drained")
-
-
-class BoundedStore(ObservedStore):
-    """An etcd store for simulations that also checks that the quota bounds its size, including the history."""
-
-    def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
-        results = super().apply(commands, time_ms)
-        if self.size_bytes > MAX_SIZE_BYTES:
-            self._report_violation("quota", f"the store has {self.size_bytes} bytes, with a quota of {QUOTA_BYTES}")
-        return results
 
 
 class SmallQuotaClients:
