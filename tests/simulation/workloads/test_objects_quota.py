@@ -18,6 +18,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
+import msgspec
 import pytest
 
 import quorate
@@ -216,7 +217,8 @@ def test_admitted_orders_finish_and_usage_stays_bounded(seed: int) -> None:
     protocol = ("raft", "paxos", "zab")[seed // 6 % 3]
     options = PlanOptions(protocol, "objects", nodes, CLIENTS, duration_s=20.0, faults=faults, shards=shards)
     # The deadlines follow the plan's rate. On permanently slow disks, the fixed amount of work takes minutes.
-    result = run(replace(generate_plan(seed, options, service=service), operations_per_s=1.0), service=service)
+    plan = msgspec.structs.replace(generate_plan(seed, options, service=service), operations_per_s=1.0)
+    result = run(plan, service=service)
     print(f"peak usage: {shop.peak_bytes / quota_bytes:.2f} quotas")
     assert result.violation is None, result.violation
     assert shop.recovered_clients == CLIENTS
