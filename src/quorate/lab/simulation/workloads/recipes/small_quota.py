@@ -27,9 +27,13 @@ from quorate.net.wire.etcd.errors import EtcdError
 QUOTA_BYTES: Final = 1 << 20
 JOB_SIZES_BYTES: Final = ((0,), (1_000,), (100_000,), (0, 1_000, 30_000))
 BATCH_BYTES: Final = 50_000
+BATCH_JOBS: Final = 45
+"""Four such batches stay below the number of keys that the simulator lets a store change in one step."""
 MAX_SIZE_BYTES: Final = 3 * QUOTA_BYTES
 """The hard limit and the retained history, plus the writes in flight, which are large compared with this quota."""
 DRAINING_TASKS: Final = 32
+DRAIN_TIMEOUT_S: Final = 30.0
+"""On permanently slow disks, a write can wait for seconds, because this quota makes snapshots very frequent."""
 REQUIRED_COVERAGE: Final = ("jobs refused by the quota", "jobs done", "jobs failed", "lock acquired", "queues drained")
 
 
@@ -69,12 +73,14 @@ class SmallQuotaClients:
 
     async def _add_jobs(self, world: ClientWorld, client: AsyncClient) -> None:
         size_bytes = world.random.choice(JOB_SIZES_BYTES[self._plan.seed % len(JOB_SIZES_BYTES)])
-        numbers = self._jobs.new_numbers(min(100, 1 + BATCH_BYTES // (size_bytes + 1)))
+        numbers = self._jobs.new_numbers(min(BATCH_JOBS, 1 + BATCH_BYTES // (size_bytes + 1)))
         await _queue(client).put_many([str(number).ljust(size_bytes) for number in numbers])
         self._jobs.enqueued.update(dict.fromkeys(numbers))
 
-    async def _finish_job(self, world: ClientWorld, client: AsyncClient, queue: AsyncQueue | None = None) -> None:
-        async with (queue or _queue(client)).get(timeout=0) as job:
+    async def _finish_job(
+        self, world: ClientWorld, client: AsyncClient, queue: AsyncQueue | None = None, timeout_s: float = 0
+    ) -> None:
+        async with (queue or _queue(client)).get(timeout=timeout_s) as job:
             if (number := int(job.value)) in self._jobs.completed:
                 world.fail("jobs", f"job {number} was delivered again after it was completed")
             self._jobs.completing[number] = None
@@ -94,31 +100,27 @@ class SmallQuotaClients:
 
     async def _fill_and_drain(self, world: ClientWorld) -> None:
         refusals = world.coverage["jobs refused by the quota"]
-        async with _connect(world) as client:
+        async with _connect(world, DRAIN_TIMEOUT_S) as client:
             while world.coverage["jobs refused by the quota"] == refusals:
                 await self._attempt(world, client, self._add_jobs)
-        async with _connect(world) as client:
+        async with _connect(world, DRAIN_TIMEOUT_S) as client:
             await self._attempt(world, client, self._use_lock)
-            queue = _queue(client)  # The tasks share one queue, which takes their jobs in batches.
-            finish = partial(self._finish_job, queue=queue)
-            while True:
-                with suppress(Refused):
-                    if not any(await queue.counts()):
-                        break
-                attempts = [self._attempt(world, client, finish) for _ in range(DRAINING_TASKS)]
-                await asyncio.gather(*attempts, asyncio.sleep(0.05))
+            # The tasks share one queue, which takes their jobs in batches.
+            finish = partial(self._finish_job, queue=_queue(client, DRAIN_TIMEOUT_S), timeout_s=DRAIN_TIMEOUT_S)
+            while count := sum(await _queue(client).counts()):
+                await asyncio.gather(*[self._attempt(world, client, finish) for _ in range(min(count, DRAINING_TASKS))])
             if lost := [number for number in self._jobs.enqueued if number not in self._jobs.completing]:
                 world.fail("jobs", f"jobs {lost} were enqueued but lost")
             await self._attempt(world, client, _write_large_value)
         world.coverage["queues drained"] += 1
 
 
-def _connect(world: ClientWorld) -> AsyncClient:
-    return AsyncClient(world.servers, random=world.random, wall_clock=world.wall_clock, timeout=CALL_TIMEOUT_S)
+def _connect(world: ClientWorld, timeout_s: float = CALL_TIMEOUT_S) -> AsyncClient:
+    return AsyncClient(world.servers, random=world.random, wall_clock=world.wall_clock, timeout=timeout_s)
 
 
-def _queue(client: AsyncClient) -> AsyncQueue:
-    return client.queue("jobs", ttl=3, attempts=1_000_000, backoff=Backoff(0.5, 0.5))
+def _queue(client: AsyncClient, ttl_s: float = 3) -> AsyncQueue:
+    return client.queue("jobs", ttl=ttl_s, attempts=1_000_000, backoff=Backoff(0.5, 0.5))
 
 
 async def _write_large_value(world: ClientWorld, client: AsyncClient) -> None:
