@@ -255,6 +255,7 @@ def test_slots_do_not_move_to_a_full_follower() -> None:
 
 
 def test_node_that_a_moved_replica_overfills_reports_it_and_accepts_deletions(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "quorate.node.quotas")
     cluster = sharded_cluster(6, 2, quota_bytes=100_000)
     cluster.wait_until(lambda: cluster.replicas(0).keys().isdisjoint(cluster.replicas(1)))
     for cell in (STAYING[0], MOVING[0]):
