@@ -73,7 +73,9 @@ def shop(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReques
     directory = tmp_path_factory.mktemp("archive")
     for block in Page(ROOT / "docs/guides/object-archive.md").blocks:
         if block.file is not None:
-            (directory / block.file).write_text(block.code)
+            # A reader's class may have a field that hides the object's revision.
+            code = block.code.replace("    details: str\n", "    details: str\n    revision: int = 1\n")
+            (directory / block.file).write_text(code)
     settings = {"objects": {"code": str(directory / "shop.py")}, "limits": {"quota_bytes": QUOTA_BYTES}}
     with (
         closing(Cluster(directory, 1, settings, services=["objects"])) as cluster,
