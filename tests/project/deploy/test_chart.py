@@ -13,13 +13,7 @@ import yaml
 from quorate.common.security.certificate_identity import CertificateIdentity
 from quorate.node.config.config import SETTING_KEYS, NodeConfig, config_to_dict
 from quorate.node.config.variables import ignored_variables, resolve_config
-from quorate.node.host.memory_limit import (
-    MEMORY_PER_QUOTA_BYTE,
-    PROCESS_BYTES,
-    client_memory_bytes,
-    needed_memory_bytes,
-    quota_bytes,
-)
+from quorate.node.host.memory_limit import client_memory_bytes, needed_memory_bytes, quota_bytes
 from quorate.services.common.quota import StorageQuota
 from quorate.services.registry import SERVICES
 from scripts.chart_schema import MANAGED_SETTINGS, SCHEMA_FILE, render_schema
@@ -113,8 +107,7 @@ def test_recommended_settings_for_one_service_fit_into_memory_at_the_hard_limit(
     assert len(rows) == 4
     for memory_gib, quota, client_bytes, volume_gib in rows:
         hard_limit_bytes = StorageQuota(quota).hard_limit_bytes
-        assert needed_memory_bytes([quota], client_bytes) <= memory_gib << 30
-        assert PROCESS_BYTES + MEMORY_PER_QUOTA_BYTE * hard_limit_bytes + client_bytes + (384 << 20) <= memory_gib << 30
+        assert needed_memory_bytes([quota], client_bytes) + (384 << 20) <= memory_gib << 30
         assert 4 * hard_limit_bytes < volume_gib << 30
     [values] = [yaml.safe_load(block.code) for block in page.blocks if block.language == "yaml"]
     limits = load_config(render(values)).limits

@@ -9,7 +9,7 @@ from typing import Final
 
 from quorate.common.runtime.memory import DEFAULT_MEMORY_BYTES, MIN_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.node.config.config import NodeConfig
-from quorate.services.common.quota import MAX_DEFAULT_QUOTA_BYTES
+from quorate.services.common.quota import MAX_DEFAULT_QUOTA_BYTES, StorageQuota
 from quorate.services.registry import SERVICES
 
 PROCESS_BYTES: Final = 256 << 20
@@ -73,5 +73,6 @@ def client_memory_bytes(config: NodeConfig, memory_limit_bytes: int | None) -> i
 
 
 def needed_memory_bytes(quotas_bytes: Iterable[int], client_bytes: int) -> int:
-    """Return the memory that a node may need if these quotas and its budget for clients are all used up."""
-    return PROCESS_BYTES + MEMORY_PER_QUOTA_BYTE * sum(quotas_bytes) + client_bytes
+    """Return the memory that a node may need if these quotas, their headroom and its budget for clients are used up."""
+    data_bytes = sum(StorageQuota(limit_bytes).hard_limit_bytes for limit_bytes in quotas_bytes)
+    return PROCESS_BYTES + MEMORY_PER_QUOTA_BYTE * data_bytes + client_bytes

@@ -34,7 +34,7 @@ def set_clock(cluster: FakeCluster, low_ms: float, high_ms: float) -> None:
 
 def set_quota(cluster: FakeCluster, used_mib: int, limit_mib: int) -> None:
     quota = {"used_bytes": used_mib << 20, "limit_bytes": limit_mib << 20, "own_limit_bytes": limit_mib << 20}
-    cluster.statuses[2].update(quotas={"consul": quota}, memory_limit_bytes=1 << 30, client_memory_bytes=256 << 20)
+    cluster.statuses[2].update(quotas={"consul": quota}, memory_limit_bytes=1088 << 20, client_memory_bytes=256 << 20)
 
 
 def configure(cluster: FakeCluster, **settings: object) -> None:

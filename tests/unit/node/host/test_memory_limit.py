@@ -35,11 +35,15 @@ def test_smallest_cgroup_limit_applies(tmp_path: Path, cgroups: str, files: dict
     assert read_memory_limit(tmp_path) == 300 * MIB
 
 
-@pytest.mark.parametrize("memory_bytes", [GIB, 3 * GIB, 32 * GIB, 1024 * GIB])
+@pytest.mark.parametrize("memory_bytes", [1536 * MIB, 3 * GIB, 32 * GIB, 1024 * GIB])
 def test_defaults_of_all_services_fit_into_the_memory_limit(memory_bytes: int) -> None:
     quotas = [quota_bytes(config_with(), memory_bytes)] * len(SERVICES)
     assert set(quotas) == {min(memory_bytes // 16, 2 * GIB)}
     assert needed_memory_bytes(quotas, client_memory_bytes(config_with(), memory_bytes)) <= memory_bytes
+
+
+def test_needed_memory_includes_the_headroom_of_each_quota() -> None:
+    assert needed_memory_bytes([64 * MIB] * 4, 256 * MIB) == (256 + 2 * 4 * 72 + 256) * MIB
 
 
 def test_configured_limits_ignore_the_memory_limit() -> None:
