@@ -6,6 +6,8 @@ import asyncio
 import gc
 import multiprocessing
 import os
+import signal
+import socket
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -13,6 +15,7 @@ from typing import Any
 import quorate
 from quorate.common.runtime.background_loop import loop_factory
 from quorate.net.port_reservation import loopback_ports
+from tests.support.deadlines import scaled
 from tests.support.sample_state_machine import Stock
 
 
@@ -47,6 +50,20 @@ def fork_and_restart(node: quorate.Server | quorate.Replicated[Stock], use: Call
         parent_end.close()
         assert os.wait()[1] == 0
         use()
+
+
+def close_client_connections() -> None:
+    """Check that the clients of each protocol see their connections close while a child is alive."""
+    with quorate.Server() as server, quorate.Client(server.address) as client:
+        connections = []
+        for address in (server.address, server.zookeeper, server.consul):
+            host, port = address.split(":")
+            connections.append(socket.create_connection((host, int(port)), scaled(5)))
+        client.put("key", "The server accepts the connections in the meantime.")
+        multiprocessing.get_context("fork").Process(target=signal.pause, daemon=True).start()
+    for connection in connections:
+        with connection:
+            assert not connection.recv(1)
 
 
 def use_async_node(node: quorate.AsyncReplicated[Stock]) -> None:
@@ -98,6 +115,8 @@ def main(scenario: str, directory: str) -> None:
         elif scenario == "server":
             server = quorate.Server(directory)
             fork_and_restart(server, server.expire_sessions)
+        elif scenario == "clients":
+            close_client_connections()
         elif scenario == "dead-parent":
             replace_dead_parent(settings)
         else:

@@ -5,6 +5,7 @@ Close-on-exec does not help if the child runs no new program, as with `multiproc
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import tempfile
@@ -52,6 +53,12 @@ class _ParentResources:
 
 
 release_in_child: Final = _ParentResources().add
+
+
+def release_connection_in_child(transport: asyncio.BaseTransport) -> None:
+    """Make forked children release a connection. Otherwise the other endpoint would not see it close."""
+    if (sock := transport.get_extra_info("socket")) is not None:
+        release_in_child(sock)
 
 
 @contextmanager

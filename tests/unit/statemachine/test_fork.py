@@ -13,7 +13,7 @@ from tests.support.deadlines import scaled
 pytestmark = [pytest.mark.integration, pytest.mark.processes]
 
 
-@pytest.mark.parametrize("scenario", ["replicated", "server", "dead-parent", "asyncio", "uvloop"])
+@pytest.mark.parametrize("scenario", ["replicated", "server", "clients", "dead-parent", "asyncio", "uvloop"])
 def test_forked_child_leaves_the_node_to_its_parent(scenario: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.support.forking_app", scenario, str(tmp_path)]
     result = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, timeout=scaled(60))

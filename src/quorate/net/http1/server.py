@@ -18,6 +18,7 @@ from typing import Final, cast
 import h11
 from msgspec.structs import replace
 
+from quorate.common.forks import release_connection_in_child
 from quorate.common.runtime.memory import BUFFERS, MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
@@ -303,6 +304,7 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        release_connection_in_child(transport)
         self._principal = principal_of(transport)
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):

@@ -8,7 +8,7 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
-from quorate.common.forks import release_in_child
+from quorate.common.forks import release_connection_in_child
 from quorate.common.runtime.framing import HEADER_BYTES, FrameDecoder, FrameError
 from quorate.net.peer.handshake_messages import HandshakeError
 
@@ -70,8 +70,7 @@ class FramedConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        if (sock := transport.get_extra_info("socket")) is not None:
-            release_in_child(sock)  # Otherwise the peer would not see the connection close.
+        release_connection_in_child(transport)
         self.last_received_s = self._loop.time()
 
     def data_received(self, data: bytes) -> None:

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
+from quorate.common.forks import release_connection_in_child
 from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
 from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.input_scheduler import InputScheduler, Stage
@@ -94,6 +95,7 @@ class _PendingConnection(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        release_connection_in_child(transport)
         self._timeout_timer = asyncio.get_running_loop().call_later(self._sniffer.timeout_s, self.drop)
         self._sniffer.register(self, host_of(transport.get_extra_info("peername")))
 

@@ -25,6 +25,7 @@ from functools import partial
 from time import perf_counter
 from typing import Final, Protocol, cast
 
+from quorate.common.forks import release_connection_in_child
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.net.server.error_reporting import report_contained_error
@@ -226,6 +227,7 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
+        release_connection_in_child(transport)
         peer = transport.get_extra_info("peername")
         self.peer = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) and len(peer) >= 2 else str(peer)
         try:
