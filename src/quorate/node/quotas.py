@@ -32,6 +32,7 @@ class QuotaTracker:
         self._reports: dict[NodeId, Mapping[str, QuotaReport]] = {}
         """The last report of each member. It outlives the connection, because the member will have to catch up."""
         self._reached: set[str] = set()
+        self._usage_steps: list[int] = []
 
     def quota_of(self, service: str) -> StorageQuota:
         """Return the quota for a service's frontend. An unregistered service gets one that the node ignores."""
@@ -41,6 +42,21 @@ class QuotaTracker:
         """Stop measuring a service that no longer runs on this node, so that its store can be freed."""
         self.quota_of(service).measure = lambda: 0
         self.quota_of(service).repack = None
+        self.quota_of(service).shard_bytes = {}
+
+    def has_urgent_change(self) -> bool:
+        """Return whether a usage above three quarters of the quota has changed by a 64th since the last call.
+
+        The leader of a shard may not hold this node's other shards. Until the next periodic report, it could
+        fill the headroom with new work.
+        """
+        previous = self._usage_steps
+        self._usage_steps = [
+            max(64 * sum(quota.shard_bytes.values()) // max(quota.own_limit_bytes, 1), 48)
+            for quota in self._quotas.values()
+            if len(quota.shard_bytes) > 1
+        ]
+        return previous != self._usage_steps
 
     def report(self) -> dict[str, QuotaReport]:
         """Return the report for the peers. It omits the services of which this node holds no replica."""
@@ -53,6 +69,9 @@ class QuotaTracker:
 
     def on_report(self, peer: NodeId, report: Mapping[str, QuotaReport]) -> None:
         self._reports[peer] = report
+        for name, quota in self._quotas.items():
+            if name in report and peer in quota.peer_bytes:
+                quota.peer_bytes[peer] = _scaled_usage(report[name], quota)
 
     def update(self, members: Collection[NodeId], connected: Collection[NodeId]) -> None:
         """Recompute the limits from the members' reports, and log the quotas that were reached or have room again."""
@@ -65,10 +84,8 @@ class QuotaTracker:
                 if name in report and any(group.has_replica_on(peer) for group in groups)
             }
             quota.limit_bytes = min([quota.own_limit_bytes, *(report.limit_bytes for report in reports.values())])
-            quota.full_peers = {
-                peer: report.used_bytes * quota.limit_bytes // max(report.limit_bytes, 1)
-                for peer, report in reports.items()
-                if report.used_bytes >= report.limit_bytes and peer in connected
+            quota.peer_bytes = {
+                peer: _scaled_usage(report, quota) for peer, report in reports.items() if peer in connected
             }
             self._log_change(name, quota)
 
@@ -89,3 +106,7 @@ class QuotaTracker:
             for name, quota in self._quotas.items()
             if name in services
         }
+
+
+def _scaled_usage(report: QuotaReport, quota: StorageQuota) -> int:
+    return report.used_bytes * quota.limit_bytes // max(report.limit_bytes, 1)

@@ -434,7 +434,6 @@ class AdminStage:
             quotas=base.quotas,
             driver=replication.driver,
             outbox=peers.outbox,
-            groups=base.groups,
             disks=replication.disk_space,
             live_peers=replication.quiescence.live_peers,
         )

@@ -3,9 +3,6 @@
 The clients place orders until the quota refuses each client. Then they pay them, which grows each order and starts an
 activity, a callback and a call to an object on any shard. They delete each finished order, and place one more.
 
-If nodes hold different shards, moved replicas and late usage reports can fill a node's headroom with orders. Only then
-do the clients apply the documented remedy, and delete unpaid orders.
-
 `pytest tests/simulation/workloads/test_objects_quota.py -m 'soak or not soak'` runs 100 seeds.
 """
 
@@ -121,12 +118,6 @@ class Shop:
     def __init__(self, order_bytes: int, quota_bytes: int) -> None:
         self.order_bytes = order_bytes
         self.quota_bytes = quota_bytes
-        self.has_uneven_nodes = False
-        """Whether there have been several shards and more nodes than replicas."""
-        self.is_overfilled = False
-        """Whether the objects alone take the half of a node's headroom in which clients may add tasks."""
-        self.placements: set[tuple[int, frozenset[int]]] = set()
-        """Each shard with each set of nodes that it has had."""
         self.refused_clients = 0
         self.recovered_clients = 0
         self.peak_bytes = 0
@@ -136,15 +127,10 @@ class Shop:
             assert workload.world is not None
             workload.world.shards.synchronize_clocks()  # A postponed task would otherwise wait for minutes.
             cluster = workload.world.cluster
-            self.has_uneven_nodes |= cluster.settings.shards > 1 and len(cluster.nodes) > 3
-            self.placements |= {(shard, frozenset(nodes)) for shard, nodes in workload.world.shards.placement().items()}
-            self.is_overfilled = False
             for node, instance in cluster.nodes.items():
                 for host in instance.routers() if cluster.is_up(node) else ():
                     router: Any = host.router
                     used_bytes = sum(shard.quota.used_bytes() for shard in router.shards.values())
-                    object_bytes = sum(shard.store.objects.memory_bytes() for shard in router.shards.values())
-                    self.is_overfilled |= 16 * object_bytes >= 17 * self.quota_bytes
                     if used_bytes > self.peak_bytes:
                         self.peak_bytes = max(self.peak_bytes, used_bytes - duplicate_bytes(router))
             workload.simulation.after(0.05, measure)
@@ -163,11 +149,7 @@ class Shop:
         concurrency = 4 if self.quota_bytes > 1 << 20 else 1
         while batch := keys[paid : paid + concurrency]:
             paid += len(batch)
-            finished = asyncio.gather(*[self.finish_order(client, shop, key) for key in batch])
-            while not (await asyncio.wait([finished], timeout=0.5))[0]:
-                if self.has_uneven_nodes and self.is_overfilled and len(keys) > paid:
-                    await retry(client, shop.delete, Order, keys.pop())
-            await finished
+            await asyncio.gather(*[self.finish_order(client, shop, key) for key in batch])
         while paid and (orders := (await retry(client, shop.get, Customer, customer)).orders) != paid:
             assert orders < paid
             await asyncio.sleep(0.5)
@@ -222,7 +204,5 @@ def test_admitted_orders_finish_and_usage_stays_bounded(seed: int) -> None:
     print(f"peak usage: {shop.peak_bytes / quota_bytes:.2f} quotas")
     assert result.violation is None, result.violation
     assert shop.recovered_clients == CLIENTS
-    # A node that is just below its quota may receive a whole replica.
-    has_moved_replica = shop.has_uneven_nodes and len(shop.placements) > len(dict(shop.placements))
     # The quota is so small that the commits in flight can add a third of it to the hard limit.
-    assert 0.9 * quota_bytes < shop.peak_bytes < (2.5 if has_moved_replica else 1.5) * quota_bytes
+    assert 0.9 * quota_bytes < shop.peak_bytes < 1.5 * quota_bytes

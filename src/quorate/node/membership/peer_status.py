@@ -204,7 +204,7 @@ class PeerTracker:
 
     def tick(self, now_ms: int) -> None:
         """Periodically send this node's applied indexes, checksums and quotas to the peers that they concern."""
-        if now_ms >= self._next_report_ms:
+        if self._quotas.has_urgent_change() or now_ms >= self._next_report_ms:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
             self._formats.request(self._find_common_format())
             requests = self._start_corruption_checks(now_ms)

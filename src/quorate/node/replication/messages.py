@@ -334,6 +334,10 @@ class ShardReport(Message, frozen=True, array_like=True, tag="ShardReport", gc=F
     """Whether the sender accepts more leaderships."""
     lacks_snapshot_space: bool = False
     """Whether a snapshot from a leader does not fit on the sender's disk. Its WAL may still have space."""
+    quota_bytes: int = 0
+    """The sender's own storage quota."""
+    shard_bytes: Mapping[int, int] = {}
+    """How much of the quota each of the sender's shards uses. The sizes are rounded, so that they rarely change."""
 
 
 class BalanceLeader(Message, frozen=True, array_like=True, tag="BalanceLeader", gc=False):

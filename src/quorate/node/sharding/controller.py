@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from quorate.consensus.api.replica import NodeId, Role
@@ -24,10 +24,10 @@ from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.driver import Driver
-from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, ShardReport
 from quorate.node.replication.outbox import Outbox
 from quorate.node.sharding.decisions import NodeHealth, next_automatic_command
+from quorate.node.sharding.operations import SHARDED_SERVICE
 from quorate.node.storage.disk_space import DiskSpace
 from quorate.services.membership.commands import MarkBalanced, PlaceShard
 from quorate.services.membership.frontend import ClusterFrontend
@@ -69,7 +69,6 @@ class PlacementController:
         quotas: QuotaTracker,
         driver: Driver,
         outbox: Outbox,
-        groups: Mapping[int, ReplicatedGroup],
         disks: DiskSpace,
         live_peers: Callable[[], list[NodeId]],
     ) -> None:
@@ -82,7 +81,6 @@ class PlacementController:
         self._driver = driver
         self._outbox = outbox
         self._node_id = config.node
-        self._groups = groups
         self._disks = disks
         self._live_peers = live_peers
         self._last_step_ms = self._next_report_ms = 0
@@ -127,7 +125,10 @@ class PlacementController:
         downtimes_ms = {node: downtime_ms for node, downtime_ms in self._downtime_ms.items() if node not in live}
         lost = frozenset(node for node, downtime_ms in downtimes_ms.items() if 0 < delay_ms <= downtime_ms)
         down = lost.union(node for node, downtime_ms in downtimes_ms.items() if downtime_ms >= MOVE_TARGET_TIMEOUT_MS)
-        return NodeHealth(live, full, down | full_disks, lost)
+        quota_bytes = {node: report.quota_bytes for node, report in self._reports.items() if report.quota_bytes}
+        # Of a shard's sizes, the largest remains. A replica that is catching up reports too little.
+        shard_bytes = dict(sorted(size for report in self._reports.values() for size in report.shard_bytes.items()))
+        return NodeHealth(live, full, down | full_disks, lost, quota_bytes, shard_bytes)
 
     def _track_members(self, now_ms: int, elapsed_ms: int) -> None:
         members, live = self._store.members, {self._node_id, *self._live_peers()}
@@ -136,13 +137,15 @@ class PlacementController:
         self._reports = {node: report for node, report in self._reports.items() if node in self._live_since_ms}
 
     def _send_report(self, now_ms: int) -> None:
-        group_ids = () if self._store.shard_map is None else self._store.shard_map.groups.values()
-        groups = [self._groups[group_id] for group_id in group_ids if group_id in self._groups]
+        quota = self._quotas.quota_of(SHARDED_SERVICE)
+        unit_bytes = max(quota.own_limit_bytes // 1024, 1)
         report = self._reports[self._node_id] = ShardReport(
             self._leader_placement.led_terms(),
-            is_full=bool(groups) and self._quotas.quota_of(groups[0].service_name).is_reached(),
+            is_full=quota.is_reached(),
             can_lead=self._leader_placement.can_lead(now_ms),
             lacks_snapshot_space=self._disks.has_rejected_snapshot(),
+            quota_bytes=quota.own_limit_bytes,
+            shard_bytes={shard: used - used % unit_bytes for shard, used in quota.shard_bytes.items()},
         )
         unrelated = self._peer_status.unrelated_peers()
         previous, self._sent_reports = self._sent_reports, {}

@@ -7,7 +7,7 @@ nodes can take a replica, and whether a shard would keep a quorum of live replic
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
@@ -30,10 +30,11 @@ competes with clients for the disk and the network.
 """
 NODES_PER_MOVE: Final = 3
 """A larger cluster runs one automatic move for this many nodes."""
+_NO_ROOM: Final = "has no room for the shard: delete objects, or raise its limits.quota_bytes"
 
 
 class NodeHealth(NamedTuple):
-    """One node's current view of the members. Each field is a set of node IDs."""
+    """One node's current view of the members. The sets contain node IDs."""
 
     live: frozenset[int]
     full: frozenset[int] = frozenset()
@@ -42,6 +43,10 @@ class NodeHealth(NamedTuple):
     """The nodes for which a move does not wait, because their disk is full or they have been unreachable for long."""
     lost: frozenset[int] = frozenset()
     """The nodes that have been unreachable for so long that their replicas are rebuilt elsewhere."""
+    quota_bytes: Mapping[int, int] = {}
+    """The storage quota of each node that has reported one."""
+    shard_bytes: Mapping[ShardId, int] = {}
+    """How much of a node's quota a replica of each shard uses."""
 
 
 def unavailable_reason(store: ClusterStore, health: NodeHealth, node: int) -> str | None:
@@ -69,11 +74,16 @@ def build_layout(store: ClusterStore, health: NodeHealth, without: Collection[in
     holders = {node for replica_set in replica_sets(store).values() for node in replica_set.nodes}
     excluded = {*store.sharding.draining, *health.lost, *without}
     nodes = [node for node, member in store.members.items() if member.voter or node in holders]
+    free_bytes = {**health.quota_bytes}
+    for shard, replica_set in replica_sets(store).items():
+        for node in free_bytes.keys() & {*replica_set.nodes, *replica_set.reached_nodes}:
+            free_bytes[node] -= health.shard_bytes.get(shard, 0)
     return Layout(
         {node: store.sharding.labels.get(node, NodeLabels()) for node in nodes if node not in excluded},
         [node for node in nodes if unavailable_reason(store, health, node) is None],
         store.sharding.leader_zone,
         store.data_nodes,
+        lambda node, shard: node not in free_bytes or health.shard_bytes.get(shard, 0) <= free_bytes[node],
     )
 
 
@@ -135,6 +145,8 @@ def plan_requested_move(
     if reason := unavailable_reason(store, health, target):
         raise PlacementError(f"shard {shard} cannot move to node {target}, which {reason}")
     layout = build_layout(store, health)
+    if not layout.has_room(target, shard):
+        raise PlacementError(f"shard {shard} cannot move to node {target}, which {_NO_ROOM}")
     zone_limit = layout.zone_limit(store.sharding.replica_count)
     if conflict := layout.move_conflict(current.nodes, source, target, zone_limit):
         raise PlacementError(f"shard {shard} cannot move to node {target}: {conflict}")
@@ -169,13 +181,17 @@ def check_drain(store: ClusterStore, health: NodeHealth, node: int) -> None:
         raise PlacementError(
             f"too few nodes would remain without node {node} (see also `quorate member replace`): {error}"
         ) from None
-    moves = plan_moves(build_layout(store, health, [node]), placement, store.sharding.replica_count, (), ())
+    layout = build_layout(store, health, [node])
+    moves = plan_moves(layout, placement, store.sharding.replica_count, (), ())
     moving = {move.shard for move in moves if move.source == node}
     for shard, nodes in placement.items():
         if problem := quorum_problem(store, health, shard, nodes):
             raise PlacementError(problem)
         if shard not in moving:
             reasons = {other: unavailable_reason(store, health, other) for other in store.shard_voters if other != node}
+            reasons |= {
+                other: _NO_ROOM for other in {*layout.available} - {*nodes} if not layout.has_room(other, shard)
+            }
             obstacles = "; ".join(f"node {other} {reason}" for other, reason in reasons.items() if reason)
             raise PlacementError(f"no node can take the replica of shard {shard} from node {node} now: {obstacles}")
 

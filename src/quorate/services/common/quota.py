@@ -37,11 +37,13 @@ class StorageQuota:
         """The quota from this node's configuration or memory limit."""
         self.limit_bytes = own_limit_bytes
         """The quota to enforce, which is the smallest among this node and the others that replicate its data."""
-        self.full_peers: Mapping[int, int] = {}
-        """The usage of each connected node that has reached its own quota, scaled from that quota to `limit_bytes`.
+        self.peer_bytes: dict[int, int] = {}
+        """The usage of each connected node that shares a group, scaled from its own quota to `limit_bytes`.
 
         With shards, these nodes hold other data than this node.
         """
+        self.shard_bytes: Mapping[int, int] = {}
+        """The usage of each shard on this node. The router of a sharded service updates it on every tick."""
         self.measure: Callable[[], int] = lambda: 0
         """Returns the usage in bytes. The data must need less than twice as much memory, whatever its shape."""
         self.repack: Callable[[], Awaitable[None]] | None = None

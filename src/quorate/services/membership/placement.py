@@ -65,6 +65,7 @@ class Layout:
         available: Those of `nodes` that can also take new replicas now.
         in_leader_zone: Those of `nodes` that are in the zone for the leaders, if there is one.
         core: Those of `nodes` that are core nodes. It is empty in a cluster without data nodes.
+        has_room: Returns whether a node's storage quota has room for a new replica of a shard.
     """
 
     def __init__(
@@ -73,9 +74,11 @@ class Layout:
         available: Collection[int],
         leader_zone: str = "",
         data_nodes: Collection[int] = (),
+        has_room: Callable[[int, ShardId], bool] = lambda node, shard: True,
     ) -> None:
         """`labels` has an entry for each of `nodes`."""
         self.nodes = sorted(labels)
+        self.has_room = has_room
         self.available = [node for node in self.nodes if node in available]
         hosts = {node: f"host {labels[node].host}" if labels[node].host else f"node {node}" for node in self.nodes}
         # If the nodes of one host disagree about its zone, the one with the highest ID decides.
@@ -223,7 +226,7 @@ def _repair(
     """Return the moves that give one shard the right number of replicas, on nodes that follow rules 1 to 3."""
     if layout.is_valid(nodes, count, zone_limit):
         return []
-    available = {*layout.available}
+    available = {node for node in layout.available if node in nodes or layout.has_room(node, shard)}
     by_preference = sorted(layout.nodes, key=lambda node: (node not in available, loads[node], node))
     candidates = [node for node in by_preference if node in nodes]
     by_preference.sort(key=layout.avoided_nodes(nodes, count).__contains__)
@@ -276,7 +279,7 @@ def _balance(
                 key = tuple(movable[shard]), source, target
                 if key not in fits:
                     fits[key] = layout.move_conflict(movable[shard], source, target, zone_limit) is None
-                if fits[key]:
+                if fits[key] and layout.has_room(target, shard):
                     return ReplicaMove(shard, source, target)
         return None
 

@@ -425,6 +425,8 @@ class ObjectsRouter:
         self._handed_work.tick(now_ms)
         used_bytes = {shard_id: shard.quota.used_bytes() for shard_id, shard in self.shards.items()}
         total_bytes = sum(used_bytes.values()) + self.local_state.used_bytes
+        eventual_bytes = self.local_state.used_bytes // max(len(used_bytes), 1)  # Hashing spreads them evenly.
+        self._context.config.quota.shard_bytes = {each: used + eventual_bytes for each, used in used_bytes.items()}
         full_peers = self.eventual.full_peers = self._full_peers()
         self.eventual.shards_bytes = total_bytes - self.local_state.used_bytes
         for shard_id, shard in self.shards.items():
@@ -443,8 +445,9 @@ class ObjectsRouter:
         host = self._context.host
         return {
             peer: used_bytes
-            for peer, used_bytes in self._context.config.quota.full_peers.items()
-            if any(peer in host.replicas(shard) for shard in self.locator.map.groups if shard not in self.shards)
+            for peer, used_bytes in self._context.config.quota.peer_bytes.items()
+            if used_bytes >= self._context.config.quota.limit_bytes
+            and any(peer in host.replicas(shard) for shard in self.locator.map.groups if shard not in self.shards)
         }
 
     async def _repack(self) -> None:

@@ -18,6 +18,7 @@ from quorate.services.membership.commands import (
     NodeLabels,
     PlaceShard,
     Promote,
+    Rebalance,
     Remove,
     Resync,
     SetLabels,
@@ -100,6 +101,7 @@ def test_shards_of_a_small_cluster_gain_replicas_as_it_grows() -> None:
     ("health", "message"),
     [
         (HEALTHY._replace(full=frozenset([4])), "node 4, which is full"),
+        (HEALTHY._replace(quota_bytes={4: 99}, shard_bytes={0: 100}), "node 4, which has no room"),
         (NodeHealth(frozenset([1, 2, 3])), "node 4, which cannot be reached"),
         (NodeHealth(frozenset([1, 4, 5])), "shard 0 needs a quorum"),
     ],
@@ -116,6 +118,20 @@ def test_drain_moves_few_replicas_at_a_time_and_avoids_full_nodes() -> None:
     while command := decisions.next_automatic_command(cluster.store, HEALTHY._replace(full=frozenset([4]))):
         cluster.apply_ok(command)
     assert cluster.nodes() == [(2, 3, 5)] * MAX_CONCURRENT_MOVES + [(1, 2, 3)] * (4 - MAX_CONCURRENT_MOVES)
+
+
+@pytest.mark.parametrize("is_draining", [True, False])
+def test_automatic_moves_fit_into_the_quota_of_their_target(is_draining: bool) -> None:
+    cluster = Sharded(4, dict.fromkeys(range(4), (1, 2, 3)))
+    health = HEALTHY._replace(quota_bytes={4: 100}, shard_bytes={0: 101, 1: 60, 2: 60, 3: 30})
+    with pytest.raises(PlacementError, match="node 4 has no room"):
+        decisions.check_drain(cluster.store, health, 1)
+    cluster.apply_ok(Drain(1) if is_draining else Rebalance())
+    for _ in range(3):
+        while command := decisions.next_automatic_command(cluster.store, health):
+            cluster.apply_ok(command)
+        cluster.finish()
+    assert [4 in nodes for nodes in cluster.nodes()] == [False, True, False, True]
 
 
 def test_shard_without_a_quorum_blocks_only_the_changes_that_affect_it() -> None:

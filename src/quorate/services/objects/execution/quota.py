@@ -23,7 +23,7 @@ import msgspec
 
 from quorate.services.common.quota import SMALL_WRITE_BYTES, StorageQuota
 from quorate.services.common.table import ROW_OVERHEAD_BYTES, Table
-from quorate.services.objects.execution.result import RequestResult, over_quota, too_old
+from quorate.services.objects.execution.result import RequestResult, over_quota
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, time_prefix
 from quorate.services.objects.store.state import RESULT_RETENTION_MS, STRICT_CLOCK_SKEW_MS, TASK_INDEX_BYTES
 from quorate.services.objects.store.store import ObjectsStore
@@ -131,8 +131,8 @@ class Quota:
         Other shards count only on these nodes, because the rest free as much as they adopt.
         """
         used_bytes = self.used_bytes() + (self.other_shards_bytes if own_node in receivers else 0)
-        has_full_receiver = any(node in self._quota.full_peers for node in receivers)
-        return not size_bytes or (used_bytes + size_bytes <= self._quota.limit_bytes and not has_full_receiver)
+        used_bytes = max([used_bytes, *[self._quota.peer_bytes.get(node, 0) for node in receivers]])
+        return not size_bytes or used_bytes + size_bytes <= self._quota.limit_bytes
 
     def rejects(self, commit: Commit, purpose: Purpose | None = None) -> bool:
         """Return whether the quota forbids a commit. `purpose` is required if the commit is a part of a larger one."""
@@ -165,7 +165,7 @@ class Quota:
         """Return the error for a rejected commit. If only the client's clock is at fault, it reports the time."""
         if in_doubt or self._lacks_room(commit, purpose, self.excess_result_bytes() > 0):
             return over_quota(in_doubt)
-        return too_old(self._store, self._wall_ms())
+        return over_quota(now_ms=self._store.valid_timestamp_ms(self._wall_ms()))
 
     def _has_headroom_for_tasks(self, commit: Commit, task_bytes: int) -> bool:
         """Return whether a client may add tasks. They may carry a copy of their objects, for example to an archive.

@@ -209,7 +209,8 @@ def test_results_that_cannot_be_evicted_do_not_fill_the_quota(is_opaque: bool) -
     prefix = "opaque" if is_opaque else cluster.time_ms() + 3_600_000
     problems = [cluster.add(0, APPLES, 1, f"{prefix}-{number:08}").problem for number in range(60)]
     assert problems[0] is None and problems[-1] is not None
-    assert problems[-1].name == ("IdempotencyCacheFull" if is_opaque else "RequestTooOld")
+    assert problems[-1].name == ("IdempotencyCacheFull" if is_opaque else "OverQuota")
+    assert is_opaque or b"now_ms" in problems[-1].details, "the client needs the time to correct its ids"
     cluster.sleep(120)
     assert cluster.add(0, PEARS, 1).problem is None
 
@@ -252,6 +253,16 @@ def test_slots_do_not_move_to_a_full_follower() -> None:
     cluster.wait_until(lambda: any(source.stats()["move_obstacle"] == MoveObstacle.QUOTA for source in sources), 10)
     quota.measure = lambda: 0
     cluster.wait_until(lambda: cluster.is_resharded(1))
+
+
+def test_replica_that_does_not_fit_into_the_quota_is_not_moved() -> None:
+    cluster = sharded_cluster(6, 2, quota_bytes=100_000)
+    cluster.wait_until(lambda: cluster.replicas(0).keys().isdisjoint(cluster.replicas(1)))
+    for cell in (STAYING[0], MOVING[0]):
+        assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 68000}')).problem is None
+    cluster.sleep(2)
+    with pytest.raises(Exception, match="has no room for the shard"):
+        cluster.run(0, cluster.nodes.nodes[0].shard_operations.move(1, cluster.leader_of(1), cluster.leader_of(0)))
 
 
 def test_node_that_a_moved_replica_overfills_reports_it_and_accepts_deletions(caplog: pytest.LogCaptureFixture) -> None:
