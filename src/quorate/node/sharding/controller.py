@@ -125,7 +125,8 @@ class PlacementController:
         downtimes_ms = {node: downtime_ms for node, downtime_ms in self._downtime_ms.items() if node not in live}
         lost = frozenset(node for node, downtime_ms in downtimes_ms.items() if 0 < delay_ms <= downtime_ms)
         down = lost.union(node for node, downtime_ms in downtimes_ms.items() if downtime_ms >= MOVE_TARGET_TIMEOUT_MS)
-        quota_bytes = {node: report.quota_bytes for node, report in self._reports.items() if report.quota_bytes}
+        quota_bytes = dict.fromkeys(live, self._quotas.quota_of(SHARDED_SERVICE).limit_bytes)  # Until they report.
+        quota_bytes |= {node: report.quota_bytes for node, report in self._reports.items() if report.quota_bytes}
         # Of a shard's sizes, the largest remains. A replica that is catching up reports too little.
         shard_bytes = dict(sorted(size for report in self._reports.values() for size in report.shard_bytes.items()))
         return NodeHealth(live, full, down | full_disks, lost, quota_bytes, shard_bytes)

@@ -44,7 +44,7 @@ class NodeHealth(NamedTuple):
     lost: frozenset[int] = frozenset()
     """The nodes that have been unreachable for so long that their replicas are rebuilt elsewhere."""
     quota_bytes: Mapping[int, int] = {}
-    """The storage quota of each node that has reported one."""
+    """The storage quota of each live node."""
     shard_bytes: Mapping[ShardId, int] = {}
     """How much of a node's quota a replica of each shard uses."""
 

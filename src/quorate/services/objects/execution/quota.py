@@ -78,10 +78,12 @@ class Quota:
     def used_bytes(self) -> int:
         store = self._store
         data_bytes = store.objects.memory_bytes() + store.indexes.memory_bytes + store.prepared.table.memory_bytes()
+        return data_bytes + self._pending_task_bytes() + opaque_key_bytes(store) + self.excess_result_bytes()
+
+    def _pending_task_bytes(self) -> int:
+        rows = self._store.tasks.rows
         # The index repeats parts of each row, so its data counts one and a half times.
-        task_bytes = store.tasks.rows.memory_bytes() + store.tasks.rows.size_bytes // 2
-        task_bytes += TASK_INDEX_BYTES * len(store.tasks.rows)
-        return data_bytes + task_bytes + opaque_key_bytes(store) + self.excess_result_bytes()
+        return rows.memory_bytes() + rows.size_bytes // 2 + TASK_INDEX_BYTES * len(rows)
 
     def max_opaque_key_bytes(self) -> int:
         """Return the part of the quota that the shard's `opaque_key_bytes` may take."""
@@ -170,11 +172,13 @@ class Quota:
     def _has_headroom_for_tasks(self, commit: Commit, task_bytes: int) -> bool:
         """Return whether a client may add tasks. They may carry a copy of their objects, for example to an archive.
 
-        Such tasks get only the first half of the headroom. If they could fill it, none would have room to finish.
+        If tasks could fill the headroom, none would have room to finish. So as much must remain free as the pending
+        tasks use, up to half of the headroom.
         """
         object_bytes = sum([row_bytes(self._store.objects, key) for key, _ in commit.reads])
-        is_first_half = 2 * self._node_bytes() < self._quota.limit_bytes + self._quota.hard_limit_bytes
-        return is_first_half and task_bytes <= SMALL_WRITE_BYTES + object_bytes
+        free_bytes = self._quota.hard_limit_bytes - self._node_bytes()
+        reserved_bytes = min(self._pending_task_bytes() * self.shard_count, self._quota.limit_bytes // 16)
+        return free_bytes > reserved_bytes and task_bytes <= SMALL_WRITE_BYTES + object_bytes
 
     def _object_growth_bytes(self, commit: Commit) -> int:
         added = [ROW_OVERHEAD_BYTES + len(key) + len(state) for key, state in commit.writes if state is not None]
