@@ -1,0 +1,68 @@
+"""The ways to call a participant's methods, through which one protocol serves blocking and asyncio applications."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, Final, TypeVar, TypeVarTuple, cast
+
+from quorate.client.twophase.protocol import Call
+from quorate.common.runtime.loop_thread import start_daemon_thread
+from quorate.errors import Unavailable
+
+R = TypeVar("R")
+Args = TypeVarTuple("Args")
+MAX_THREADS: Final = 16
+"""Limits the threads that wait for one hung participant."""
+
+
+async def call_directly(method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> R:
+    result = method(*arguments)
+    return cast(R, await result if inspect.isawaitable(result) else result)
+
+
+def run_blocking(coroutine: Coroutine[Any, Any, R]) -> R:
+    """Run a coroutine in the caller's thread. Everything that it awaits must block instead of suspending."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return cast(R, end.value)
+    raise AssertionError("a blocking call was suspended")
+
+
+def with_timeout(call: Call, timeout_s: float) -> Call:
+    async def call_with_timeout(method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> R:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await call(method, *arguments)
+        except TimeoutError as error:
+            raise TimeoutError(str(error) or f"no response within {timeout_s:g} s") from None
+
+    return call_with_timeout
+
+
+class ThreadCalls:
+    """Calls blocking methods from an event loop. Unlike an executor's threads, these never delay the process's exit."""
+
+    def __init__(self) -> None:
+        self._running: set[object] = set()
+
+    async def __call__(self, method: Callable[[*Args], Awaitable[R] | R], /, *arguments: *Args) -> R:
+        if len(self._running) >= MAX_THREADS:
+            raise Unavailable(f"{MAX_THREADS} earlier calls have not returned")
+        future: Future[R] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            self._running.add(future)
+            try:
+                future.set_result(cast(R, method(*arguments)))
+            except Exception as error:
+                future.set_exception(error)
+            finally:
+                self._running.discard(future)
+
+        start_daemon_thread("quorate-recovery", run)
+        return await asyncio.wrap_future(future)

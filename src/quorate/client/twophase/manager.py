@@ -1,0 +1,470 @@
+"""The public API of the transaction manager, for blocking and asyncio code."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+
+from quorate.client.async_client import DEFAULT_TTL_S, AsyncClient
+from quorate.client.concurrency.portal import Portal
+from quorate.client.concurrency.sync_wrapper import SyncWrapper
+from quorate.client.sync_client import Client
+from quorate.client.twophase.calls import ThreadCalls, call_directly, run_blocking, with_timeout
+from quorate.client.twophase.in_doubt import InDoubt, raise_failures, survey
+from quorate.client.twophase.participant import Branch, Participant
+from quorate.client.twophase.protocol import (
+    PARTICIPANT_NAME,
+    Call,
+    Coordinator,
+    Decision,
+    DecisionWriter,
+    Member,
+    Outcome,
+    branch_id,
+    describe,
+)
+from quorate.client.twophase.runtime import LOG, Runtime
+from quorate.common.duration import Duration, to_seconds
+from quorate.errors import ClientClosed
+
+if TYPE_CHECKING:
+    from sqlalchemy import Engine
+    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+    from sqlalchemy.orm import Session
+
+S = TypeVar("S")
+DEFAULT_TIMEOUT_S: Final = 10.0
+CALL_TIMEOUT_S: Final = 10.0
+"""How long recovery waits for one call of a participant. An asyncio transaction waits this long beyond its timeout."""
+MAX_DURATION_S: Final = 86_400
+
+
+class _TransactionBase:
+    """Starts the branches of a transaction when the application first uses them, and ends them with its block."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        coordinator: Coordinator,
+        members: Sequence[Member],
+        timeout_s: float,
+        clock: Callable[[], float],
+    ) -> None:
+        self._runtime = runtime
+        self._coordinator = coordinator
+        self._members = {member.name: member for member in members}
+        self._timeout_s = timeout_s
+        self._clock = clock
+        self._deadline_s = clock() + timeout_s
+        self._enlisting = asyncio.Lock()
+        self._is_open = True
+        self._is_deciding = True
+        self._abort_reason = ""
+        """Set once an error has promised an abort, because the application may catch that error."""
+
+    @property
+    def id(self) -> str:
+        """The id under which the transaction appears in logs, in the databases and in `quorate twophase list`."""
+        return self._coordinator.id
+
+    @property
+    def outcome(self) -> Outcome | None:
+        """The outcome, or None inside the block. Use it after a cancellation or Ctrl-C, which do not report it."""
+        if self._is_open:
+            return None
+        return Outcome.UNKNOWN if self._is_deciding else self._coordinator.outcome
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise RuntimeError("the transaction has ended: use it only inside its `with` block")
+
+    def _remaining_s(self) -> float:
+        if (remaining_s := self._deadline_s - self._clock()) <= 0 or self._abort_reason:
+            raise self._coordinator.aborted(self._abort_reason or f"it exceeded its timeout of {self._timeout_s:g} s")
+        return remaining_s
+
+    async def _enlist(self, name: str) -> Branch:
+        self._check_open()
+        if name not in self._members:
+            raise KeyError(f"there is no participant {name!r}; expected one of: {', '.join(self._members)}")
+        if name not in self._coordinator.branches:
+            _, participant, call = self._members[name]
+            remaining_s = self._remaining_s()
+            try:
+                branch = await call(participant.begin, branch_id(self.id, name), remaining_s)
+            except Exception as error:
+                self._check_open()
+                self._abort_reason = f"{name} could not begin: {describe(error)}"
+                raise self._coordinator.aborted(self._abort_reason) from error
+            if not self._is_open:  # Another task has left the block.
+                try:
+                    await call(branch.rollback)
+                finally:
+                    await call(branch.close)
+                self._check_open()
+            self._coordinator.branches[name] = branch, call
+        return self._coordinator.branches[name][0]
+
+    async def _end(self, *, commit: bool) -> None:
+        self._is_open = False
+        try:
+            try:
+                self._runtime.committing.add(self.id)
+                if commit:
+                    if self._enlisting.locked():
+                        raise self._coordinator.aborted("another task was still using it at the end of its block")
+                    self._remaining_s()
+                    await self._coordinator.decide()
+            finally:
+                self._is_deciding = False
+                await self._coordinator.finish()
+        finally:
+            self._runtime.committing.discard(self.id)
+            for name, error in self._coordinator.failures.items():
+                message = "transaction %s is %s, but %s failed and may need recovery, which is automatic: %s"
+                LOG.warning(message, self.id, self.outcome, name, describe(error))
+
+
+class GlobalTransaction(_TransactionBase):
+    """A transaction across several participants, for one thread. Create it with `TransactionManager.begin`."""
+
+    def __getitem__(self, name: str) -> Any:
+        """Return this transaction's SQLAlchemy `Connection` to a database, or another participant's `Branch.resource`.
+
+        A call of the connection's `commit`, `rollback` or `close` raises `RuntimeError`, and aborts the transaction.
+
+        Raises:
+            KeyError: The manager has no such participant.
+            TransactionAborted: The participant is unavailable, or the timeout has expired.
+        """
+        return run_blocking(self._enlist(name)).resource
+
+    def session(self, name: str, factory: Callable[..., Session] | None = None) -> Session:
+        """Return this transaction's ORM session for a database. The end of the block flushes and closes it.
+
+        Its objects keep their loaded attributes afterwards. Its `before_commit` and `after_commit` events never run.
+
+        Args:
+            name: The participant.
+            factory: Creates the session on the first call, for example your `sessionmaker`.
+
+        Raises:
+            KeyError: The manager has no such participant.
+            TransactionAborted: The participant is unavailable, or the timeout has expired.
+        """
+        return _open_session(run_blocking(self._enlist(name)), factory)
+
+
+class AsyncGlobalTransaction(_TransactionBase):
+    """A transaction across several participants, for asyncio code. Create it with `AsyncTransactionManager.begin`."""
+
+    async def __getitem__(self, name: str) -> Any:
+        """Return an `AsyncConnection` or a `Branch.resource`, as in `stock = await tx["stock"]`.
+
+        See `GlobalTransaction.__getitem__`.
+        """
+        async with self._enlisting:
+            return (await self._enlist(name)).resource
+
+    async def session(self, name: str, factory: Callable[..., AsyncSession] | None = None) -> AsyncSession:
+        """Return this transaction's `AsyncSession` for a database. See `GlobalTransaction.session`."""
+        async with self._enlisting:
+            return _open_session(await self._enlist(name), factory)
+
+
+class AsyncTransactionManager:
+    """Commits transactions atomically across databases, for asyncio code. See `TransactionManager`.
+
+    Example:
+        ```python
+        async with AsyncTransactionManager(client, "shop", stock=stock_engine, payments=payments_engine) as manager:
+            async with manager.begin() as tx:
+                stock, payments = await tx["stock"], await tx["payments"]
+                await stock.execute(take_item)
+                await payments.execute(debit_wallet)
+        ```
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        name: str,
+        /,
+        *,
+        timeout: Duration = DEFAULT_TIMEOUT_S,
+        ttl: Duration = DEFAULT_TTL_S,
+        **participants: AsyncEngine | Participant,
+    ) -> None:
+        """Create a manager without connecting yet. The arguments are those of `TransactionManager`."""
+        if not isinstance(client, AsyncClient):
+            raise TypeError(f"expected an AsyncClient, not {type(client).__name__}; see also TransactionManager")
+        self._timeout_s = _check_duration("timeout", timeout)
+        self._participants = Participants(participants, is_async=True)
+        self._runtime = Runtime(client._context, name, self._participants.for_recovery, _check_duration("ttl", ttl))
+        self._ending: set[asyncio.Task[None]] = set()
+
+    async def open(self) -> None:
+        """Check the participants and start recovery. `async with` and the first transaction also do this.
+
+        Raises:
+            CannotStart: A participant cannot work, or is the wrong database.
+            Unavailable: The cluster or a participant could not be reached.
+        """
+        await self._runtime.open()
+
+    @asynccontextmanager
+    async def begin(self, *, timeout: Duration | None = None) -> AsyncIterator[AsyncGlobalTransaction]:
+        """Run an `async with` block as a transaction. See `TransactionManager.begin`.
+
+        A cancellation inside the block aborts the transaction. One during the commit waits for the commit, whose
+        result is then in `outcome`. After a second cancellation, the commit continues in the background.
+        """
+        timeout_s = self._timeout_s if timeout is None else _check_duration("timeout", timeout)
+        runtime, owner = self._runtime, await self._runtime.open()
+        members = [
+            each._replace(call=with_timeout(each.call, timeout_s + CALL_TIMEOUT_S))
+            for each in self._participants.for_transactions
+        ]
+        coordinator = Coordinator(runtime.next_transaction_id(owner), owner.log)
+        transaction = AsyncGlobalTransaction(runtime, coordinator, members, timeout_s, asyncio.get_running_loop().time)
+        commit = False
+        try:
+            yield transaction
+            commit = True
+        finally:
+            task = asyncio.create_task(transaction._end(commit=commit))
+            self._ending.add(task)
+            task.add_done_callback(self._ending.discard)
+            task.add_done_callback(lambda finished: finished.cancelled() or finished.exception())
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError:
+                await asyncio.wait([task])
+                raise
+            task.result()
+
+    async def recover(self) -> None:
+        """Run one round of recovery now. See `TransactionManager.recover`."""
+        raise_failures(await self._runtime.recover_once())
+
+    async def in_doubt(self) -> list[InDoubt]:
+        """Return the unfinished transactions. See `TransactionManager.in_doubt`."""
+        return await _list_in_doubt(self._runtime)
+
+    async def close(self) -> None:
+        """Wait for the commits in progress, and stop recovery. The client and the engines stay open."""
+        try:
+            if self._ending:
+                await asyncio.wait(self._ending)
+        finally:
+            await self._runtime.close()
+            await self._participants.close()
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self.open()
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await self.close()
+
+
+class TransactionManager(SyncWrapper[Runtime]):
+    """Commits transactions atomically across databases, with two-phase commit and the decisions in the cluster.
+
+    In the background, it finishes the transactions that any process with the same `name` has left in doubt. It gives
+    no isolation across databases: a reader can see one commit before another. See Gray and Lamport, "Consensus on
+    Transaction Commit".
+
+    Create one manager for each process. It is thread-safe, and a forked child starts its own recovery on first use.
+
+    Example:
+        ```python
+        manager = TransactionManager(client, "shop", stock=stock_engine, payments=payments_engine)
+        with manager.begin() as tx:
+            tx["stock"].execute(take_item)
+            tx["payments"].execute(debit_wallet)
+        ```
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        /,
+        *,
+        timeout: Duration = DEFAULT_TIMEOUT_S,
+        ttl: Duration = DEFAULT_TTL_S,
+        **participants: Engine | Participant,
+    ) -> None:
+        """Check the participants and start recovery.
+
+        Args:
+            client: A client of the Quorate or etcd cluster that stores the decisions.
+            name: Identifies the decision log. Managers with the same name recover each other's transactions.
+            timeout: Seconds that a transaction's block may take, including its waits for locks.
+            ttl: Seconds until other managers roll back this process's undecided transactions if it stops responding.
+            **participants: SQLAlchemy engines, on which `create_table` has run, or `Participant`s. Each name has up to
+                24 lowercase letters, digits and underscores, and stays bound to the first database that had it.
+
+        Raises:
+            CannotStart: A participant cannot work, or is the wrong database.
+            Unavailable: The cluster or a participant could not be reached.
+            TypeError: The client or a participant is for asyncio, or of another type.
+            ValueError: A name or a duration is invalid.
+        """
+        if not isinstance(client, Client):
+            raise TypeError(f"expected a Client, not {type(client).__name__}; see also AsyncTransactionManager")
+        self._client = client
+        self._name = name
+        self._timeout_s = _check_duration("timeout", timeout)
+        self._ttl_s = _check_duration("ttl", ttl)
+        self._participants = Participants(participants, is_async=False)
+        super().__init__(*self._recreate())
+        try:
+            self._portal.run(self._wrapped.open())
+        except BaseException:
+            self.close()
+            raise
+
+    def _recreate(self) -> tuple[Runtime, Portal]:
+        portal = self._client._current_portal
+        return Runtime(self._client._wrapped._context, self._name, self._participants.for_recovery, self._ttl_s), portal
+
+    @contextmanager
+    def begin(self, *, timeout: Duration | None = None) -> Iterator[GlobalTransaction]:
+        """Run a `with` block as a transaction, which commits in every participant that it uses, or in none.
+
+        If the statement ends without an exception, the transaction has committed. A participant that fails after the
+        decision commits later, through recovery. An exception in the block aborts the transaction, and propagates.
+
+        Args:
+            timeout: Replaces the manager's timeout, in seconds.
+
+        Raises:
+            Refused: The transaction could not begin, usually because the cluster is `Unavailable`.
+            TransactionAborted: The transaction was rolled back. `__cause__` is the participant's error, if any.
+            OutcomeUnknown: The transaction commits everywhere or nowhere, but this process could not learn which.
+        """
+        timeout_s = self._timeout_s if timeout is None else _check_duration("timeout", timeout)
+        portal, runtime, pid = self._current_portal, self._wrapped, os.getpid()
+        owner = runtime.live_owner() or portal.run(runtime.open())
+        coordinator = Coordinator(runtime.next_transaction_id(owner), _BlockingWriter(owner.log, portal))
+        members = self._participants.for_transactions
+        transaction = GlobalTransaction(runtime, coordinator, members, timeout_s, time.monotonic)
+        commit = False
+        try:
+            yield transaction
+            commit = True
+        finally:
+            if os.getpid() == pid:
+                run_blocking(transaction._end(commit=commit))
+            elif commit:
+                raise RuntimeError("this process was forked inside a transaction, which only its parent can commit")
+
+    def recover(self) -> None:
+        """Run one round of recovery now. The manager also does this every second.
+
+        An undecided transaction remains while its process has a lease, or until this manager has seen it for `ttl`.
+
+        Raises:
+            Unavailable: The cluster or a participant failed. The other participants were still recovered.
+        """
+        raise_failures(self._current_portal.run(self._wrapped.recover_once()))
+
+    def in_doubt(self) -> list[InDoubt]:
+        """Return the unfinished transactions of all processes, the oldest first, including those that just commit.
+
+        Raises:
+            Unavailable: The cluster or a participant could not be reached.
+        """
+        return self._current_portal.run(_list_in_doubt(self._wrapped))
+
+    def close(self) -> None:
+        """Stop recovery, and abort the undecided two-phase commits. The client and the engines stay open."""
+        with suppress(ClientClosed):
+            self._current_portal.run_cleanup(self._wrapped.close())
+        run_blocking(self._participants.close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.close()
+
+
+class _BlockingWriter:
+    """Writes decisions on the client's event loop, for a coordinator that runs in the application's thread."""
+
+    def __init__(self, log: DecisionWriter, portal: Portal) -> None:
+        self._log = log
+        self._portal = portal
+
+    async def try_commit(self, transaction: str, participants: Sequence[str]) -> Decision:
+        return self._portal.run(self._log.try_commit(transaction, participants))
+
+    async def try_abort(self, transaction: str) -> Decision:
+        return self._portal.run_cleanup(self._log.try_abort(transaction))
+
+
+class Participants:
+    """Checks a manager's participants, wraps its engines, and chooses how transactions and recovery call each one."""
+
+    def __init__(self, participants: Mapping[str, object], *, is_async: bool) -> None:
+        if not participants:
+            raise ValueError("expected participants as keyword arguments, such as stock=stock_engine")
+        self._closers: list[Callable[[], Awaitable[None]]] = []
+        self.for_transactions = [self._create_member(name, value, is_async) for name, value in participants.items()]
+        self.for_recovery = [
+            member._replace(call=with_timeout(member.call if is_async else ThreadCalls(), CALL_TIMEOUT_S))
+            for member in self.for_transactions
+        ]
+
+    def _create_member(self, name: str, value: object, is_async: bool) -> Member:
+        if not PARTICIPANT_NAME.fullmatch(name):
+            raise ValueError(f"participant {name!r}: expected up to 24 of a-z, 0-9 and _, starting with a letter")
+        if isinstance(value, Participant) and inspect.iscoroutinefunction(value.begin) == is_async:
+            return Member(name, value, call_directly)
+        if "sqlalchemy" in sys.modules:  # It is optional, and without it the value cannot be an engine.
+            from quorate.client.twophase import sql
+
+            if participant := sql.wrap_engine(value, is_async=is_async):
+                call: Call = sql.call_in_greenlet if is_async else call_directly
+                self._closers.append(lambda: call(participant.close))
+                return Member(name, participant, call)
+        expected = "an AsyncEngine or an asyncio Participant" if is_async else "an Engine or a blocking Participant"
+        raise TypeError(f"participant {name!r}: expected {expected}, not {type(value).__name__}")
+
+    async def close(self) -> None:
+        for close in self._closers:
+            await close()
+
+
+def _open_session(branch: Branch, factory: Callable[..., S] | None) -> S:
+    from quorate.client.twophase.sql import SqlBranch
+
+    if not isinstance(branch, SqlBranch):
+        raise TypeError("only a SQLAlchemy engine has sessions: use tx[name] for this participant")
+    return cast(S, branch.open_session(factory))
+
+
+async def _list_in_doubt(runtime: Runtime) -> list[InDoubt]:
+    found = await survey(runtime)
+    raise_failures(found.failures)
+    return found.transactions
+
+
+def _check_duration(name: str, duration: Duration) -> float:
+    seconds = to_seconds(duration)
+    if not isinstance(seconds, int | float) or not 0 < seconds <= MAX_DURATION_S:
+        raise ValueError(f"{name}: expected more than 0 and at most {MAX_DURATION_S} seconds")
+    return seconds

@@ -1,0 +1,339 @@
+"""Tests the transaction manager's API with every supported driver, and the mistakes that applications make."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from sqlalchemy import URL, Engine, create_engine, text
+from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+
+import quorate
+from quorate.client.twophase.decision_log import DecisionLog
+from quorate.twophase import (
+    AsyncTransactionManager,
+    GlobalTransaction,
+    Outcome,
+    TransactionAborted,
+    TransactionManager,
+    create_table,
+)
+from tests.support.databases import PASSWORD, DatabaseServer, PostgreSqlServer, run_sql
+from tests.support.deadlines import scaled
+
+NAMES = ("stock", "payments")
+INSERT = text("INSERT INTO item VALUES (1)")
+TIMEOUT_S = scaled(30)
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Item(Base):
+    __tablename__ = "item"
+    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+
+
+class Shop:
+    """Two databases with a table of items, and a cluster."""
+
+    def __init__(self, address: str, client: quorate.Client, urls: dict[str, URL]) -> None:
+        self.address, self.client, self.urls = address, client, urls
+        self.engines: dict[str, Any] = {name: create_engine(url) for name, url in urls.items()}
+        self.name = ""
+
+    def items(self) -> list[list[int]]:
+        return [self.query(name, "SELECT id FROM item ORDER BY id") for name in NAMES]
+
+    def query(self, name: str, statement: str) -> list[Any]:
+        with self.engines[name].connect() as connection:
+            return [*connection.scalars(text(statement))]
+
+    def manager(self, **engines: Engine) -> TransactionManager:
+        return TransactionManager(self.client, self.name, timeout=TIMEOUT_S, ttl=TIMEOUT_S, **(self.engines | engines))
+
+    @asynccontextmanager
+    async def async_manager(self, drivers: tuple[str, str]) -> AsyncIterator[AsyncTransactionManager]:
+        engines = {n: create_async_engine(self.urls[n].set(drivername=d)) for n, d in zip(NAMES, drivers, strict=True)}
+        async with (
+            quorate.AsyncClient(self.address) as client,
+            AsyncTransactionManager(client, self.name, timeout=TIMEOUT_S, ttl=TIMEOUT_S, **engines) as manager,
+        ):
+            yield manager
+        for engine in engines.values():
+            assert "Checked out connections: 0" in engine.pool.status()
+            await engine.dispose()
+
+
+@pytest.fixture(scope="module")
+def shared_shop(postgresql: DatabaseServer, mariadb: DatabaseServer) -> Iterator[Shop]:
+    urls = {"stock": postgresql.create_database(), "payments": mariadb.create_database()}
+    with quorate.Server() as server, quorate.Client(server.address) as client:
+        shop = Shop(server.address, client, urls)
+        for engine in shop.engines.values():
+            create_table(engine)
+            create_table(engine)
+            Base.metadata.create_all(engine)
+        yield shop
+        for engine in shop.engines.values():
+            engine.dispose()
+
+
+@pytest.fixture
+def shop(shared_shop: Shop) -> Shop:
+    shared_shop.name = uuid4().hex
+    for engine in shared_shop.engines.values():
+        with engine.begin() as connection:
+            connection.execute(text("DELETE FROM item"))
+    return shared_shop
+
+
+@pytest.fixture(params=["psycopg", "psycopg2"])
+def manager(shop: Shop, request: pytest.FixtureRequest) -> Iterator[TransactionManager]:
+    stock = create_engine(shop.urls["stock"].set(drivername=f"postgresql+{request.param}"))
+    with shop.manager(stock=stock) as manager:
+        yield manager
+        assert manager.in_doubt() == []
+    for engine in (stock, shop.engines["payments"]):
+        assert "Checked out connections: 0" in engine.pool.status()
+    stock.dispose()
+
+
+with_async_drivers = pytest.mark.parametrize(
+    "drivers", [("postgresql+asyncpg", "mysql+aiomysql"), ("postgresql+psycopg", "mariadb+asyncmy")], ids=",".join
+)
+
+
+def insert_everywhere(tx: GlobalTransaction) -> None:
+    for name in NAMES:
+        tx[name].execute(INSERT)
+
+
+def test_core_and_orm_changes_commit_and_leave_nothing_behind(shop: Shop, manager: TransactionManager) -> None:
+    with manager.begin() as tx:
+        insert_everywhere(tx)
+        tx.session("stock").add(item := Item(id=2))
+        tx.session("payments", sessionmaker(binds={Item: shop.engines["stock"]})).add(Item(id=3))
+    assert (tx.outcome, item.id, shop.items()) == (Outcome.COMMITTED, 2, [[1, 2], [1, 3]])
+    manager.recover()
+    assert not [*shop.client.scan(f"quorate/twophase/{shop.name}/commits/")]
+    assert not any(tx.id in row for name in NAMES for row in shop.query(name, "SELECT id FROM quorate_twophase"))
+    assert shop.query("payments", "SELECT @@wait_timeout = @@global.wait_timeout") == [1]
+    with pytest.raises(RuntimeError, match="has ended"):
+        tx["stock"]
+
+
+def test_exception_in_the_block_rolls_back(shop: Shop, manager: TransactionManager) -> None:
+    with pytest.raises(KeyboardInterrupt), manager.begin() as tx:
+        insert_everywhere(tx)
+        raise KeyboardInterrupt
+    assert (tx.outcome, shop.items()) == (Outcome.ABORTED, [[], []])
+
+
+def test_single_participant_needs_no_decision(
+    shop: Shop, manager: TransactionManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(DecisionLog, "try_commit")
+    for name in NAMES:
+        with manager.begin() as tx:
+            tx.session(name).add(Item(id=1))
+    assert shop.items() == [[1], [1]]
+
+
+def test_caught_error_that_postgresql_has_rolled_back_aborts(shop: Shop, manager: TransactionManager) -> None:
+    for names in (["stock"], ["payments", "stock"]):
+        with pytest.raises(TransactionAborted, match="stock could not"), manager.begin() as tx:
+            for name in names:
+                tx[name].execute(INSERT)
+            with suppress(IntegrityError):
+                tx["stock"].execute(INSERT)
+    assert shop.items() == [[], []]
+
+
+def test_deferred_constraint_aborts(shop: Shop, manager: TransactionManager) -> None:
+    for names in ([], ["payments"]):
+        with pytest.raises(TransactionAborted) as raised, manager.begin() as tx:
+            for name in names:
+                tx[name].execute(INSERT)
+            tx["stock"].execute(text("CREATE TABLE seat (id int UNIQUE INITIALLY DEFERRED)"))
+            tx["stock"].execute(text("INSERT INTO seat VALUES (1), (1)"))
+        assert isinstance(raised.value.__cause__, IntegrityError)
+    assert shop.items() == [[], []]
+
+
+def test_savepoints_contain_errors(shop: Shop, manager: TransactionManager) -> None:
+    with manager.begin() as tx:
+        insert_everywhere(tx)
+        for name in NAMES:
+            with pytest.raises(IntegrityError), tx[name].begin_nested():
+                tx[name].execute(INSERT)
+            for number in (1, 2):
+                with suppress(IntegrityError), tx.session(name).begin_nested():
+                    tx.session(name).add(Item(id=number))
+    assert shop.items() == [[1, 2], [1, 2]]
+
+
+def test_failed_flush_raises_its_own_error_and_aborts(shop: Shop, manager: TransactionManager) -> None:
+    for name in NAMES:
+        with pytest.raises(TransactionAborted), manager.begin() as tx:
+            insert_everywhere(tx)
+            tx.session(name).add(Item(id=1))
+            with pytest.raises(IntegrityError):
+                tx.session(name).flush()
+    assert shop.items() == [[], []]
+
+
+MISTAKES: list[Callable[[GlobalTransaction, str], object]] = [
+    lambda tx, name: tx[name].commit(),
+    lambda tx, name: tx[name].rollback(),
+    lambda tx, name: tx[name].close(),
+    lambda tx, name: tx[name].get_transaction().commit(),
+    lambda tx, name: tx[name].execute(text("commit")),
+    lambda tx, name: tx[name].exec_driver_sql("SELECT 1; /* done */ ROLLBACK"),
+    lambda tx, name: tx.session(name).commit(),
+    lambda tx, name: tx.session(name).rollback(),
+    lambda tx, name: tx.session(name).close(),
+]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_application_cannot_end_one_branch(shop: Shop, manager: TransactionManager, name: str) -> None:
+    for mistake in MISTAKES:
+        with pytest.raises(TransactionAborted), manager.begin() as tx:
+            insert_everywhere(tx)
+            with pytest.raises((RuntimeError, DBAPIError)):
+                mistake(tx, name)
+        assert shop.items() == [[], []]
+
+
+def test_deadline_ends_a_deadlock_across_databases(shop: Shop) -> None:
+    barrier = threading.Barrier(2, timeout=TIMEOUT_S)
+
+    def run(first: str, second: str) -> Outcome | None:
+        with suppress(DBAPIError, TransactionAborted), manager.begin(timeout=scaled(2)) as tx:
+            tx[first].execute(INSERT)
+            barrier.wait()
+            tx[second].execute(INSERT)
+        return tx.outcome
+
+    with shop.manager() as manager, ThreadPoolExecutor() as pool:
+        commits = [*pool.map(run, NAMES, NAMES[::-1])].count(Outcome.COMMITTED)
+    assert commits < 2 and shop.items() == [[1] * commits] * 2
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+def test_recovery_finishes_a_commit_that_ctrl_c_interrupted(
+    shop: Shop, manager: TransactionManager, monkeypatch: pytest.MonkeyPatch, is_written: bool
+) -> None:
+    try_commit = DecisionLog.try_commit
+
+    async def interrupt(*arguments: Any) -> None:
+        if is_written:
+            await try_commit(*arguments)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(DecisionLog, "try_commit", interrupt)
+    with pytest.raises(KeyboardInterrupt), manager.begin() as tx:
+        insert_everywhere(tx)
+    assert tx.outcome is Outcome.UNKNOWN
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while manager.in_doubt() and time.monotonic() < deadline_s:
+        with suppress(quorate.Unavailable):
+            manager.recover()
+    assert shop.items() == [[1] * is_written] * 2
+
+
+def test_forked_child_has_its_own_owner_key_and_connections(shop: Shop) -> None:
+    def describe() -> set[object]:
+        with manager.begin() as tx:
+            tx["payments"].execute(text("SELECT 1"))
+            return {tx.id.split("-")[2], tx["stock"].scalar(text("SELECT pg_backend_pid()"))}
+
+    def run_child() -> None:
+        assert describe().isdisjoint(parent)
+
+    with shop.manager() as manager:
+        parent = describe()
+        child = multiprocessing.get_context("fork").Process(target=run_child, daemon=True)
+        child.start()
+        child.join(TIMEOUT_S)
+        assert child.exitcode == 0 and describe() & parent
+
+
+@with_async_drivers
+def test_asyncio_commits_and_aborts(shop: Shop, drivers: tuple[str, str]) -> None:
+    async def run() -> None:
+        async with shop.async_manager(drivers) as manager:
+            async with manager.begin() as tx:
+                stock, same, payments = await asyncio.gather(tx["stock"], tx["stock"], tx["payments"])
+                assert stock is same
+                await asyncio.gather(stock.execute(INSERT), payments.execute(INSERT))
+                (await tx.session("stock", async_sessionmaker())).add(Item(id=2))
+            async with manager.begin() as tx:
+                (await tx.session("payments")).add(Item(id=2))
+            for first, second in (NAMES, NAMES[::-1]):
+                with pytest.raises(TransactionAborted, match=f"{second} could not prepare"):
+                    async with manager.begin() as tx:
+                        (await tx.session(first)).add(Item(id=3))
+                        (await tx.session(second)).add(Item(id=1))
+                with pytest.raises(RuntimeError, match="not allowed"):
+                    async with manager.begin() as tx:
+                        await (await tx[first]).commit()
+            await manager.recover()
+            assert await manager.in_doubt() == []
+
+    asyncio.run(run())
+    assert shop.items() == [[1, 2], [1, 2]]
+
+
+@with_async_drivers
+def test_outcome_is_true_after_a_cancellation_at_any_time(shop: Shop, drivers: tuple[str, str]) -> None:
+    outcomes: dict[int, Outcome | None] = {}
+
+    async def run() -> None:
+        async with shop.async_manager(drivers) as manager:
+            for number in range(40):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(0.0002 * 1.3**number), manager.begin() as tx:
+                        for name in NAMES:
+                            await (await tx[name]).execute(text(f"INSERT INTO item VALUES ({number})"))
+                outcomes[number] = tx.outcome
+
+    asyncio.run(run())
+    assert {*outcomes.values()} == {Outcome.ABORTED, Outcome.COMMITTED}
+    assert shop.items() == [[number for number in outcomes if outcomes[number] is Outcome.COMMITTED]] * 2
+
+
+def test_startup_refuses_what_cannot_work(shop: Shop, postgresql: DatabaseServer, mariadb: DatabaseServer) -> None:
+    def check(url: URL | str, message: str, **options: Any) -> None:
+        with pytest.raises(quorate.CannotStart, match=message) as raised:
+            shop.manager(stock=create_engine(url, **options))
+        assert PASSWORD not in str(raised.value)
+
+    shop.manager().close()
+    check("sqlite://", "does not support sqlite")
+    check(shop.urls["payments"], "wrong database: its id is that of 'payments'")
+    for server, table in ((postgresql, "quorate_twophase"), (mariadb, "{}.*")):
+        url = server.create_database()
+        check(url, "create_table")
+        create_table(create_engine(url))
+        check(url, "wrong database")
+        check(url, "AUTOCOMMIT", isolation_level="AUTOCOMMIT")
+        revoke = f"REVOKE DELETE ON {table.format(url.database)} FROM {url.username}"
+        run_sql(server.admin_url.set(database=url.database), revoke)
+        check(url, "needs the privileges")
+    with PostgreSqlServer("--max_prepared_transactions=0") as server:
+        check(server.admin_url, "max_prepared_transactions is 0")
+    with pytest.raises(quorate.Unavailable, match="participant 'stock'"):
+        shop.manager(stock=create_engine(server.admin_url))

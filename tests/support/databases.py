@@ -1,0 +1,153 @@
+"""Runs real PostgreSQL, MariaDB and MySQL servers on loopback, which tests can kill and restart."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from abc import ABC, abstractmethod
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, Self
+from uuid import uuid4
+
+from sqlalchemy import URL, NullPool, create_engine
+from sqlalchemy.exc import DBAPIError
+
+from quorate.net.port_reservation import PortReservation
+from tests.support.deadlines import scaled
+from tests.support.programs import report_missing, require_modules, require_program
+
+PASSWORD: Final = "correct-horse-battery"
+
+
+def run_sql(url: URL, *statements: str) -> list[tuple[Any, ...]]:
+    """Run statements in autocommit mode on a new connection, and return the rows of the last one."""
+    with create_engine(url, poolclass=NullPool, isolation_level="AUTOCOMMIT").connect() as connection:
+        for statement in statements:
+            result = connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+        return [tuple(row) for row in result] if result.returns_rows else []
+
+
+class DatabaseServer(ABC):
+    """A context manager that runs a server in a temporary directory. `options` extend its command line."""
+
+    admin_url: URL
+    _user: str | None = None
+
+    def __init__(self, *options: str) -> None:
+        require_modules("psycopg", "pymysql")
+        self.options = options
+        self._reservation = PortReservation()
+        self.port = self._reservation.take_block(1)
+        self._process: subprocess.Popen[bytes] | None = None
+
+    @abstractmethod
+    def _initialize(self) -> None: ...
+
+    @abstractmethod
+    def _command(self) -> list[str]: ...
+
+    @abstractmethod
+    def create_database(self) -> URL:
+        """Create an empty database and an ordinary user that owns it, and return the URL of both."""
+
+    def __enter__(self) -> Self:
+        self.directory = Path(tempfile.mkdtemp(prefix="quorate-sql-"))
+        self.data = self.directory / "data"
+        try:
+            self._initialize()
+            self.start()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.kill()
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def _spawn(self, *command: str) -> subprocess.Popen[bytes]:
+        with (self.directory / "log").open("ab") as log:
+            return subprocess.Popen(command, stdout=log, stderr=log, user=self._user, cwd=self.directory)
+
+    def _run(self, *command: str) -> None:
+        assert self._spawn(*command).wait() == 0, self.log()
+
+    def log(self) -> str:
+        return (self.directory / "log").read_text(errors="replace")
+
+    def start(self) -> None:
+        """Start the server, and wait until it accepts connections."""
+        deadline_s = time.monotonic() + scaled(60)
+        while time.monotonic() < deadline_s:
+            # PostgreSQL exits while a killed backend still has its shared memory.
+            if self._process is None or self._process.poll() is not None:
+                self._process = self._spawn(*self._command(), *self.options)
+            with suppress(DBAPIError):
+                run_sql(self.admin_url, "SELECT 1")
+                return
+            time.sleep(0.1)
+        raise AssertionError(self.log()[-4000:])
+
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal to the server and its children."""
+        assert self._process is not None
+        pid = self._process.pid
+        children = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False).stdout.split()
+        for each in [pid, *map(int, children)]:
+            with suppress(ProcessLookupError):
+                os.kill(each, number)
+
+    def kill(self) -> None:
+        if self._process is not None and self._process.poll() is None:
+            self.send_signal(signal.SIGKILL)
+            self._process.wait()
+
+
+class PostgreSqlServer(DatabaseServer):
+    def _initialize(self) -> None:
+        programs = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb")) or report_missing("postgresql")
+        self._initdb = programs[-1]
+        self.admin_url = URL.create("postgresql+psycopg", "admin", None, "127.0.0.1", self.port, "postgres")
+        if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
+            self._user = "nobody"
+            shutil.chown(self.directory, self._user)
+        self._run(str(self._initdb), "-U", "admin", "--auth=trust", "-E", "UTF8", "--no-locale", "-N", str(self.data))
+
+    def _command(self) -> list[str]:
+        address = ["-h", "127.0.0.1", "-p", str(self.port), "-k", ""]
+        settings = ["--max_prepared_transactions=100", "--dynamic_shared_memory_type=mmap"]
+        return [str(self._initdb.with_name("postgres")), "-D", str(self.data), *address, *settings]
+
+    def create_database(self) -> URL:
+        name = f"app_{uuid4().hex[:8]}"
+        run_sql(self.admin_url, f"CREATE USER {name} PASSWORD '{PASSWORD}'", f"CREATE DATABASE {name} OWNER {name}")
+        return self.admin_url.set(username=name, password=PASSWORD, database=name)
+
+
+class MariaDbServer(DatabaseServer):
+    def _initialize(self) -> None:
+        self.admin_url = URL.create("mysql+pymysql", "root", None, "127.0.0.1", self.port)
+        self._files = ["--no-defaults", f"--datadir={self.data}", f"--tmpdir={self.directory}"]
+        self._files += ["--user=root"] if os.geteuid() == 0 else []
+        self._install()
+
+    def _install(self) -> None:
+        self._program = require_program("mariadbd")
+        self._files.append("--innodb-log-file-size=16M")
+        options = ["--auth-root-authentication-method=normal", "--skip-test-db"]
+        self._run(require_program("mariadb-install-db"), *self._files, *options)
+
+    def _command(self) -> list[str]:
+        address = ["--bind-address=127.0.0.1", f"--port={self.port}", f"--socket={self.directory}/socket"]
+        return [self._program, *self._files, *address]
+
+    def create_database(self) -> URL:
+        name = f"app_{uuid4().hex[:8]}"
+        user = f"CREATE USER {name} IDENTIFIED BY '{PASSWORD}'"
+        run_sql(self.admin_url, user, f"CREATE DATABASE {name}", f"GRANT ALL ON {name}.* TO {name}")
+        return self.admin_url.set(username=name, password=PASSWORD, database=name)
