@@ -94,6 +94,7 @@ nav:
       - getting-started/index.md
       - getting-started/locks-and-queues.md
       - getting-started/objects.md
+      - getting-started/two-databases.md
       - getting-started/replace-etcd-or-zookeeper.md
   - Guides:
       - guides/index.md

@@ -32,11 +32,17 @@ def run_sql(url: URL, *statements: str) -> list[tuple[Any, ...]]:
         return [tuple(row) for row in result] if result.returns_rows else []
 
 
+def require_initdb() -> Path:
+    """Return PostgreSQL's `initdb`, which Debian does not put on the path."""
+    return max([*Path("/usr/lib/postgresql").glob("*/bin/initdb")] or report_missing("postgresql"))
+
+
 class DatabaseServer(ABC):
     """A context manager that runs a server in a temporary directory. `options` extend its command line."""
 
     admin_url: URL
     _user: str | None = None
+    _launcher: tuple[str, ...] = ()
 
     def __init__(self, *options: str) -> None:
         require_modules("psycopg", "pymysql")
@@ -71,6 +77,7 @@ class DatabaseServer(ABC):
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def _spawn(self, *command: str) -> subprocess.Popen[bytes]:
+        command = (*self._launcher, *command)
         with (self.directory / "log").open("ab") as log:
             return subprocess.Popen(command, stdout=log, stderr=log, user=self._user, cwd=self.directory)
 
@@ -110,12 +117,14 @@ class DatabaseServer(ABC):
 
 class PostgreSqlServer(DatabaseServer):
     def _initialize(self) -> None:
-        programs = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb")) or report_missing("postgresql")
-        self._initdb = programs[-1]
+        self._initdb = require_initdb()
         self.admin_url = URL.create("postgresql+psycopg", "admin", None, "127.0.0.1", self.port, "postgres")
         if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
-            self._user = "nobody"
-            shutil.chown(self.directory, self._user)
+            try:
+                shutil.chown(self.directory, "nobody")
+                self._user = "nobody"
+            except OSError:  # The namespace of a documentation page has no other user.
+                self._launcher = ("unshare", "--map-user=1")
         self._run(str(self._initdb), "-U", "admin", "--auth=trust", "-E", "UTF8", "--no-locale", "-N", str(self.data))
 
     def _command(self) -> list[str]:

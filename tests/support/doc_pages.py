@@ -25,6 +25,8 @@ These directives stand alone:
 
     run COMMAND     Run a command that the reader does not need to see.
     needs PROGRAM   Skip the page if the program is not installed.
+    database VARIABLE KIND
+                    Create an empty `postgresql` or `mariadb` database, and put its URL in the environment variable.
 """
 
 from __future__ import annotations
@@ -64,7 +66,8 @@ UNUSED_PYTEST_PLUGINS: Final = ("anyio", "hypothesispytest", "pytest_cov", "sche
 """The plugins in this project's environment that a reader does not need. Importing them takes seconds."""
 NUMBER: Final = re.compile(r"\b[0-9a-f]{8,}\b|\d+(?:[.,]\d+)*")
 BLOCK_DIRECTIVES: Final = ("background", "fails", "numbers vary", "skip")
-WHEEL_PAGES: Final = (ROOT / "README.md", *sorted((DOCS / "getting-started").glob("*.md")))
+SQL_TUTORIAL: Final = DOCS / "getting-started" / "two-databases.md"
+WHEEL_PAGES: Final = (ROOT / "README.md", *sorted({*(DOCS / "getting-started").glob("*.md")} - {SQL_TUTORIAL}))
 """The pages that tests/project/installation/test_wheel.py runs, with only a wheel installed."""
 NEW_NAMESPACES: Final = ("unshare", "--user", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc")
 """Runs a command with its own loopback interface, and kills all of its descendants when it exits."""
@@ -105,11 +108,12 @@ class Page:
         self.text = path.read_text(encoding="utf-8")
         self.blocks: list[Block] = []
         self.required_programs = re.findall(r"<!-- test: needs (\S+) -->", self.text)
+        self.databases: dict[str, str] = dict(re.findall(r"<!-- test: database (\w+) (\w+) -->", self.text))
         pending: set[str] = set()
         for match in DIRECTIVE_OR_BLOCK.finditer(self.text):
             line = self.text.count("\n", 0, match.start())
             directive = match["directive"]
-            if directive is not None and directive.startswith("needs "):
+            if directive is not None and directive.startswith(("needs ", "database ")):
                 continue
             if directive is None:
                 code = textwrap.dedent(match["code"])
@@ -235,6 +239,17 @@ def enable_loopback() -> None:
         fcntl.ioctl(control, set_flags, struct.pack("16sH22x", b"lo", up))
 
 
+def start_databases(page: Page, directory: Path) -> None:
+    """Create the page's databases. Their servers end with the namespace, and their files with the directory."""
+    from tests.support.databases import MariaDbServer, PostgreSqlServer  # A wheel's environment has no SQLAlchemy.
+
+    tempfile.tempdir = str(directory)
+    classes = {"postgresql": PostgreSqlServer, "mariadb": MariaDbServer}
+    servers = {kind: classes[kind]().__enter__() for kind in set(page.databases.values())}
+    for variable, kind in page.databases.items():
+        os.environ[variable] = servers[kind].create_database().render_as_string(hide_password=False)
+
+
 def run_page(page: Page, directory: Path) -> None:
     """Run the page in `directory`. The caller must be in its own network namespace."""
     enable_loopback()
@@ -250,6 +265,8 @@ def run_page(page: Page, directory: Path) -> None:
     # Quorate has a pytest plugin, so pytest would rewrite the assertions of all its modules.
     os.environ["PYTEST_ADDOPTS"] = " ".join(["--assert=plain", *(f"-p no:{name}" for name in UNUSED_PYTEST_PLUGINS)])
     gc.set_threshold(25_000)  # as in a node
+    if page.databases:
+        start_databases(page, directory)
     if page.needs_server:
         quorate.Server(port=2379, zookeeper_port=2181).start()
     PageRunner(page).run()

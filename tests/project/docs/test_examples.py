@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.databases import require_initdb
 from tests.support.doc_pages import WHEEL_PAGES, Page, output_matches, run_isolated
 from tests.support.paths import DOCS, ROOT
-from tests.support.programs import require_namespaces, require_program
+from tests.support.programs import require_modules, require_namespaces, require_program
 
 CHINESE = DOCS / "zh"
 PAGES = [Page(path) for path in (ROOT / "README.md", *sorted(DOCS.rglob("*.md"))) if CHINESE not in path.parents]
@@ -41,6 +42,9 @@ def page_id(page: Page) -> str:
 )
 def test_examples_run_as_documented(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
     require_namespaces()
+    if page.databases:
+        require_modules("psycopg", "pymysql")
+        require_initdb()
     for program in page.required_programs:
         path = require_program(program)
         if shutil.which(program) is None:  # It was installed from conda-forge.
