@@ -176,6 +176,7 @@ nav:
       - operations/migrate-from-consul.md
       - operations/consul-agent.md
       - operations/troubleshoot.md
+      - operations/transactions-in-doubt.md
       - operations/disaster-recovery.md
       - operations/shard-recovery.md
   - Concepts:

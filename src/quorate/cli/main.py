@@ -34,6 +34,7 @@ SECTIONS = MappingProxyType(
             "schema",
             "object",
             "task",
+            "twophase",
             "certs",
         ),
         "Back up and recover": ("snapshot", "export", "import", "recover", "wal"),
@@ -55,6 +56,7 @@ _SUBPACKAGES = MappingProxyType(
         **dict.fromkeys(LAB_COMMANDS, "lab"),
         **dict.fromkeys(("up", "serve", "node", "agent", "schema"), "run"),
         "doctor": "doctor",
+        "twophase": "kv",
         **dict.fromkeys(("object", "export", "import"), "objects"),
     }
 )

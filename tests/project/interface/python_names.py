@@ -19,7 +19,7 @@ from scripts.docs import python_api
 from tests.support.paths import ROOT
 
 STABLE_MODULES: Final = ("quorate", "quorate.celery", "quorate.crdt", "quorate.pytest_plugin", "quorate.testing")
-PROVISIONAL_MODULES: Final = ("quorate.simulation", "quorate.zookeeper")
+PROVISIONAL_MODULES: Final = ("quorate.simulation", "quorate.twophase", "quorate.zookeeper")
 PUBLIC_MODULES: Final = STABLE_MODULES + PROVISIONAL_MODULES
 
 PRIVATE_SPECIAL_MEMBERS: Final = re.compile(
