@@ -24,7 +24,7 @@ import click
 from prometheus_client.parser import text_string_to_metric_families
 
 import quorate
-from quorate.cli.main import LAB_COMMANDS, SECTIONS, main
+from quorate.cli.main import PROVISIONAL_COMMANDS, SECTIONS, main
 from quorate.client.objects.errors import ERROR_TYPES_BY_CODE
 from quorate.common.docs_links import docs_link
 from quorate.common.runtime.histogram import Histogram
@@ -80,7 +80,7 @@ def describe_command(parent: click.Context, name: str) -> Iterator[str]:
     assert command is not None
     context = click.Context(command, parent, info_name=name)
     yield f"### {context.command_path}"
-    if context.command_path.split()[1] in LAB_COMMANDS:
+    if context.command_path.split()[1] in PROVISIONAL_COMMANDS:
         yield PROVISIONAL
     yield from help_paragraphs(command.help)
     yield f"```text\n{context.command_path} {' '.join(command.collect_usage_pieces(context))}\n```"

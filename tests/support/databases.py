@@ -97,7 +97,8 @@ class DatabaseServer(ABC):
             with suppress(DBAPIError):
                 run_sql(self.admin_url, "SELECT 1")
                 return
-            time.sleep(0.1)
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(0.1)
         raise AssertionError(self.log()[-4000:])
 
     def send_signal(self, number: signal.Signals) -> None:

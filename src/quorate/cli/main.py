@@ -45,7 +45,8 @@ SECTIONS = MappingProxyType(
 """Maps each help heading to its commands, in display order."""
 COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
 LAB_COMMANDS = (*SECTIONS["Learn"], *SECTIONS["Test"])
-"""The commands of the lab, which are provisional: any release may change them."""
+PROVISIONAL_COMMANDS = (*LAB_COMMANDS, "twophase")
+"""Any release may change these commands."""
 WINDOWS_COMMANDS = ("get", "put", "delete", "ls", "watch", "unlock", "lab", "docs")
 """The commands that also run on Windows. The others only show their help there."""
 

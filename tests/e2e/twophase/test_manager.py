@@ -217,7 +217,7 @@ def test_application_cannot_end_one_branch(shop: Shop, manager: TransactionManag
         assert shop.items() == [[], []]
 
 
-def test_deadline_ends_a_deadlock_across_databases(shop: Shop) -> None:
+def test_deadline_ends_a_deadlock_across_databases(shop: Shop, manager: TransactionManager) -> None:
     barrier = threading.Barrier(2, timeout=TIMEOUT_S)
 
     def run(first: str, second: str) -> Outcome | None:
@@ -227,7 +227,7 @@ def test_deadline_ends_a_deadlock_across_databases(shop: Shop) -> None:
             tx[second].execute(INSERT)
         return tx.outcome
 
-    with shop.manager() as manager, ThreadPoolExecutor() as pool:
+    with ThreadPoolExecutor() as pool:
         commits = [*pool.map(run, NAMES, NAMES[::-1])].count(Outcome.COMMITTED)
     assert commits < 2 and shop.items() == [[1] * commits] * 2
 

@@ -16,7 +16,7 @@ import msgspec.inspect
 
 from quorate.cli.common import errors
 from quorate.cli.kv import run_locked
-from quorate.cli.main import LAB_COMMANDS, main
+from quorate.cli.main import PROVISIONAL_COMMANDS, main
 from quorate.node import main as node_main
 from quorate.node.config.config import PROVISIONAL_SECTIONS, SETTING_KEYS, make_config
 from quorate.node.config.shared_settings import declared_settings, is_listed
@@ -49,7 +49,7 @@ def commands(command: click.Command = main, path: str = "quorate") -> Iterator[s
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in sorted(command.list_commands(context)):
-            if command is not main or name not in LAB_COMMANDS:
+            if command is not main or name not in PROVISIONAL_COMMANDS:
                 subcommand = command.get_command(context, name)
                 assert subcommand is not None
                 yield from commands(subcommand, f"{path} {name}")
