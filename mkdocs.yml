@@ -112,6 +112,10 @@ nav:
           - guides/barriers-and-counters.md
           - guides/retries.md
           - guides/tracing.md
+      - Your SQL databases:
+          - guides/sql-consistency.md
+          - guides/sql-guarantees.md
+          - guides/custom-participant.md
       - Replicated classes:
           - guides/objects.md
           - guides/object-transactions.md
@@ -203,6 +207,7 @@ nav:
       - Python API:
           - reference/python/client.md
           - reference/python/recipes.md
+          - reference/python/twophase.md
           - reference/python/objects.md
           - reference/python/crdt.md
           - reference/python/state-machines.md
@@ -250,6 +255,7 @@ nav:
           - zh/getting-started/index.md
           - zh/getting-started/locks-and-queues.md
           - zh/getting-started/objects.md
+          - zh/getting-started/two-databases.md
           - zh/getting-started/replace-etcd-or-zookeeper.md
       - 概念:
           - zh/concepts/index.md

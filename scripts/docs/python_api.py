@@ -31,6 +31,7 @@ REFERENCE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 API_PACKAGES: Final = (
     "quorate.celery",
     "quorate.simulation",
+    "quorate.twophase",
     "quorate.zookeeper",
     "quorate.client",
     "quorate.common.duration",
