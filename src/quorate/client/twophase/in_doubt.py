@@ -32,7 +32,7 @@ class InDoubt:
 
     id: str
     age: float
-    reason: Reason
+    reason: Literal["undecided", "committing", "aborting", "missing_branch", "other_log"]
     prepared: tuple[str, ...]
     committed: tuple[str, ...]
     recorded: tuple[str, ...]
