@@ -65,6 +65,8 @@ class Shop:
 
     @asynccontextmanager
     async def async_manager(self, drivers: tuple[str, str]) -> AsyncIterator[AsyncTransactionManager]:
+        if not self.engines["payments"].dialect.is_mariadb:
+            drivers = drivers[0], drivers[1].replace("mariadb", "mysql")
         engines = {n: create_async_engine(self.urls[n].set(drivername=d)) for n, d in zip(NAMES, drivers, strict=True)}
         async with (
             quorate.AsyncClient(self.address) as client,
@@ -132,6 +134,17 @@ def test_core_and_orm_changes_commit_and_leave_nothing_behind(shop: Shop, manage
     assert shop.query("payments", "SELECT @@wait_timeout = @@global.wait_timeout") == [1]
     with pytest.raises(RuntimeError, match="has ended"):
         tx["stock"]
+
+
+def test_cleanup_does_not_wait_for_the_marker_of_an_unfinished_branch(shop: Shop) -> None:
+    with shop.engines["payments"].connect() as unfinished, shop.manager() as manager:
+        unfinished.execute(text("INSERT INTO quorate_twophase (id) VALUES ('quorate-unfinished')"))
+        for number in range(5):
+            with manager.begin() as tx:
+                for name in NAMES:
+                    tx.session(name).add(Item(id=number))
+        manager.recover()
+        assert f"{tx.id}.payments" not in shop.query("payments", "SELECT id FROM quorate_twophase")
 
 
 def test_exception_in_the_block_rolls_back(shop: Shop, manager: TransactionManager) -> None:

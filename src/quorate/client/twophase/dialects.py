@@ -102,7 +102,8 @@ class Dialect(ABC):
         ]
 
     def delete_markers(self, xids: Collection[str]) -> None:
-        self.run(f"DELETE FROM {self.database.table} WHERE id IN ({_literals(xids)})")
+        ids = ", ".join(f"'{xid}'" for xid in xids)
+        self.run(f"DELETE FROM {self.database.table} WHERE id IN ({ids})")
 
     def write_probe(self) -> None:
         """Commit a write that leaves nothing behind. It needs the same privileges as markers."""
@@ -301,12 +302,10 @@ class MySql(Dialect):
         return markers
 
     def delete_markers(self, xids: Collection[str]) -> None:
-        # A scan of this small table would wait for the markers of prepared branches.
-        self.run(f"DELETE t FROM {self.database.table} t FORCE INDEX (PRIMARY) WHERE id IN ({_literals(xids)})")
-
-
-def _literals(xids: Collection[str]) -> str:
-    return ", ".join(f"'{xid}'" for xid in xids)
+        # A scan of this small table would wait for the markers of prepared branches. For `id IN (...)`, MariaDB scans
+        # it despite FORCE INDEX.
+        ids = " UNION ALL ".join(f"SELECT _ascii'{xid}' AS id" for xid in xids)
+        self.run(f"DELETE t FROM ({ids}) x STRAIGHT_JOIN {self.database.table} t FORCE INDEX (PRIMARY) ON t.id = x.id")
 
 
 def _missing_table() -> CannotStart:
