@@ -147,6 +147,13 @@ def test_cleanup_does_not_wait_for_the_marker_of_an_unfinished_branch(shop: Shop
         assert f"{tx.id}.payments" not in shop.query("payments", "SELECT id FROM quorate_twophase")
 
 
+def test_failed_rollback_logs_the_lost_connection(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    with shop.manager() as manager, pytest.raises(KeyboardInterrupt), manager.begin() as tx:
+        run_sql(shop.urls["payments"], f"KILL {tx['payments'].scalar(text('SELECT CONNECTION_ID()'))}")
+        raise KeyboardInterrupt
+    assert "OperationalError" in caplog.text
+
+
 def test_exception_in_the_block_rolls_back(shop: Shop, manager: TransactionManager) -> None:
     with pytest.raises(KeyboardInterrupt), manager.begin() as tx:
         insert_everywhere(tx)

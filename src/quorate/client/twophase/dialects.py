@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Collection
-from contextlib import suppress
 from math import ceil
 from typing import Any, ClassVar, Final, NamedTuple
 from uuid import uuid4
@@ -150,7 +149,11 @@ class PostgreSql(Dialect):
 
     def end(self, xid: str, *, has_marker: bool) -> None:
         # After an error that the application has caught, PREPARE and COMMIT silently roll back. Any statement fails.
-        self.run(f"INSERT INTO {self.database.table} (id) VALUES ('{xid}')" if has_marker else "SELECT 1").close()
+        if has_marker:  # With a literal, each marker would displace a statement from the driver's cache.
+            parameter = "$1" if self.connection.dialect.driver == "asyncpg" else "%s"
+            self.connection.exec_driver_sql(f"INSERT INTO {self.database.table} (id) VALUES ({parameter})", (xid,))
+        else:
+            self.run("SELECT 1").close()
 
     def prepare(self, xid: str, transaction: RootTransaction) -> None:
         assert isinstance(transaction, TwoPhaseTransaction)
@@ -259,8 +262,11 @@ class MySql(Dialect):
         self.run(f"XA COMMIT {self._xa_id(xid)}{' ONE PHASE' if one_phase else ''}")
 
     def rollback(self, xid: str, transaction: RootTransaction) -> None:
-        with suppress(DBAPIError):  # The branch may have ended already, or been the victim of a deadlock.
+        try:
             self.run(f"XA END {self._xa_id(xid)}")
+        except DBAPIError as error:  # The branch may have ended already, or been the victim of a deadlock.
+            if error.connection_invalidated:
+                raise
         self.run(f"XA ROLLBACK {self._xa_id(xid)}")
 
     def reset(self) -> None:

@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple, cast
 
 import sqlalchemy
-from sqlalchemy import Connection, Engine, Pool, RollbackToSavepointClause, TextClause, event
+from sqlalchemy import Connection, Engine, Pool, RollbackToSavepointClause, RootTransaction, TextClause, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session, SessionTransaction
@@ -194,9 +194,6 @@ class SqlBranch(Branch):
         """Why the application can no longer use or commit the branch."""
         self._running_statements = 0
         self._is_finished = False
-        if isinstance(dialect, PostgreSql):  # MySQL itself rejects a commit inside a branch.
-            for name in ("prepare_twophase", "commit_twophase"):
-                event.listen(connection, name, lambda *_: self.check_managed("commit()"))
 
     # --- the application's calls -------------------------------------------------------------
 
@@ -256,22 +253,8 @@ class SqlBranch(Branch):
             )
             session = self._session = public.sync_session if isinstance(public, AsyncSession) else public
             session.begin()
-            event.listen(session, "after_begin", self._on_session_begin)
-            event.listen(session, "before_commit", self._on_session_commit)
-            event.listen(session, "after_transaction_end", self._on_session_end)
+            session.info[TABLE] = self
         return self._public_session
-
-    def _on_session_begin(self, session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-        if connection is not self._connection:
-            self._refuse("a session that chooses another engine in get_bind()")
-
-    def _on_session_commit(self, session: Session) -> None:
-        if not session.in_nested_transaction():
-            self._refuse("Session.commit()")
-
-    def _on_session_end(self, session: Session, transaction: SessionTransaction) -> None:
-        if transaction.parent is None:  # This drops the pending changes.
-            self.check_managed("Session.rollback() or Session.close()")
 
     # --- the manager's calls -----------------------------------------------------------------
 
@@ -349,10 +332,36 @@ class SqlBranch(Branch):
                 self._connection.close()
 
 
+# These listeners ignore sessions without a branch. Adding them to each session took 6% of a transaction's CPU time.
+
+
+@event.listens_for(Session, "after_begin")
+def _on_session_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    if (branch := _branch_of(session)) and connection is not branch._connection:
+        branch._refuse("a session that chooses another engine in get_bind()")
+
+
+@event.listens_for(Session, "before_commit")
+def _on_session_commit(session: Session) -> None:
+    if (branch := _branch_of(session)) and not session.in_nested_transaction():
+        branch._refuse("Session.commit()")
+
+
+@event.listens_for(Session, "after_transaction_end")
+def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None and (branch := _branch_of(session)):  # This drops the pending changes.
+        branch.check_managed("Session.rollback() or Session.close()")
+
+
+def _branch_of(session: Session) -> SqlBranch | None:
+    return session.info.get(TABLE)
+
+
 class _BranchConnection(Connection):
     """A connection that lets its branch check each statement, and each call that would end the transaction."""
 
     branch: SqlBranch | None = None
+    _has_commit_listeners = False
 
     def _check_managed(self, operation: str) -> None:
         if self.branch is not None and not self.closed:
@@ -371,6 +380,15 @@ class _BranchConnection(Connection):
 
     def exec_driver_sql(self, statement: str, *args: Any, **kwargs: Any) -> Any:
         return self._run(super().exec_driver_sql, statement, *args, **kwargs)
+
+    def get_transaction(self) -> RootTransaction | None:
+        # Listeners slow every statement down, so they are added only if the application can reach the transaction.
+        # MySQL itself rejects a commit inside a branch.
+        if not self._has_commit_listeners:
+            self._has_commit_listeners = True
+            for name in ("prepare_twophase", "commit_twophase"):
+                event.listen(self, name, lambda *_: self._check_managed("commit()"))
+        return super().get_transaction()
 
     def commit(self) -> None:
         self._check_managed("commit()")
