@@ -13,13 +13,16 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, text
+from sqlalchemy import URL, Engine, create_engine, event, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 import quorate
 from quorate.client.twophase.decision_log import DecisionLog
+from quorate.net.grpc.client.channel import Channel
+from quorate.net.grpc.status import GrpcError
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.twophase import (
     AsyncTransactionManager,
     GlobalTransaction,
@@ -235,6 +238,78 @@ def test_application_cannot_end_one_branch(shop: Shop, manager: TransactionManag
             with pytest.raises((RuntimeError, DBAPIError)):
                 mistake(tx, name)
         assert shop.items() == [[], []]
+
+
+def test_rollback_through_the_driver_aborts(shop: Shop, manager: TransactionManager) -> None:
+    with pytest.raises(TransactionAborted, match="driver's connection"), manager.begin() as tx:
+        insert_everywhere(tx)
+        tx["stock"].connection.cursor().execute("ROLLBACK")
+    assert shop.items() == [[], []]
+
+
+def test_branch_of_another_role_is_refused(shop: Shop, postgresql: DatabaseServer) -> None:
+    run_sql(postgresql.admin_url, f"CREATE ROLE tenant IN ROLE pg_write_all_data ROLE {shop.urls['stock'].username}")
+    with shop.manager() as manager, pytest.raises(TransactionAborted, match="RESET ROLE"), manager.begin() as tx:
+        tx["stock"].execute(text("SET LOCAL ROLE tenant"))
+        insert_everywhere(tx)
+    assert shop.items() == [[], []]
+
+
+def test_hooks_and_settings_of_the_application_apply(shop: Shop) -> None:
+    engine = create_engine(shop.urls["stock"])
+    event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("SET LOCAL shop.tenant = 'a'"))
+    factory = scoped_session(sessionmaker())
+    with shop.manager(stock=engine) as manager, manager.begin() as tx:
+        tx["stock"].execute(text("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"))
+        assert tx["stock"].scalar(text("SHOW shop.tenant")) == "a"
+        audit, payments = tx.session("stock"), tx.session("payments", factory)
+        event.listen(payments, "after_flush", lambda *_: audit.add(Item(id=1)))
+        payments.add(Item(id=1))
+    assert shop.items() == [[1], [1]] and not factory.registry.has()
+
+
+def test_deadline_ends_the_wait_of_a_deferred_constraint(shop: Shop) -> None:
+    run_sql(shop.urls["stock"], "CREATE TABLE room (id int UNIQUE INITIALLY DEFERRED)")
+    with shop.manager() as manager, shop.engines["stock"].connect() as other:
+        other.execute(text("INSERT INTO room VALUES (1)"))
+        with pytest.raises(TransactionAborted, match="timeout"), manager.begin(timeout=scaled(1)) as tx:
+            tx["stock"].execute(text("INSERT INTO room VALUES (1)"))
+
+
+@with_async_drivers
+def test_rollback_waits_for_the_statement_of_another_task(shop: Shop, drivers: tuple[str, str]) -> None:
+    async def run() -> None:
+        async with shop.async_manager(drivers) as manager:
+            for name, sleep in zip(NAMES, ("pg_sleep", "SLEEP"), strict=True):
+                with pytest.raises(LookupError):
+                    async with manager.begin() as tx:
+                        connection = await tx[name]
+                        await connection.execute(INSERT)
+                        task = asyncio.create_task(connection.execute(text(f"SELECT {sleep}(0.2)")))
+                        raise LookupError
+                assert task.done() and task.exception() is None
+
+    asyncio.run(run())
+    assert shop.items() == [[], []]
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+def test_outcome_is_true_after_a_no_space_error(shop: Shop, monkeypatch: pytest.MonkeyPatch, is_written: bool) -> None:
+    """etcd applies the write that fills its quota, but only a race makes it do so."""
+    unary = Channel.unary
+
+    async def report_no_space(channel: Channel, path: str, message: bytes, *arguments: Any) -> bytes:
+        if b"stock,payments" not in message:
+            return await unary(channel, path, message, *arguments)
+        if is_written:
+            await unary(channel, path, message, *arguments)
+        raise GrpcError(*EtcdError.NO_SPACE.value)
+
+    monkeypatch.setattr(Channel, "unary", report_no_space)
+    with shop.manager() as manager, suppress(TransactionAborted), manager.begin() as tx:
+        insert_everywhere(tx)
+    assert tx.outcome is (Outcome.COMMITTED if is_written else Outcome.ABORTED)
+    assert shop.items() == [[1] * is_written] * 2
 
 
 def test_deadline_ends_a_deadlock_across_databases(shop: Shop, manager: TransactionManager) -> None:

@@ -218,6 +218,8 @@ class EtcdClient:
         self._authenticator = Authenticator(user, password) if user else None
         self.connections = 0
         """The number of connections made so far. Callers compare it with an earlier value to detect a reconnection."""
+        self.no_space_errors = 0
+        """Counts these responses, which etcd also gives to a write that it has applied beyond its quota."""
         self.member = ""
         """The `host:port` of the most recent connection."""
         self._watches = WatchStream(self._authenticator)
@@ -450,6 +452,7 @@ class EtcdClient:
             if self._authenticator is not None and is_token_error(rejection):
                 await self._renew_token(connection, sent_metadata, method, deadline_s - loop.time())
             elif needs_leader and is_no_space(rejection):
+                self.no_space_errors += 1
                 if not await self.failover.leave_full_node(member, retry_deadline_s):
                     raise error_for(rejection, method) from rejection
             elif not isinstance(rejection, NotSentError) and not (needs_leader and is_no_leader(rejection)):

@@ -22,7 +22,7 @@ from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import prefix_range_end
 from quorate.client.twophase.protocol import Decision, TransactionAborted, manager_prefix, owner_of
-from quorate.errors import Refused, Unavailable
+from quorate.errors import OutcomeUnknown, Refused, Unavailable
 from quorate.net.wire.etcd import etcd_pb2 as pb
 
 PAGE_KEYS: Final = 1_000
@@ -77,12 +77,28 @@ class DecisionLog:
     async def try_commit(self, transaction: str, participants: Sequence[str]) -> Decision:
         record = _put(self.key("commits", transaction), ",".join(participants).encode())
         request = pb.TxnRequest(compare=[self._is_same_log(), *self._is_undecided(transaction)], success=[record])
+        no_space_errors = self._etcd.no_space_errors
         try:
             response = await self._etcd.txn(request)
         except Refused as error:
+            if await self._was_written_anyway(transaction, no_space_errors):
+                return Decision.COMMIT
             raise TransactionAborted(f"the cluster did not record the decision: {error}") from error
         self._check_identity(response.header)
-        return Decision.COMMIT if response.succeeded else Decision.ABORT
+        is_written = response.succeeded or await self._was_written_anyway(transaction, no_space_errors)
+        return Decision.COMMIT if is_written else Decision.ABORT
+
+    async def _was_written_anyway(self, transaction: str, earlier_no_space_errors: int) -> bool:
+        """Return whether a commit record exists although its request has failed.
+
+        etcd applies the writes that fill its quota, but answers "no space", after which the client may ask another
+        member. No attempt is in flight any more, so a read is enough. A full etcd would reject an abort record.
+        """
+        if self._etcd.no_space_errors == earlier_no_space_errors:
+            return False
+        if (decision := await self.read(transaction)) is Decision.NO_OWNER:
+            raise OutcomeUnknown(decision.value)
+        return decision is Decision.COMMIT
 
     async def try_abort(self, transaction: str) -> Decision:
         reads = self._reads(transaction)

@@ -31,6 +31,8 @@ class Database(NamedTuple):
     table: str
     """The qualified name of the manager's table, because the application may change the default schema."""
     connection_tag: str = ""
+    is_mariadb: bool = False
+    role: str = ""
 
 
 class Dialect(ABC):
@@ -119,9 +121,9 @@ class PostgreSql(Dialect):
     drivers = ("psycopg", "psycopg2", "asyncpg")
 
     def describe_database(self) -> Database:
-        is_standby, max_prepared, schema = self.run(
-            "SELECT pg_is_in_recovery(), current_setting('max_prepared_transactions'), (SELECT nspname FROM "
-            f"pg_namespace n JOIN pg_class c ON c.relnamespace = n.oid WHERE c.oid = to_regclass('{TABLE}'))"
+        role, is_standby, max_prepared, schema = self.run(
+            "SELECT current_user, pg_is_in_recovery(), current_setting('max_prepared_transactions'), (SELECT nspname "
+            f"FROM pg_namespace n JOIN pg_class c ON c.relnamespace = n.oid WHERE c.oid = to_regclass('{TABLE}'))"
         ).one()
         if is_standby:
             raise CannotStart("the server is a standby, which lists no prepared transactions: connect to the primary")
@@ -132,28 +134,43 @@ class PostgreSql(Dialect):
             )
         if schema is None:
             raise _missing_table()
-        return self._read_identity(schema)
+        return self._read_identity(schema)._replace(role=role)
 
     def begin(self, xid: str, timeout_s: float) -> RootTransaction:
         transaction = self.connection.begin_twophase(xid)
-        self.set_timeout(timeout_s)
+        self.connection.dispatch.begin(self.connection)  # Applications choose their tenant in this event.
+        self._set_local("quorate.in_branch = 'yes'", *self._timeouts(timeout_s))
         return transaction
 
     def set_timeout(self, timeout_s: float) -> None:
+        self._set_local(*self._timeouts(timeout_s))
+
+    def _timeouts(self, timeout_s: float) -> list[str]:
         timeout_ms = 100 * ceil(10 * timeout_s)  # Rounding lets the driver reuse a prepared statement.
         idle_ms = timeout_ms + 1000 * IDLE_MARGIN_S
-        self.run(
-            f"SELECT set_config('statement_timeout', '{timeout_ms}', true), "
-            f"set_config('idle_in_transaction_session_timeout', '{idle_ms}', true)"
-        ).close()
+        return [f"statement_timeout = {timeout_ms}", f"idle_in_transaction_session_timeout = {idle_ms}"]
+
+    def _set_local(self, *assignments: str) -> None:
+        # After `SELECT set_config(...)`, the application could no longer choose an isolation level.
+        statements = [f"SET LOCAL {assignment}" for assignment in assignments]
+        for statement in statements if self.connection.dialect.driver == "asyncpg" else ["; ".join(statements)]:
+            self.run(statement)
 
     def end(self, xid: str, *, has_marker: bool) -> None:
         # After an error that the application has caught, PREPARE and COMMIT silently roll back. Any statement fails.
+        # The lock timeout is for deferred constraints, to which the statement timeout does not apply.
+        columns = "current_user, set_config('lock_timeout', current_setting('statement_timeout'), true)"
+        is_intact = "current_setting('quorate.in_branch', true) = 'yes'"
         if has_marker:  # With a literal, each marker would displace a statement from the driver's cache.
             parameter = "$1" if self.connection.dialect.driver == "asyncpg" else "%s"
-            self.connection.exec_driver_sql(f"INSERT INTO {self.database.table} (id) VALUES ({parameter})", (xid,))
+            insert = f"INSERT INTO {self.database.table} (id) SELECT {parameter} WHERE {is_intact} RETURNING {columns}"
+            role = self.connection.exec_driver_sql(insert, (xid,)).scalar()
         else:
-            self.run("SELECT 1").close()
+            role = self.run(f"SELECT {columns} WHERE {is_intact}").scalar()
+        if role is None:
+            raise RuntimeError("the application has itself committed or rolled back through the driver's connection")
+        if has_marker and role != self.database.role:
+            raise RuntimeError(f"recovery could not finish a branch of the role {role}: end the block with RESET ROLE")
 
     def prepare(self, xid: str, transaction: RootTransaction) -> None:
         assert isinstance(transaction, TwoPhaseTransaction)
@@ -196,7 +213,6 @@ class MySql(Dialect):
     """
 
     drivers = ("pymysql", "mysqldb", "aiomysql", "asyncmy")
-    _TIMEOUTS: Final = ("innodb_lock_wait_timeout", "lock_wait_timeout", "wait_timeout")
     _TAG: Final = re.compile("[0-9a-f]{38}")
     _BOOT: Final = "UUID_SHORT() >> 24"
     """The server's id and its start time. Connection ids start again after a restart."""
@@ -221,7 +237,7 @@ class MySql(Dialect):
             raise _missing_table()
         if engine != "InnoDB":
             raise CannotStart(f"the table {TABLE} uses {engine}: run `ALTER TABLE {TABLE} ENGINE=InnoDB`")
-        database = self._read_identity(schema)
+        database = self._read_identity(schema)._replace(is_mariadb="MariaDB" in version)
         return database._replace(connection_tag=f"{database.id[:8]}{boot:010x}{user:08x}{connection_id:012x}")
 
     def _xa_id(self, xid: str, tag: str = "") -> str:
@@ -230,7 +246,7 @@ class MySql(Dialect):
 
     def begin(self, xid: str, timeout_s: float) -> RootTransaction:
         transaction = self.connection.begin()
-        saved = ", ".join(f"@quorate_{name} = @@{name}" for name in self._TIMEOUTS)
+        saved = ", ".join(f"@quorate_{name} = @@{name}" for name in self._timeouts())
         self.run(f"SET {saved}, {self._assign_timeouts(timeout_s)}")
         self.run(f"XA START {self._xa_id(xid)}")
         self._is_in_branch = True
@@ -245,10 +261,14 @@ class MySql(Dialect):
     def set_timeout(self, timeout_s: float) -> None:
         self.run(f"SET {self._assign_timeouts(timeout_s)}")
 
+    def _timeouts(self, seconds: int = 0) -> dict[str, int]:
+        names = ["innodb_lock_wait_timeout", "lock_wait_timeout"]
+        if self.database.is_mariadb:  # MySQL cannot limit the duration of a write.
+            names.append("max_statement_time")
+        return dict.fromkeys(names, seconds) | {"wait_timeout": seconds + IDLE_MARGIN_S}
+
     def _assign_timeouts(self, timeout_s: float) -> str:
-        seconds = ceil(timeout_s)
-        values = seconds, seconds, seconds + IDLE_MARGIN_S
-        return ", ".join(f"{name} = {value}" for name, value in zip(self._TIMEOUTS, values, strict=True))
+        return ", ".join(f"{name} = {value}" for name, value in self._timeouts(ceil(timeout_s)).items())
 
     def end(self, xid: str, *, has_marker: bool) -> None:
         if has_marker:
@@ -271,7 +291,7 @@ class MySql(Dialect):
 
     def reset(self) -> None:
         self._is_in_branch = False
-        self.run("SET " + ", ".join(f"{name} = @quorate_{name}" for name in self._TIMEOUTS))
+        self.run("SET " + ", ".join(f"{name} = @quorate_{name}" for name in self._timeouts()))
 
     def configure_for_recovery(self) -> None:
         # A weaker level would show the markers of prepared branches. A stronger one would lock the gaps between them.

@@ -43,6 +43,8 @@ DEFAULT_TIMEOUT_S: Final = 10.0
 CALL_TIMEOUT_S: Final = 10.0
 """How long recovery waits for one call of a participant. An asyncio transaction waits this long beyond its timeout."""
 MAX_DURATION_S: Final = 86_400
+MAX_FLUSHES: Final = 100
+"""`Session.commit` has the same limit."""
 
 
 class _TransactionBase:
@@ -111,6 +113,19 @@ class _TransactionBase:
             self._coordinator.branches[name] = branch, call
         return self._coordinator.branches[name][0]
 
+    async def _flush(self) -> None:
+        """Flush until no session has changes, because the hooks of one can change the objects of any other."""
+        for _ in range(MAX_FLUSHES):
+            has_flushed = False
+            for name, (branch, call) in self._coordinator.branches.items():
+                try:
+                    has_flushed |= await call(branch._flush)
+                except Exception as error:
+                    raise self._coordinator.aborted(f"{name} could not prepare: {describe(error)}") from error
+            if not has_flushed:
+                return
+        raise self._coordinator.aborted(f"its sessions still had changes after {MAX_FLUSHES} flushes")
+
     async def _end(self, *, commit: bool) -> None:
         self._is_open = False
         try:
@@ -119,10 +134,13 @@ class _TransactionBase:
                 if commit:
                     if self._enlisting.locked():
                         raise self._coordinator.aborted("another task was still using it at the end of its block")
+                    await self._flush()
                     self._remaining_s()
                     await self._coordinator.decide()
             finally:
                 self._is_deciding = False
+                for branch, _ in self._coordinator.branches.values():
+                    await branch._wait_until_idle()
                 await self._coordinator.finish()
         finally:
             self._runtime.committing.discard(self.id)
@@ -169,13 +187,22 @@ class AsyncGlobalTransaction(_TransactionBase):
 
         See `GlobalTransaction.__getitem__`.
         """
-        async with self._enlisting:
-            return (await self._enlist(name)).resource
+        return (await self._enlist_shielded(name)).resource
 
     async def session(self, name: str, factory: Callable[..., AsyncSession] | None = None) -> AsyncSession:
         """Return this transaction's `AsyncSession` for a database. See `GlobalTransaction.session`."""
-        async with self._enlisting:
-            return _open_session(await self._enlist(name), factory)
+        return _open_session(await self._enlist_shielded(name), factory)
+
+    async def _enlist_shielded(self, name: str) -> Branch:
+        """Start a branch in its own task, because a repeated cancellation could leak its connection."""
+
+        async def enlist() -> Branch:
+            async with self._enlisting:
+                return await self._enlist(name)
+
+        task = self._runtime.spawn_step(enlist())
+        await asyncio.wait([task])
+        return task.result()
 
 
 class AsyncTransactionManager:
@@ -207,7 +234,6 @@ class AsyncTransactionManager:
         self._timeout_s = _check_duration("timeout", timeout)
         self._participants = Participants(participants, is_async=True)
         self._runtime = Runtime(client._context, name, self._participants.for_recovery, _check_duration("ttl", ttl))
-        self._ending: set[asyncio.Task[None]] = set()
 
     async def open(self) -> None:
         """Check the participants and start recovery. `async with` and the first transaction also do this.
@@ -238,10 +264,7 @@ class AsyncTransactionManager:
             yield transaction
             commit = True
         finally:
-            task = asyncio.create_task(transaction._end(commit=commit))
-            self._ending.add(task)
-            task.add_done_callback(self._ending.discard)
-            task.add_done_callback(lambda finished: finished.cancelled() or finished.exception())
+            task = runtime.spawn_step(transaction._end(commit=commit))
             try:
                 await asyncio.wait([task])
             except asyncio.CancelledError:
@@ -260,8 +283,8 @@ class AsyncTransactionManager:
     async def close(self) -> None:
         """Wait for the commits in progress, and stop recovery. The client and the engines stay open."""
         try:
-            if self._ending:
-                await asyncio.wait(self._ending)
+            if self._runtime.steps:
+                await asyncio.wait(self._runtime.steps)
         finally:
             await self._runtime.close()
             await self._participants.close()
@@ -319,6 +342,7 @@ class TransactionManager(SyncWrapper[Runtime]):
         Raises:
             CannotStart: A participant cannot work, or is the wrong database.
             Unavailable: The cluster or a participant could not be reached.
+            Refused: The cluster denied access, or its quota is full.
             TypeError: The client or a participant is for asyncio, or of another type.
             ValueError: A name or a duration is invalid.
         """

@@ -44,6 +44,14 @@ class Branch(ABC):
         """Release local resources. This is always the last call. A branch that is still prepared must stay so."""
         return None
 
+    def _flush(self) -> bool:
+        """Send the changes that the application has buffered, and return whether there were any."""
+        return False
+
+    async def _wait_until_idle(self) -> None:
+        """Wait for the statements that other asyncio tasks still run, and refuse further ones."""
+        return None
+
 
 class Participant(ABC):
     """A database or service that can prepare its part of a transaction, and finish it from any process.

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.session import Session
@@ -18,6 +18,7 @@ from quorate.client.twophase.decision_log import DecisionLog
 from quorate.client.twophase.protocol import Decision, Failures, Member, describe, record_failure, transactions_of
 from quorate.errors import CannotStart, ClientClosed, Unavailable
 
+R = TypeVar("R")
 LOG: Final = logging.getLogger("quorate.twophase")
 INTERVAL_S: Final = 1.0
 """The pause between two rounds of recovery, and between two cleanups of this manager's transactions."""
@@ -49,6 +50,8 @@ class Runtime:
         self.members: Final = members
         self.committing: Final[set[str]] = set()
         """This manager's transactions that may be in their first or second phase."""
+        self.steps: Final[dict[asyncio.Task[Any], None]] = {}
+        """The running tasks of `spawn_step`."""
         self._ttl_s = ttl_s
         self._may_create = may_create
         self._log: DecisionLog | None = None
@@ -62,6 +65,14 @@ class Runtime:
         self._next_sweep_s = -inf
         self._tasks: list[asyncio.Task[None]] = []
         self._closed = asyncio.Event()
+
+    def spawn_step(self, step: Coroutine[Any, Any, R]) -> asyncio.Task[R]:
+        """Run a step that must continue if its caller is cancelled. Its error is then ignored."""
+        task = asyncio.create_task(step)
+        self.steps[task] = None
+        task.add_done_callback(self.steps.pop)
+        task.add_done_callback(lambda finished: finished.cancelled() or finished.exception())
+        return task
 
     # --- the log and the owner key -----------------------------------------------------------
 
@@ -113,8 +124,7 @@ class Runtime:
             return owner
         task = self._opening
         if task is None or task.done():
-            task = self._opening = asyncio.create_task(self._open())
-            task.add_done_callback(lambda finished: finished.cancelled() or finished.exception())
+            task = self._opening = self.spawn_step(self._open())
         await asyncio.wait([task])
         if task.cancelled():
             raise ClientClosed("the transaction manager is closed")

@@ -6,11 +6,12 @@ branch can take every connection. The code is blocking; for asyncio, SQLAlchemy 
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from types import MappingProxyType
 from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple, cast
@@ -22,7 +23,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.pool import NullPool, QueuePool
 
-from quorate.client.twophase.dialects import Dialect, MySql, PostgreSql
+from quorate.client.twophase.dialects import IDLE_MARGIN_S, Dialect, MySql, PostgreSql
 from quorate.client.twophase.participant import Branch, Participant
 from quorate.client.twophase.protocol import TransactionAborted, describe
 from quorate.client.twophase.schema import TABLE
@@ -33,8 +34,6 @@ Args = TypeVarTuple("Args")
 FORGET_BATCH_ROWS: Final = 500
 TIMEOUT_PRECISION_S: Final = 0.5
 """A server's timeouts count from each statement, so a branch lowers them once they are this much too long."""
-MAX_FLUSHES: Final = 100
-"""Hooks can change objects during a flush. `Session.commit` has the same limit."""
 _DIALECTS: Final[Mapping[str, type[PostgreSql | MySql]]] = MappingProxyType(
     {"postgresql": PostgreSql, "mysql": MySql, "mariadb": MySql}
 )
@@ -42,6 +41,8 @@ _QUOTED_OR_COMMENT: Final = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/|(\
 _ENDS_TRANSACTION: Final = re.compile(
     r"(^|;)\s*(COMMIT|END|ABORT|XA|PREPARE\s+TRANSACTION|ROLLBACK(?!(\s+WORK|\s+TRANSACTION)?\s+TO\b))\b", re.IGNORECASE
 )
+_MUST_FOLLOW_DIRECTLY: Final = re.compile(r"\b(ROLLBACK|ROW_COUNT)\b", re.IGNORECASE)
+"""Matches the statements before which a branch must not insert one of its own."""
 _MANAGED_BRANCH: Final[ContextVar[object]] = ContextVar("managed_branch", default=None)
 """The branch on which the current thread or task runs the manager's own statements."""
 _GREENLET_RUNNER: Final = AsyncSession()
@@ -193,6 +194,7 @@ class SqlBranch(Branch):
         self._refusal = ""
         """Why the application can no longer use or commit the branch."""
         self._running_statements = 0
+        self._statement_ended = asyncio.Event()
         self._is_finished = False
 
     # --- the application's calls -------------------------------------------------------------
@@ -214,17 +216,19 @@ class SqlBranch(Branch):
             return run()
         self._check_intact()
         text = statement.text if isinstance(statement, TextClause) else statement
-        if isinstance(text, str) and (found := _ENDS_TRANSACTION.search(_QUOTED_OR_COMMENT.sub(" ", text))):
+        keywords = _QUOTED_OR_COMMENT.sub(" ", text) if isinstance(text, str) else ""
+        if found := _ENDS_TRANSACTION.search(keywords):
             self._refuse(f"the statement {found[2]}")
         self._running_statements += 1
         try:
-            if isinstance(statement, RollbackToSavepointClause):
-                self._timeout_s = float("inf")  # In PostgreSQL, this also restores an earlier timeout.
+            if isinstance(statement, RollbackToSavepointClause) or _MUST_FOLLOW_DIRECTLY.search(keywords):
+                self._timeout_s = float("inf")  # In PostgreSQL, a rollback restores an earlier timeout.
             else:
                 self._update_timeout()
             return run()
         finally:
             self._running_statements -= 1
+            self._statement_ended.set()
 
     def _check_intact(self) -> None:
         if self._refusal or not self._transaction.is_active:
@@ -243,6 +247,7 @@ class SqlBranch(Branch):
 
     def open_session(self, factory: Callable[..., Any] | None) -> object:
         if self._session is None:
+            factory = getattr(factory, "session_factory", factory)  # A `scoped_session` would keep the session.
             factory = factory or (Session if self.resource is self._connection else AsyncSession)
             public = self._public_session = factory(
                 bind=self.resource,
@@ -266,17 +271,27 @@ class SqlBranch(Branch):
         finally:
             _MANAGED_BRANCH.reset(token)
 
+    def _flush(self) -> bool:
+        session = self._session
+        if session is None or not (session.new or session.dirty or session.deleted):
+            return False
+        session.flush()
+        return True
+
+    async def _wait_until_idle(self) -> None:
+        # When one task of a `gather` fails, the others continue. Drivers do not survive a disconnect under them.
+        if self._running_statements and self._connection.dialect.is_async:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._deadline_s + IDLE_MARGIN_S - time.monotonic()):
+                    while self._running_statements:
+                        self._statement_ended.clear()
+                        await self._statement_ended.wait()
+        self._refusal = "the transaction has ended"
+
     def _end(self, *, has_marker: bool) -> None:
         self._check_intact()
-        if (session := self._session) is not None:
-            for _ in range(MAX_FLUSHES):
-                session.flush()
-                if not (session.new or session.dirty or session.deleted):
-                    break
-            else:
-                raise RuntimeError(f"the session still has changes after {MAX_FLUSHES} flushes")
-            if not session.is_active:
-                raise RuntimeError("a flush of the session has failed")
+        if self._session is not None and not self._session.is_active:
+            raise RuntimeError("a flush of the session has failed")
         if self._running_statements or self._connection.in_nested_transaction():
             raise RuntimeError("a statement or a savepoint was still open at the end of the block")
         self._refusal = "the transaction has ended"
@@ -286,8 +301,12 @@ class SqlBranch(Branch):
 
     def prepare(self) -> None:
         self._end(has_marker=True)
-        with self._managed():
-            self._dialect.prepare(self._xid, self._transaction)
+        try:
+            with self._managed():
+                self._dialect.prepare(self._xid, self._transaction)
+        except DBAPIError:
+            self._connection.invalidate()  # psycopg would try to roll back a prepared transaction that does not exist.
+            raise
 
     def commit(self, one_phase: bool) -> None:
         if one_phase:
@@ -300,13 +319,12 @@ class SqlBranch(Branch):
                 self._dialect.commit(self._xid, self._transaction, one_phase=one_phase)
         except DBAPIError as error:
             sqlstate = getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None) or ""
-            if sqlstate.startswith(("23", "40001", "40P01")):  # A deferred constraint, a conflict or a deadlock.
+            if sqlstate.startswith(("23", "40001", "40P01", "55P03")):  # A constraint, conflict, deadlock or timeout.
                 raise Refused(describe(error)) from error
             raise
         self._is_finished = True
 
     def rollback(self) -> None:
-        self._refusal = "the transaction has ended"
         connection = self._connection
         is_busy = self._running_statements or connection.in_nested_transaction()
         if (
