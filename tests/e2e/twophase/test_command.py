@@ -92,6 +92,7 @@ def test_decided_transaction_is_listed_and_recovered(operator: Operator) -> None
     assert "no transaction manager named 'shpo'" in operator.run("list shpo", 78)
     assert "payments: it was not checked" in operator.run("list shop", 78, stock=stock)
     assert "wrong database" in operator.run("recover shop", 78, stock=payments, payments=stock)
+    operator.run("resolve shop ID commit", 78, stock=payments, payments=stock)
     operator.run("list shop", 69, stock=stock, payments=payments.set(port=1))
     for bad in ("postgresql://u:{}@h/d?a=b", "a=postgresql://u:{}", "a=postgresql+psycopg://u:x@{}@h", "a=x://u:{}@h"):
         operator.run(f"list shop -p {bad.format(PASSWORD)}", 2)

@@ -248,11 +248,17 @@ def test_rollback_through_the_driver_aborts(shop: Shop, manager: TransactionMana
 
 
 def test_branch_of_another_role_is_refused(shop: Shop, postgresql: DatabaseServer) -> None:
-    run_sql(postgresql.admin_url, f"CREATE ROLE tenant IN ROLE pg_write_all_data ROLE {shop.urls['stock'].username}")
-    with shop.manager() as manager, pytest.raises(TransactionAborted, match="RESET ROLE"), manager.begin() as tx:
-        tx["stock"].execute(text("SET LOCAL ROLE tenant"))
-        insert_everywhere(tx)
-    assert shop.items() == [[], []]
+    user = shop.urls["stock"].username
+    run_sql(postgresql.admin_url, f"CREATE ROLE tenant IN ROLE pg_read_all_data, pg_write_all_data ROLE {user}")
+    engine = create_engine(shop.urls["stock"])
+    event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("SET LOCAL ROLE tenant"))
+    with shop.manager(stock=engine) as manager:
+        with pytest.raises(TransactionAborted, match="RESET ROLE"), manager.begin() as tx:
+            insert_everywhere(tx)
+        with manager.begin() as tx:
+            insert_everywhere(tx)
+            tx["stock"].execute(text("RESET ROLE"))
+    assert shop.items() == [[1], [1]]
 
 
 def test_hooks_and_settings_of_the_application_apply(shop: Shop) -> None:
@@ -262,8 +268,8 @@ def test_hooks_and_settings_of_the_application_apply(shop: Shop) -> None:
     with shop.manager(stock=engine) as manager, manager.begin() as tx:
         tx["stock"].execute(text("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"))
         assert tx["stock"].scalar(text("SHOW shop.tenant")) == "a"
-        audit, payments = tx.session("stock"), tx.session("payments", factory)
-        event.listen(payments, "after_flush", lambda *_: audit.add(Item(id=1)))
+        payments = tx.session("payments", factory)
+        event.listen(payments, "after_flush", lambda *_: tx.session("stock").add(Item(id=1)))
         payments.add(Item(id=1))
     assert shop.items() == [[1], [1]] and not factory.registry.has()
 
@@ -288,6 +294,9 @@ def test_rollback_waits_for_the_statement_of_another_task(shop: Shop, drivers: t
                         task = asyncio.create_task(connection.execute(text(f"SELECT {sleep}(0.2)")))
                         raise LookupError
                 assert task.done() and task.exception() is None
+                with pytest.raises(TransactionAborted, match="another task"):
+                    async with manager.begin() as tx:
+                        task = asyncio.create_task((await tx[name]).execute(INSERT))
 
     asyncio.run(run())
     assert shop.items() == [[], []]

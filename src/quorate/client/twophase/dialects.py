@@ -22,6 +22,7 @@ from quorate.errors import CannotStart, Unavailable
 RECOVERY_TIMEOUT_S: Final = 5
 IDLE_MARGIN_S: Final = 2
 """A server ends an idle branch this long after its deadline, so that the manager's clearer error comes first."""
+_ROLLBACK: Final = r"ROLLBACK(?!(\s+WORK|\s+TRANSACTION)?\s+TO\b)"
 
 
 class Database(NamedTuple):
@@ -39,6 +40,8 @@ class Dialect(ABC):
     """Runs the statements of one kind of database on one connection."""
 
     drivers: ClassVar[tuple[str, ...]]
+    ends_transaction: ClassVar[re.Pattern[str]]
+    """Finds the statements that would end a branch, in SQL without its literals and comments."""
     database: Database
     """The participant sets this before it uses any method but `describe_database`."""
 
@@ -119,6 +122,7 @@ class PostgreSql(Dialect):
     """PostgreSQL's prepared transactions. The owner uses SQLAlchemy's methods, since each driver tracks their state."""
 
     drivers = ("psycopg", "psycopg2", "asyncpg")
+    ends_transaction = re.compile(rf"(^|;)\s*(COMMIT|{_ROLLBACK}|END|ABORT|PREPARE\s+TRANSACTION)\b", re.IGNORECASE)
 
     def describe_database(self) -> Database:
         role, is_standby, max_prepared, schema = self.run(
@@ -213,6 +217,7 @@ class MySql(Dialect):
     """
 
     drivers = ("pymysql", "mysqldb", "aiomysql", "asyncmy")
+    ends_transaction = re.compile(rf"(^|;)\s*(COMMIT|{_ROLLBACK}|XA)\b", re.IGNORECASE)
     _TAG: Final = re.compile("[0-9a-f]{38}")
     _BOOT: Final = "UUID_SHORT() >> 24"
     """The server's id and its start time. Connection ids start again after a restart."""

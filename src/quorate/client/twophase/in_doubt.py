@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple, TypeAlias
 from quorate.client.twophase import protocol
 from quorate.client.twophase.protocol import Decision, Failures, branch_id, describe, record_failure, transactions_of
 from quorate.client.twophase.runtime import Runtime
-from quorate.errors import Conflict, Unavailable
+from quorate.errors import CannotStart, Conflict, Unavailable
 
 Reason: TypeAlias = Literal["undecided", "committing", "aborting", "missing_branch", "other_log"]
 Action: TypeAlias = Literal["commit", "rollback", "forget"]
@@ -51,7 +51,8 @@ class Survey(NamedTuple):
 def raise_failures(failures: Failures) -> None:
     if failures:
         message = "; ".join(f"{name}: {describe(error)}" for name, error in failures.items())
-        raise Unavailable(message) from next(iter(failures.values()))
+        is_misconfigured = any(isinstance(error, CannotStart) for error in failures.values())
+        raise (CannotStart if is_misconfigured else Unavailable)(message) from next(iter(failures.values()))
 
 
 async def survey(runtime: Runtime) -> Survey:
@@ -67,6 +68,7 @@ async def survey(runtime: Runtime) -> Survey:
             prepared[member.name] = {*transactions_of(xids, prefix, member.name)}
     markers = await protocol.list_markers([each for each in runtime.members if each.name in prepared], prefix, failures)
     records, owners = await log.list_commits(prefix), await log.list_owners(log.id)
+    bound = await log.list_participants()
     # If a record existed during all of these reads, each of its branches must have been prepared or had a marker.
     unproven = {
         transaction: [name for name in records[transaction] if transaction not in markers.get(name, ())]
@@ -76,8 +78,9 @@ async def survey(runtime: Runtime) -> Survey:
     async def find_reason(transaction: str) -> Reason:
         if not transaction.startswith(log.id):
             return "other_log"
-        if any(name in markers and transaction not in prepared[name] for name in unproven.get(transaction, ())):
-            return "missing_branch"
+        for name in unproven.get(transaction, ()):
+            if name not in bound or (name in markers and transaction not in prepared[name]):
+                return "missing_branch"
         if transaction in records or (decision := await log.read(transaction)) is Decision.COMMIT:
             return "committing"
         return "undecided" if decision is Decision.UNDECIDED else "aborting"
@@ -95,7 +98,7 @@ async def survey(runtime: Runtime) -> Survey:
         )
         for transaction in sorted(unfinished, key=lambda each: (protocol.start_time_s(each), each))
     ]
-    omitted = (await log.list_participants()).keys() - {member.name for member in runtime.members}
+    omitted = bound.keys() - {member.name for member in runtime.members}
     return Survey(transactions, failures, sorted(omitted))
 
 
@@ -120,6 +123,8 @@ async def resolve(runtime: Runtime, transaction: str, action: Action) -> None:
         return
     if action == "rollback" and item.committed:
         raise Conflict(f"the transaction has committed in {', '.join(item.committed)}, so it must commit everywhere")
+    if action == "rollback" and item.recorded and {*item.recorded} <= {*item.prepared}:
+        raise Conflict("the transaction has a commit record and all of its branches, so it must commit")
     if item.reason != "other_log":
         decision = await (log.try_abort(transaction) if action == "rollback" else log.read(transaction))
         if (decision is Decision.COMMIT) != (action == "commit"):

@@ -65,7 +65,9 @@ class _TransactionBase:
         self._clock = clock
         self._deadline_s = clock() + timeout_s
         self._enlisting = asyncio.Lock()
+        self._has_left_block = False
         self._is_open = True
+        """Whether the application may use the transaction. Its hooks still may during the final flush."""
         self._is_deciding = True
         self._abort_reason = ""
         """Set once an error has promised an abort, because the application may catch that error."""
@@ -78,13 +80,17 @@ class _TransactionBase:
     @property
     def outcome(self) -> Outcome | None:
         """The outcome, or None inside the block. Use it after a cancellation or Ctrl-C, which do not report it."""
-        if self._is_open:
+        if not self._has_left_block:
             return None
         return Outcome.UNKNOWN if self._is_deciding else self._coordinator.outcome
 
     def _check_open(self) -> None:
         if not self._is_open:
             raise RuntimeError("the transaction has ended: use it only inside its `with` block")
+
+    def _check_idle(self) -> None:
+        if self._enlisting.locked() or any(branch._is_busy() for branch, _ in self._coordinator.branches.values()):
+            raise self._coordinator.aborted("another task was still using it at the end of its block")
 
     def _remaining_s(self) -> float:
         if (remaining_s := self._deadline_s - self._clock()) <= 0 or self._abort_reason:
@@ -117,7 +123,7 @@ class _TransactionBase:
         """Flush until no session has changes, because the hooks of one can change the objects of any other."""
         for _ in range(MAX_FLUSHES):
             has_flushed = False
-            for name, (branch, call) in self._coordinator.branches.items():
+            for name, (branch, call) in [*self._coordinator.branches.items()]:
                 try:
                     has_flushed |= await call(branch._flush)
                 except Exception as error:
@@ -127,18 +133,19 @@ class _TransactionBase:
         raise self._coordinator.aborted(f"its sessions still had changes after {MAX_FLUSHES} flushes")
 
     async def _end(self, *, commit: bool) -> None:
-        self._is_open = False
+        self._has_left_block = True
         try:
             try:
                 self._runtime.committing.add(self.id)
                 if commit:
-                    if self._enlisting.locked():
-                        raise self._coordinator.aborted("another task was still using it at the end of its block")
+                    self._check_idle()
                     await self._flush()
+                    self._check_idle()
+                    self._is_open = False
                     self._remaining_s()
                     await self._coordinator.decide()
             finally:
-                self._is_deciding = False
+                self._is_open = self._is_deciding = False
                 for branch, _ in self._coordinator.branches.values():
                     await branch._wait_until_idle()
                 await self._coordinator.finish()
@@ -402,6 +409,7 @@ class TransactionManager(SyncWrapper[Runtime]):
 
         Raises:
             Unavailable: The cluster or a participant failed. The other participants were still recovered.
+            CannotStart: A participant can no longer work, or has become another database.
         """
         raise_failures(self._current_portal.run(self._wrapped.recover_once()))
 

@@ -44,6 +44,10 @@ class Branch(ABC):
         """Release local resources. This is always the last call. A branch that is still prepared must stay so."""
         return None
 
+    def _is_busy(self) -> bool:
+        """Return whether a statement of the application is running."""
+        return False
+
     def _flush(self) -> bool:
         """Send the changes that the application has buffered, and return whether there were any."""
         return False

@@ -23,7 +23,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.pool import NullPool, QueuePool
 
-from quorate.client.twophase.dialects import IDLE_MARGIN_S, Dialect, MySql, PostgreSql
+from quorate.client.twophase.dialects import IDLE_MARGIN_S, Database, Dialect, MySql, PostgreSql
 from quorate.client.twophase.participant import Branch, Participant
 from quorate.client.twophase.protocol import TransactionAborted, describe
 from quorate.client.twophase.schema import TABLE
@@ -38,9 +38,6 @@ _DIALECTS: Final[Mapping[str, type[PostgreSql | MySql]]] = MappingProxyType(
     {"postgresql": PostgreSql, "mysql": MySql, "mariadb": MySql}
 )
 _QUOTED_OR_COMMENT: Final = re.compile(r"""'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/|(\$\w*\$).*?\1""", re.DOTALL)
-_ENDS_TRANSACTION: Final = re.compile(
-    r"(^|;)\s*(COMMIT|END|ABORT|XA|PREPARE\s+TRANSACTION|ROLLBACK(?!(\s+WORK|\s+TRANSACTION)?\s+TO\b))\b", re.IGNORECASE
-)
 _MUST_FOLLOW_DIRECTLY: Final = re.compile(r"\b(ROLLBACK|ROW_COUNT)\b", re.IGNORECASE)
 """Matches the statements before which a branch must not insert one of its own."""
 _MANAGED_BRANCH: Final[ContextVar[object]] = ContextVar("managed_branch", default=None)
@@ -79,7 +76,8 @@ class SqlParticipant(Participant):
             raise CannotStart("the host of a database URL contains @: write this character as %40 in a password")
         self._engine = engine
         self._async_engine = async_engine
-        self._identity: str | None = None
+        self._database: Database | None = None
+        """The database as recovery saw it at startup."""
         self._recovery_pools: dict[int, Pool] = {os.getpid(): engine.pool.recreate()}
         self._inherited_pools: list[Pool] = []
         """Pools of the parent process. With some drivers, freeing them would end the parent's connections."""
@@ -98,8 +96,10 @@ class SqlParticipant(Participant):
             connection.info[TABLE] = dialect.describe_database()
             connection.rollback()
         dialect.database = connection.info[TABLE]
-        if self._identity not in (None, dialect.database.id):
-            raise CannotStart(f"the URL now leads to the database {dialect.database.id}, not {self._identity}")
+        if (expected := self._database) is not None:
+            if dialect.database.id != expected.id:
+                raise CannotStart(f"the URL now leads to the database {dialect.database.id}, not {expected.id}")
+            dialect.database = dialect.database._replace(role=expected.role)  # A `begin` hook may have changed it.
         return dialect
 
     @contextmanager
@@ -127,8 +127,8 @@ class SqlParticipant(Participant):
                 f"{describe(error)}; the user needs the privileges SELECT, INSERT and DELETE on {TABLE}, and on MySQL "
                 "also XA_RECOVER_ADMIN"
             ) from error
-        self._identity = dialect.database.id
-        return self._identity
+        self._database = dialect.database
+        return self._database.id
 
     def begin(self, xid: str, timeout: float) -> SqlBranch:
         deadline_s = time.monotonic() + timeout
@@ -217,7 +217,7 @@ class SqlBranch(Branch):
         self._check_intact()
         text = statement.text if isinstance(statement, TextClause) else statement
         keywords = _QUOTED_OR_COMMENT.sub(" ", text) if isinstance(text, str) else ""
-        if found := _ENDS_TRANSACTION.search(keywords):
+        if found := self._dialect.ends_transaction.search(keywords):
             self._refuse(f"the statement {found[2]}")
         self._running_statements += 1
         try:
@@ -257,8 +257,9 @@ class SqlBranch(Branch):
                 close_resets_only=False,
             )
             session = self._session = public.sync_session if isinstance(public, AsyncSession) else public
+            if session.bind is not self._connection:
+                self._refuse("a session factory that ignores `bind`")
             session.begin()
-            session.info[TABLE] = self
         return self._public_session
 
     # --- the manager's calls -----------------------------------------------------------------
@@ -270,6 +271,9 @@ class SqlBranch(Branch):
             yield
         finally:
             _MANAGED_BRANCH.reset(token)
+
+    def _is_busy(self) -> bool:
+        return self._running_statements > 0
 
     def _flush(self) -> bool:
         session = self._session
@@ -372,7 +376,8 @@ def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
 
 
 def _branch_of(session: Session) -> SqlBranch | None:
-    return session.info.get(TABLE)
+    branch = session.bind.branch if isinstance(session.bind, _BranchConnection) else None
+    return branch if branch is not None and branch._session is session else None
 
 
 class _BranchConnection(Connection):

@@ -17,6 +17,7 @@ from quorate.services.membership.placement import (
     Layout,
     Placement,
     PlacementError,
+    QuotaRoom,
     ReplicaMove,
     place_new_shards,
     plan_moves,
@@ -74,16 +75,18 @@ def build_layout(store: ClusterStore, health: NodeHealth, without: Collection[in
     holders = {node for replica_set in replica_sets(store).values() for node in replica_set.nodes}
     excluded = {*store.sharding.draining, *health.lost, *without}
     nodes = [node for node, member in store.members.items() if member.voter or node in holders]
-    free_bytes = {**health.quota_bytes}
-    for shard, replica_set in replica_sets(store).items():
-        for node in free_bytes.keys() & {*replica_set.nodes, *replica_set.reached_nodes}:
-            free_bytes[node] -= health.shard_bytes.get(shard, 0)
+    by_shard = replica_sets(store)
+    degraded = {shard for shard, each in by_shard.items() if not health.lost.isdisjoint(each.nodes)}
+    room = QuotaRoom(health.quota_bytes, health.shard_bytes, {}, degraded)
+    for shard, replica_set in by_shard.items():
+        for node in {*replica_set.nodes, *replica_set.reached_nodes}:
+            room.add_replica(node, shard)
     return Layout(
         {node: store.sharding.labels.get(node, NodeLabels()) for node in nodes if node not in excluded},
         [node for node in nodes if unavailable_reason(store, health, node) is None],
         store.sharding.leader_zone,
         store.data_nodes,
-        lambda node, shard: node not in free_bytes or health.shard_bytes.get(shard, 0) <= free_bytes[node],
+        room,
     )
 
 
@@ -145,7 +148,7 @@ def plan_requested_move(
     if reason := unavailable_reason(store, health, target):
         raise PlacementError(f"shard {shard} cannot move to node {target}, which {reason}")
     layout = build_layout(store, health)
-    if not layout.has_room(target, shard):
+    if not layout.room.fits(target, shard):
         raise PlacementError(f"shard {shard} cannot move to node {target}, which {_NO_ROOM}")
     zone_limit = layout.zone_limit(store.sharding.replica_count)
     if conflict := layout.move_conflict(current.nodes, source, target, zone_limit):
@@ -190,7 +193,7 @@ def check_drain(store: ClusterStore, health: NodeHealth, node: int) -> None:
         if shard not in moving:
             reasons = {other: unavailable_reason(store, health, other) for other in store.shard_voters if other != node}
             reasons |= {
-                other: _NO_ROOM for other in {*layout.available} - {*nodes} if not layout.has_room(other, shard)
+                other: _NO_ROOM for other in {*layout.available} - {*nodes} if not layout.room.fits(other, shard)
             }
             obstacles = "; ".join(f"node {other} {reason}" for other, reason in reasons.items() if reason)
             raise PlacementError(f"no node can take the replica of shard {shard} from node {node} now: {obstacles}")

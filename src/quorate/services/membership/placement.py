@@ -27,6 +27,7 @@ from typing import NamedTuple, TypeAlias
 
 import msgspec
 
+from quorate.services.common.quota import StorageQuota
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import NodeLabels
 
@@ -57,6 +58,26 @@ class _Location(NamedTuple):
     zone: str
 
 
+class QuotaRoom(NamedTuple):
+    """Tracks which shards fit into the nodes' storage quotas. Everything fits if a quota or a size is unknown."""
+
+    quota_bytes: Mapping[int, int]
+    shard_bytes: Mapping[ShardId, int]
+    used_bytes: dict[int | None, int]
+    degraded: Collection[ShardId] = ()
+    """The shards that have lost a replica. They may use the headroom, as the lost node may have done."""
+
+    def add_replica(self, node: int | None, shard: ShardId) -> None:
+        self.used_bytes[node] = self.used_bytes.get(node, 0) + self.shard_bytes.get(shard, 0)
+
+    def fits(self, node: int, shard: ShardId) -> bool:
+        if node not in self.quota_bytes:
+            return True
+        quota = StorageQuota(self.quota_bytes[node])
+        limit_bytes = quota.hard_limit_bytes if shard in self.degraded else quota.limit_bytes
+        return self.used_bytes.get(node, 0) + self.shard_bytes.get(shard, 0) <= limit_bytes
+
+
 class Layout:
     """The nodes among which replicas are placed, with their hosts and zones.
 
@@ -65,7 +86,7 @@ class Layout:
         available: Those of `nodes` that can also take new replicas now.
         in_leader_zone: Those of `nodes` that are in the zone for the leaders, if there is one.
         core: Those of `nodes` that are core nodes. It is empty in a cluster without data nodes.
-        has_room: Returns whether a node's storage quota has room for a new replica of a shard.
+        room: The free space of the nodes. `plan_moves` deducts its moves from it.
     """
 
     def __init__(
@@ -74,11 +95,11 @@ class Layout:
         available: Collection[int],
         leader_zone: str = "",
         data_nodes: Collection[int] = (),
-        has_room: Callable[[int, ShardId], bool] = lambda node, shard: True,
+        room: QuotaRoom | None = None,
     ) -> None:
         """`labels` has an entry for each of `nodes`."""
         self.nodes = sorted(labels)
-        self.has_room = has_room
+        self.room = room or QuotaRoom({}, {}, {})
         self.available = [node for node in self.nodes if node in available]
         hosts = {node: f"host {labels[node].host}" if labels[node].host else f"node {node}" for node in self.nodes}
         # If the nodes of one host disagree about its zone, the one with the highest ID decides.
@@ -214,6 +235,7 @@ def plan_moves(
     for shard, nodes in placement.items():
         for move in _repair(layout, shard, nodes, loads, replica_count, zone_limit):
             nodes = _record(move, nodes, loads)
+            layout.room.add_replica(move.target, shard)
             yield move
         if shard not in fixed:
             movable[shard] = nodes
@@ -226,7 +248,7 @@ def _repair(
     """Return the moves that give one shard the right number of replicas, on nodes that follow rules 1 to 3."""
     if layout.is_valid(nodes, count, zone_limit):
         return []
-    available = {node for node in layout.available if node in nodes or layout.has_room(node, shard)}
+    available = {node for node in layout.available if node in nodes or layout.room.fits(node, shard)}
     by_preference = sorted(layout.nodes, key=lambda node: (node not in available, loads[node], node))
     candidates = [node for node in by_preference if node in nodes]
     by_preference.sort(key=layout.avoided_nodes(nodes, count).__contains__)
@@ -279,12 +301,13 @@ def _balance(
                 key = tuple(movable[shard]), source, target
                 if key not in fits:
                     fits[key] = layout.move_conflict(movable[shard], source, target, zone_limit) is None
-                if fits[key] and layout.has_room(target, shard):
+                if fits[key] and layout.room.fits(target, shard):
                     return ReplicaMove(shard, source, target)
         return None
 
     while (move := find_move()) is not None:
         movable[move.shard] = _record(move, movable[move.shard], loads)
+        layout.room.add_replica(move.target, move.shard)
         for changed in (move.source, *movable[move.shard]):
             excluded_by_source.pop(changed, None)
         held[move.source].remove(move.shard)

@@ -134,6 +134,14 @@ def test_automatic_moves_fit_into_the_quota_of_their_target(is_draining: bool) -
     assert [4 in nodes for nodes in cluster.nodes()] == [False, True, False, True]
 
 
+def test_only_the_replicas_of_a_lost_node_may_use_the_headroom() -> None:
+    cluster = Sharded(4, dict.fromkeys(range(2), (1, 2, 3)))
+    health = HEALTHY._replace(quota_bytes={4: 100}, shard_bytes={0: 51, 1: 51})
+    with pytest.raises(PlacementError, match="node 4 has no room"):
+        decisions.check_drain(cluster.store, health, 1)
+    assert decisions.shards_to_repair(cluster.store, health._replace(lost=frozenset([1]))) == {0, 1}
+
+
 def test_shard_without_a_quorum_blocks_only_the_changes_that_affect_it() -> None:
     cluster, reachable = Sharded(7, {0: (1, 2, 3)}), range(3, 8)
     assert assess_change(cluster.store, Add(0, 8, address(8)), reachable, {}).danger is None
