@@ -59,6 +59,7 @@ CAMPAIGNS = {
         for protocol in PROTOCOLS
     },
     "small-quota": Campaign("--service small-quota --nodes 3-5 --duration 25 --no-liveness"),
+    "twophase": Campaign("--service twophase --clients 4 --rate 14 --duration 21 --no-liveness", 3),
 }
 SEEDS = {name: CAMPAIGNS[name].seeds(FIRST_SEED + SEED_STRIDE * i, SOAK_SEEDS) for i, name in enumerate(CAMPAIGNS)}
 

@@ -228,6 +228,7 @@ class CountRange(RangeType):
     help="Comma-separated services that the cluster hosts together: zookeeper, etcd, consul, objects, recipes "
     "(quorate.AsyncClient on the etcd service), eventual (eventually consistent objects on the objects service), "
     "releases (deployments of object code; it runs alone, and needs pydantic), "
+    "twophase (transactions across modeled SQL databases, on the etcd service), "
     "small-quota (a queue that fills the storage quota; it runs alone), "
     "or small-disks (objects that fill disks of a fixed size; it runs alone). "
     "`all` selects every service.",
@@ -493,9 +494,10 @@ def _validate_plan(plan: Plan, simulator: SimulatorApi) -> str:
         return "the releases workload adds and removes members, so it needs at least 3 nodes and no fixed quorum sizes"
     if "releases" in services and find_spec("pydantic") is None:
         return "the releases workload needs pydantic: pip install 'quorate-cluster[pydantic]'"
-    for name, other in (("etcd", "recipes"), ("objects", "eventual")):
+    for name, other in (*combinations(("etcd", "recipes", "twophase"), 2), ("objects", "eventual")):
         if name in services and other in services:
-            return f"the {name} and {other} workloads cannot run together, because each needs its own {name} service"
+            hosted = "objects" if name == "objects" else "etcd"
+            return f"the {name} and {other} workloads cannot run together, because each needs its own {hosted} service"
     for name in plan.faults:
         if name not in simulator.faults:
             return f"faults: unknown fault {name!r}; expected one of: {', '.join(simulator.faults)}"

@@ -17,6 +17,7 @@ from quorate.lab.simulation.workloads.recipes import small_quota
 from quorate.lab.simulation.workloads.recipes import workload as recipes
 from quorate.lab.simulation.workloads.releases.workload import RELEASES
 from quorate.lab.simulation.workloads.small_disks import SMALL_DISKS
+from quorate.lab.simulation.workloads.twophase import workload as twophase
 from quorate.lab.simulation.workloads.zookeeper.observed_store import make_observed_zookeeper
 from quorate.lab.simulation.workloads.zookeeper.workload import ZooKeeperClients
 from quorate.node.config.config import StorageConfig
@@ -119,6 +120,11 @@ _SMALL_QUOTA = replace(
     storage=StorageConfig(segment_bytes=1 << 18),
     quota_bytes=small_quota.QUOTA_BYTES,
 )
+_TWOPHASE = replace(
+    _RECIPES,
+    create_scenario=lambda workload: twophase.TwoPhaseClients(workload).scenario(),
+    required_coverage=twophase.REQUIRED_COVERAGE,
+)
 
 SERVICES: Mapping[str, SimulatedService] = MappingProxyType(
     {
@@ -130,6 +136,7 @@ SERVICES: Mapping[str, SimulatedService] = MappingProxyType(
         "releases": RELEASES,
         "small-disks": SMALL_DISKS,
         "small-quota": _SMALL_QUOTA,
+        "twophase": _TWOPHASE,
         "consul": CONSUL,
     }
 )
