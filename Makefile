@@ -103,6 +103,10 @@ node_modules/.package-lock.json: package-lock.json
 wine:
 	scripts/install-peers.sh wine wine64
 
+.PHONY: mysql
+mysql:
+	scripts/install-from-conda.sh mysql-server 8.4 mysqld soak
+
 .PHONY: compile
 compile: $(VENV)/.stamp-compile
 	@$(BIN)/quorate compile
@@ -130,7 +134,7 @@ soak: $(VENV)/.stamp-integration compile compile-simulator
 	$(BIN)/python -m scripts.soak run $(ARGS)
 
 .PHONY: soak-tests
-soak-tests: $(VENV)/.stamp-integration compile compile-simulator $(if $(CI),peers wine)
+soak-tests: $(VENV)/.stamp-integration compile compile-simulator mysql $(if $(CI),peers wine)
 	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak \
 		--ignore=tests/deployment $(ARGS)
 

@@ -34,8 +34,10 @@ install_package() {
   micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$package=$version"
 }
 
-# Arguments name one package to install instead of the list. `make deployment-programs` uses that.
+# Arguments name one package to install instead of the list. `make deployment-programs` uses that. A fourth
+# argument names a subdirectory, in which the tests do not search for programs such as openssl.
 if (($#)); then
+  directory="$directory${4:+/$4}"
   install_package "$@"
   exit
 fi

@@ -19,6 +19,7 @@ from sqlalchemy.exc import DBAPIError
 
 from quorate.net.port_reservation import PortReservation
 from tests.support.deadlines import scaled
+from tests.support.paths import ROOT
 from tests.support.programs import report_missing, require_modules, require_program
 
 PASSWORD: Final = "correct-horse-battery"
@@ -60,6 +61,10 @@ class DatabaseServer(ABC):
     @abstractmethod
     def create_database(self) -> URL:
         """Create an empty database and an ordinary user that owns it, and return the URL of both."""
+
+    @abstractmethod
+    def list_prepared(self) -> list[str]:
+        """Return the ids of the prepared branches in all databases."""
 
     def __enter__(self) -> Self:
         self.directory = Path(tempfile.mkdtemp(prefix="quorate-sql-"))
@@ -138,6 +143,9 @@ class PostgreSqlServer(DatabaseServer):
         run_sql(self.admin_url, f"CREATE USER {name} PASSWORD '{PASSWORD}'", f"CREATE DATABASE {name} OWNER {name}")
         return self.admin_url.set(username=name, password=PASSWORD, database=name)
 
+    def list_prepared(self) -> list[str]:
+        return [xid for (xid,) in run_sql(self.admin_url, "SELECT gid FROM pg_prepared_xacts")]
+
 
 class MariaDbServer(DatabaseServer):
     def _initialize(self) -> None:
@@ -161,3 +169,20 @@ class MariaDbServer(DatabaseServer):
         user = f"CREATE USER {name} IDENTIFIED BY '{PASSWORD}'"
         run_sql(self.admin_url, user, f"CREATE DATABASE {name}", f"GRANT ALL ON {name}.* TO {name}")
         return self.admin_url.set(username=name, password=PASSWORD, database=name)
+
+    def list_prepared(self) -> list[str]:
+        return [os.fsdecode(row[-1]) for row in run_sql(self.admin_url, "XA RECOVER")]
+
+
+class MySqlServer(MariaDbServer):
+    """The server that `make mysql` installs. Debian's `mysqld` is MariaDB."""
+
+    def _install(self) -> None:
+        self._program = require_program(ROOT / ".venv/conda/soak/mysql-server/bin/mysqld")
+        self._files += ["--innodb-redo-log-capacity=16M", "--loose-mysqlx=OFF"]
+        self._run(self._program, *self._files, "--initialize-insecure")
+
+    def create_database(self) -> URL:
+        url = super().create_database()
+        run_sql(self.admin_url, f"GRANT XA_RECOVER_ADMIN ON *.* TO {url.username}")
+        return url

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.databases import DatabaseServer, MariaDbServer, PostgreSqlServer
+from tests.support.databases import DatabaseServer, MariaDbServer, MySqlServer, PostgreSqlServer
 
 
 @pytest.fixture(scope="module")
@@ -15,7 +15,8 @@ def postgresql() -> Iterator[DatabaseServer]:
         yield server
 
 
-@pytest.fixture(scope="module")
-def mariadb() -> Iterator[DatabaseServer]:
-    with MariaDbServer() as server:
+@pytest.fixture(scope="module", params=[MariaDbServer, pytest.param(MySqlServer, marks=pytest.mark.soak)])
+def mariadb(request: pytest.FixtureRequest) -> Iterator[DatabaseServer]:
+    """A MariaDB server. `make soak` repeats the tests with MySQL."""
+    with request.param() as server:
         yield server
