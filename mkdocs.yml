@@ -229,6 +229,7 @@ nav:
       - reference/consul-agent.md
       - reference/consul-checks.md
       - reference/benchmarks.md
+      - reference/twophase-benchmarks.md
       - reference/measurements.md
       - reference/glossary.md
   - Internals:

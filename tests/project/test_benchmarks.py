@@ -60,3 +60,12 @@ def test_endurance_benchmark_reports_failures_elections_and_the_catch_up() -> No
 def test_endurance_benchmark_fills_and_drains_a_queue() -> None:
     output = run_benchmark("endurance.py", "queue", "--minutes=0.03", "--quota-mib=4")
     assert re.search(r"(?s)history written.*draining a full quota.*no job failed", output)
+
+
+@pytest.mark.soak
+@pytest.mark.needs("mariadbd", "pg_ctlcluster")
+def test_two_phase_commit_benchmark_prints_every_part(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    command = [sys.executable, "bench/twophase.py", "--rounds=1", "--seconds=0.2", "--kills=1"]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert re.search(r"(?s)16 \| manager.*consensus writes.*manager: 1 correct", result.stdout), result
