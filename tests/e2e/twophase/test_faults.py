@@ -237,7 +237,10 @@ def run_faults(
         print(f"{fired.total()} faults:", *(f"{fired[action]:4} {action.value}" for action in Action), sep="\n")
         engines = {name: create_engine(url, poolclass=NullPool) for name, url in bank.urls.items()}
         owners = bank.events("owner")
-        with TransactionManager(client, NAME, timeout=TIMEOUT_S, ttl=TTL_S, **engines), suppress(AssertionError):
+        with (
+            TransactionManager(client, NAME, timeout=TIMEOUT_S, ttl=TTL_S, tolerate_outage=False, **engines),
+            suppress(AssertionError),
+        ):
             eventually(lambda: not any(o in item for item in bank.leftovers() for o in owners), "cleanup", TIMEOUT_S)
         bank.check_transactions()
         with suppress(AssertionError):  # The assertion below lists the leftovers.

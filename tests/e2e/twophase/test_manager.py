@@ -64,7 +64,9 @@ class Shop:
             return [*connection.scalars(text(statement))]
 
     def manager(self, **engines: Engine) -> TransactionManager:
-        return TransactionManager(self.client, self.name, timeout=TIMEOUT_S, ttl=TIMEOUT_S, **(self.engines | engines))
+        return TransactionManager(
+            self.client, self.name, timeout=TIMEOUT_S, ttl=TIMEOUT_S, tolerate_outage=False, **(self.engines | engines)
+        )
 
     @asynccontextmanager
     async def async_manager(self, drivers: tuple[str, str]) -> AsyncIterator[AsyncTransactionManager]:
@@ -73,7 +75,9 @@ class Shop:
         engines = {n: create_async_engine(self.urls[n].set(drivername=d)) for n, d in zip(NAMES, drivers, strict=True)}
         async with (
             quorate.AsyncClient(self.address) as client,
-            AsyncTransactionManager(client, self.name, timeout=TIMEOUT_S, ttl=TIMEOUT_S, **engines) as manager,
+            AsyncTransactionManager(
+                client, self.name, timeout=TIMEOUT_S, ttl=TIMEOUT_S, tolerate_outage=False, **engines
+            ) as manager,
         ):
             yield manager
         for engine in engines.values():
@@ -417,6 +421,18 @@ def test_outcome_is_true_after_a_cancellation_at_any_time(shop: Shop, drivers: t
     asyncio.run(run())
     assert {*outcomes.values()} == {Outcome.ABORTED, Outcome.COMMITTED}
     assert shop.items() == [[number for number in outcomes if outcomes[number] is Outcome.COMMITTED]] * 2
+
+
+def test_manager_can_start_during_an_outage(shop: Shop, postgresql: DatabaseServer) -> None:
+    url, engines = shop.urls["stock"], shop.engines
+    run_sql(postgresql.admin_url, f"ALTER DATABASE {url.database} ALLOW_CONNECTIONS false")
+    with TransactionManager(shop.client, shop.name, tolerate_outage=True, **engines) as manager:
+        with pytest.raises(quorate.Unavailable, match="stock"), manager.begin():
+            pass
+        run_sql(postgresql.admin_url, f"ALTER DATABASE {url.database} ALLOW_CONNECTIONS true")
+        with manager.begin() as tx:
+            insert_everywhere(tx)
+    assert shop.items() == [[1], [1]]
 
 
 def test_startup_refuses_what_cannot_work(shop: Shop, postgresql: DatabaseServer, mariadb: DatabaseServer) -> None:

@@ -182,7 +182,9 @@ class TransferApp:
         with Client(self._endpoints) as client, ThreadPoolExecutor() as pool:
             while self._is_running():
                 try:
-                    manager = TransactionManager(client, NAME, timeout=TIMEOUT_S, ttl=TTL_S, **engines)
+                    manager = TransactionManager(
+                        client, NAME, timeout=TIMEOUT_S, ttl=TTL_S, tolerate_outage=False, **engines
+                    )
                 except Unavailable:
                     threading.Event().wait(PAUSE_S)
                     continue
@@ -207,7 +209,9 @@ class TransferApp:
             for name, url in self._urls.items()
         }
         async with AsyncClient(self._endpoints) as client:
-            manager = AsyncTransactionManager(client, NAME, timeout=TIMEOUT_S, ttl=TTL_S, **engines)
+            manager = AsyncTransactionManager(
+                client, NAME, timeout=TIMEOUT_S, ttl=TTL_S, tolerate_outage=False, **engines
+            )
             await asyncio.gather(*[transfer() for _ in range(CALLERS)])
             await manager.close()
         for engine in engines.values():

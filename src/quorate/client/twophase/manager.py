@@ -233,12 +233,14 @@ class AsyncTransactionManager:
         *,
         timeout: Duration = DEFAULT_TIMEOUT_S,
         ttl: Duration = DEFAULT_TTL_S,
+        tolerate_outage: bool = False,
         **participants: AsyncEngine | Participant,
     ) -> None:
         """Create a manager without connecting yet. The arguments are those of `TransactionManager`."""
         if not isinstance(client, AsyncClient):
             raise TypeError(f"expected an AsyncClient, not {type(client).__name__}; see also TransactionManager")
         self._timeout_s = _check_duration("timeout", timeout)
+        self._tolerate_outage = tolerate_outage
         self._participants = Participants(participants, is_async=True)
         self._runtime = Runtime(client._context, name, self._participants.for_recovery, _check_duration("ttl", ttl))
 
@@ -247,9 +249,9 @@ class AsyncTransactionManager:
 
         Raises:
             CannotStart: A participant cannot work, or is the wrong database.
-            Unavailable: The cluster or a participant could not be reached.
+            Unavailable: The cluster or a participant could not be reached, and `tolerate_outage` is false.
         """
-        await self._runtime.open()
+        await self._runtime.start(tolerate_outage=self._tolerate_outage)
 
     @asynccontextmanager
     async def begin(self, *, timeout: Duration | None = None) -> AsyncIterator[AsyncGlobalTransaction]:
@@ -334,6 +336,7 @@ class TransactionManager(SyncWrapper[Runtime]):
         *,
         timeout: Duration = DEFAULT_TIMEOUT_S,
         ttl: Duration = DEFAULT_TTL_S,
+        tolerate_outage: bool = False,
         **participants: Engine | Participant,
     ) -> None:
         """Check the participants and start recovery.
@@ -343,6 +346,8 @@ class TransactionManager(SyncWrapper[Runtime]):
             name: Identifies the decision log. Managers with the same name recover each other's transactions.
             timeout: Seconds that a transaction's block may take, including its waits for locks.
             ttl: Seconds until other managers roll back this process's undecided transactions if it stops responding.
+            tolerate_outage: Whether to start even if a connection to the cluster or a participant fails, as a web
+                server's workers should. The error is then logged, and `begin` repeats the checks until they pass.
             **participants: SQLAlchemy engines, on which `create_table` has run, or `Participant`s. Each name has up to
                 24 lowercase letters, digits and underscores, and stays bound to the first database that had it.
 
@@ -362,7 +367,7 @@ class TransactionManager(SyncWrapper[Runtime]):
         self._participants = Participants(participants, is_async=False)
         super().__init__(*self._recreate())
         try:
-            self._portal.run(self._wrapped.open())
+            self._portal.run(self._wrapped.start(tolerate_outage=tolerate_outage))
         except BaseException:
             self.close()
             raise

@@ -130,6 +130,16 @@ class Runtime:
             raise ClientClosed("the transaction manager is closed")
         return task.result()
 
+    async def start(self, *, tolerate_outage: bool) -> None:
+        """Run `open` for the first time. After a tolerated outage, each transaction tries it again."""
+        try:
+            await self.open()
+        except Unavailable as error:
+            if not tolerate_outage:
+                raise
+            LOG.warning("%s: transactions fail until this outage ends: %s", self.name, error)
+            self.start_recovery()
+
     async def _open(self) -> Owner:
         log = await self.open_log()
         for member in self.members:

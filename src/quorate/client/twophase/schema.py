@@ -58,5 +58,6 @@ def create_table(bind: Engine | Connection) -> None:
     else:
         raise TypeError(
             f"expected an Engine or a Connection, not {type(bind).__name__}; with asyncio, run "
-            "`await connection.run_sync(create_table)` inside `async with engine.begin() as connection`"
+            "`await connection.run_sync(create_table)` inside `async with engine.begin() as connection`, and for an "
+            "offline migration, use `create_table_sql`"
         )
