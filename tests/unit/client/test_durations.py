@@ -32,8 +32,8 @@ def public_parameters() -> Iterator[tuple[str, str, object]]:
     for item in items:
         members = inspect.getmembers(item) if isinstance(item, type) and not is_typeddict(item) else [("", item)]
         for name, member in members:
-            # The client constructs its recipes, their results and its readers.
-            is_constructed = not re.search(r"recipes|kv\.|cron|Reader", repr(item))
+            # The client constructs its recipes, their results and its readers, and a manager its transactions.
+            is_constructed = not re.search(r"recipes|kv\.|cron|Reader|GlobalTransaction", repr(item))
             if not name.startswith("_") or name == "__call__" or (name == "__init__" and is_constructed):
                 for parameter, hint in getattr(member, "__annotations__", {}).items():
                     yield f"{item.__name__}.{name}", parameter, getattr(hint, "__name__", hint)
@@ -44,6 +44,7 @@ def test_no_public_duration_is_only_a_number() -> None:
         f"{owner} {name}: {hint}" for owner, name, hint in public_parameters() if name not in {"return", *NOT_DURATIONS}
     }
     assert "Client.lock ttl: Duration" in parameters
+    parameters.remove("Participant.begin timeout: float")  # The application receives this value.
     assert sorted(text for text in parameters if DURATION.search(text) and "timedelta" not in text) == []
 
 

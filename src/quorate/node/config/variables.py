@@ -42,6 +42,7 @@ CLIENT_VARIABLES: Final = frozenset(
         "QUORATE_KEY",
         "QUORATE_LOCK",
         "QUORATE_OBJECTS_URL",
+        "QUORATE_PARTICIPANTS",
         "QUORATE_URL",
     }
 )
