@@ -44,7 +44,7 @@ def test_no_public_duration_is_only_a_number() -> None:
         f"{owner} {name}: {hint}" for owner, name, hint in public_parameters() if name not in {"return", *NOT_DURATIONS}
     }
     assert "Client.lock ttl: Duration" in parameters
-    parameters.remove("Participant.begin timeout: float")  # The application receives this value.
+    parameters -= {"Participant.begin timeout: float", "InDoubt.__init__ age: float"}  # The application receives these.
     assert sorted(text for text in parameters if DURATION.search(text) and "timedelta" not in text) == []
 
 
