@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-import textwrap
-from pathlib import Path
-from unittest.mock import patch
-
 import pytest
 
-from quorate.objects.model.loader import load
 from quorate.objects.model.schema import incompatible_changes, parse_schema
 from quorate.objects.protocol.schema_parts import SchemaPart
 from tests.support.objects.releases import load_source, refusal
@@ -168,10 +163,9 @@ def test_digest_covers_only_the_structure(old: str, new: str, is_same: bool) -> 
 
 
 STATE = """
-def make_day(): return datetime.date.today()
 @dataclass
 class Stamp:
-    day: datetime.date = field(default_factory=make_day)
+    id: uuid.UUID = field(default_factory=uuid.uuid4)
 {base}
     count: int
     {added}
@@ -188,7 +182,8 @@ class Box(quorate.Object):
     [
         ("uuid.UUID", "uuid.uuid4", True),
         ("datetime.date", "datetime.date.today", True),
-        ("int", "lambda: datetime.datetime.now().year", True),
+        ("str", "lambda: uuid.uuid4().hex", True),
+        ("list[datetime.time]", "lambda: [datetime.time(9), datetime.time(17)]", False),
         ("int", "iter(range(99)).__next__", True),
         ("Stamp", "Stamp", True),
         ("list[int]", "list", False),
@@ -204,29 +199,16 @@ def test_added_field_needs_a_constant_default(
     assert not refusal(new, new.replace("lines:", "other: int = 0\n    lines:")), "stored values have the field"
 
 
-def test_source_of_a_class_is_parsed_once_for_all_methods() -> None:
-    methods = "".join(f"    def put{index}(self, line: Line) -> Line: ...\n" for index in range(3))
-    with patch("inspect.getsource", side_effect=OSError) as getsource:
-        load_source(f"@dataclass\nclass Line:\n    count: int = 0\nclass Cart(quorate.Object):\n{methods}")
-    assert [call.args[0].__name__ for call in getsource.call_args_list].count("Line") == 1
-
-
-def test_default_that_is_computed_at_import_is_not_a_constant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(tmp_path)
-    schemas = []
-    for index, field in enumerate(["", "opens: time = time(9)", "created: datetime = datetime.now()"]):
-        file = tmp_path / f"release_with_import_time_{index}.py"
-        source = f"""
-            import quorate
-            from datetime import datetime, time
-            class Box(quorate.Object):
-                items: int = 0
-                {field}
-        """
-        file.write_text(textwrap.dedent(source))
-        schemas.append(load(file).schema)
-    assert not incompatible_changes(schemas[:1], schemas[1])
-    assert "created: datetime is new, and its default" in incompatible_changes(schemas[:1], schemas[2])[0].message
+@pytest.mark.parametrize(
+    "default", ["uuid.uuid4().node", "field(default_factory=iter(range(99)).__next__)"], ids=["at import", "by chance"]
+)
+def test_processes_that_see_different_defaults_share_a_registered_schema(default: str) -> None:
+    source = STATE + "    def put(self, line: Line) -> Line: ...\n"
+    first, second = (
+        load_source(source.format(base="@dataclass\nclass Line:", added=f"added: int = {each}")).schema
+        for each in ("1", default)
+    )
+    assert first.number_in([second]) == second.number_in([first]) == 1
 
 
 def with_field(declaration: str, version: int = 1) -> str:

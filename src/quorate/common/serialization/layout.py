@@ -104,11 +104,18 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
     """The records by name, including `ROOT`."""
 
     def without_default_values(self) -> Layout:
-        def strip(record: Record) -> Record:
-            fields = {name: replace(field, default=field.default and b"") for name, field in record.fields.items()}
-            return replace(record, fields=fields)
+        """Return a layout that is equal in all processes, even if two evaluations of a default agree in only some."""
 
-        return replace(self, records={name: strip(record) for name, record in self.records.items()})
+        def strip(field: Field) -> Field:
+            if field.default or field.presence is Presence.VARYING_DEFAULT:
+                return replace(field, presence=Presence.CONSTANT_DEFAULT, default=b"")
+            return field
+
+        records = {
+            name: replace(record, fields={key: strip(field) for key, field in record.fields.items()})
+            for name, record in self.records.items()
+        }
+        return replace(self, records=records)
 
     def of_field(self, record: str, name: str) -> Layout:
         """Return the layout of a value that has only this field."""

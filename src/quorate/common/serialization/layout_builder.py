@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import ast
 import dataclasses
 import enum
-import inspect
-import textwrap
+import os
+import socket
+import time
 import typing
-from collections.abc import Callable, Iterable, Iterator
-from functools import lru_cache, partial
-from types import CodeType, FunctionType, NoneType, UnionType
+from collections.abc import Callable, Iterable
+from datetime import date, datetime
+from functools import partial
+from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NotRequired, Required, Union, get_args, get_origin
 
 import msgspec
@@ -42,35 +43,18 @@ from quorate.common.serialization.schema import CONSTRAINT_NAMES, field_hints
 from quorate.common.serialization.struct_codecs import RecordCodec, fields_of
 from quorate.common.serialization.type_codecs import declared_subclasses, literal_value
 
-_VARYING_CALLS: Final = frozenset(
-    {
-        "now",
-        "utcnow",
-        "today",
-        "time",
-        "time_ns",
-        "monotonic",
-        "perf_counter",
-        "strftime",
-        "uuid1",
-        "uuid4",
-        "uuid6",
-        "uuid7",
-        "urandom",
-        "token_bytes",
-        "token_hex",
-        "token_urlsafe",
-        "random",
-        "randint",
-        "randrange",
-        "getrandbits",
-        "choice",
-        "choices",
-        "getpid",
-        "gethostname",
-    }
+_VARYING_FACTORIES: Final = (
+    date.today,
+    datetime.today,
+    datetime.now,
+    datetime.utcnow,
+    time.time,
+    time.time_ns,
+    time.monotonic,
+    os.getpid,
+    socket.gethostname,
 )
-"""The functions of the standard library that make a default depend on when or where it is computed."""
+"""Functions whose result depends on when or where they run, although two successive calls may agree."""
 
 _SCALAR_NAMES: Final = ("bool", "bytes", "float", "int", "str")
 
@@ -109,46 +93,6 @@ def declared_field(name: str, hint: Any, default: Any) -> DeclaredField:
     if default is dataclasses.MISSING:
         return DeclaredField(name, hint, name)
     return DeclaredField(name, hint, name, Presence.CONSTANT_DEFAULT, lambda: default)
-
-
-def mark_computed_defaults(owner: Callable[..., Any], fields: list[DeclaredField]) -> list[DeclaredField]:
-    """Mark defaults such as `created: datetime = datetime.now()` as varying, if their owner's source is known."""
-    if all(field.make_default is None for field in fields):
-        return fields
-    varying = _find_computed_defaults(owner)
-    return [
-        dataclasses.replace(field, presence=Presence.VARYING_DEFAULT)
-        if field.name in varying and field.make_default
-        else field
-        for field in fields
-    ]
-
-
-@lru_cache(maxsize=1024)
-def _find_computed_defaults(owner: Callable[..., Any]) -> frozenset[str]:
-    """Return the fields of a class, or the parameters of a function, whose default calls one of `_VARYING_CALLS`.
-
-    The result is cached, because `inspect.getsource` parses the whole file, and every method describes its classes.
-    """
-    try:
-        [definition] = ast.parse(textwrap.dedent(inspect.getsource(owner))).body
-    except (OSError, TypeError, SyntaxError, ValueError):
-        return frozenset()
-    defaults: dict[str, ast.expr | None] = {}
-    if isinstance(definition, ast.ClassDef):
-        defaults = {ast.unparse(each.target): each.value for each in definition.body if isinstance(each, ast.AnnAssign)}
-    elif isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef):
-        spec = definition.args
-        names = [each.arg for each in (*spec.posonlyargs, *spec.args, *spec.kwonlyargs)]
-        defaults = dict(zip(reversed(names), reversed([*spec.defaults, *spec.kw_defaults]), strict=False))
-    return frozenset(
-        name
-        for name, default in defaults.items()
-        if default is not None
-        for call in ast.walk(default)
-        if isinstance(call, ast.Call) and not (ast.unparse(call.func).endswith("time") and call.args)  # `time(9, 30)`
-        if ast.unparse(call.func).rpartition(".")[2] in _VARYING_CALLS
-    )
 
 
 class LayoutBuilder:
@@ -267,12 +211,12 @@ class LayoutBuilder:
             if config is not None and config.array_like:
                 key = index + (config.tag is not None)
             if (factory := _factory_of(field)) is not None:
-                presence = Presence.VARYING_DEFAULT if _may_vary(factory, set()) else Presence.CONSTANT_DEFAULT
+                presence = Presence.VARYING_DEFAULT if _is_known_to_vary(factory) else Presence.CONSTANT_DEFAULT
                 fields.append(DeclaredField(field.name, hints[field.name], key, presence, factory))
             else:
                 default = dataclasses.MISSING if field.default is msgspec.NODEFAULT else field.default
                 fields.append(dataclasses.replace(declared_field(field.name, hints[field.name], default), key=key))
-        return mark_computed_defaults(cls, fields)
+        return fields
 
 
 class JsonLayoutBuilder(LayoutBuilder):
@@ -384,31 +328,12 @@ def _factory_of(field: Any) -> Callable[[], Any] | None:
     return None if field.default_factory in (dataclasses.MISSING, msgspec.NODEFAULT) else factory
 
 
-def _may_vary(factory: Any, visited: set[int]) -> bool:
-    """Return whether a default factory seems to read a clock or a random source.
+def _is_known_to_vary(factory: Any) -> bool:
+    """Return whether a default factory is one of `_VARYING_FACTORIES`. All others are evaluated twice.
 
-    Calling it twice does not reveal this for `date.today`. A factory that is missed does no harm to old data, which is
-    read with the one value that was recorded.
+    Both checks miss `lambda: date.today()`. That does no harm to old data, which is read with the one recorded value.
     """
-    if id(factory) in visited:
-        return False
-    visited.add(id(factory))
     if isinstance(factory, partial):
         field_info = getattr(factory.func, "__self__", None)  # see `models.ModelField`
-        return _may_vary(getattr(field_info, "default_factory", factory.func), visited)
-    if isinstance(factory, type):
-        return _has_fields(factory) and any(_may_vary(_factory_of(field), visited) for field in fields_of(factory))
-    if getattr(factory, "__name__", "") in _VARYING_CALLS:
-        return True
-    if not isinstance(factory, FunctionType):
-        return False
-    names = {*_names_in(factory.__code__)}
-    called = [factory.__globals__.get(name) for name in names]
-    return not names.isdisjoint(_VARYING_CALLS) or any(_may_vary(other, visited) for other in called if callable(other))
-
-
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names_in(constant)
+        return _is_known_to_vary(getattr(field_info, "default_factory", factory.func))
+    return factory in _VARYING_FACTORIES

@@ -33,7 +33,6 @@ from quorate.common.serialization.layout_builder import (
     JsonLayoutBuilder,
     LayoutBuilder,
     declared_field,
-    mark_computed_defaults,
 )
 from quorate.objects.model.base import ObjectBase, public_base, receiver_count
 from quorate.objects.model.deferred_calls import build_path
@@ -158,7 +157,7 @@ def describe_code(
             declared_field(name, hints[name], dataclasses.MISSING if item.default is item.empty else item.default)
             for name, item in [*inspect.signature(function.run).parameters.items()][receiver_count(function.run) :]
         ]
-        functions[part] = _describe_json(label, mark_computed_defaults(function.run, parameters))
+        functions[part] = _describe_json(label, parameters)
         results[part] = _describe_json(label, [DeclaredField("result", hints.get("return", Any), "result")])
     disabled = tuple(sorted((name, rule) for name, each in object_types.items() for rule in each.disabled))
     disabled += tuple((part, SHOW_ARGUMENTS) for part in sorted(labeled) if _hides_arguments(labeled[part][1]))
@@ -207,10 +206,9 @@ def describe_state(object_type: ObjectType[Any]) -> LayoutBuilder:
 
 def _state_fields(object_type: ObjectType[Any]) -> list[DeclaredField]:
     defaults = object_type.defaults
-    fields = [
+    return [
         declared_field(name, hint, defaults.get(name, dataclasses.MISSING)) for name, hint in object_type.hints.items()
     ]
-    return mark_computed_defaults(object_type.cls, fields)
 
 
 class _CallLayoutBuilder(JsonLayoutBuilder):
