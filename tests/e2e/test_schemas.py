@@ -94,3 +94,36 @@ def test_operator_rolls_back_confirms_access_and_removes_a_canary(make_cluster: 
     assert schemas_of(first)["number"] == 5 and schemas_of(first)["held_rules"]
     succeed(cluster.command("schema", "confirm-access"))
     eventually(lambda: schemas_of(first).get("held_rules") == [], "the looser rules apply")
+
+
+def test_corrected_helper_deploys_by_a_rolling_restart_after_a_rollback(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    def write(name: str, source: str, price: int) -> str:
+        (directory := tmp_path / name).mkdir(exist_ok=True)
+        (directory / "prices.py").write_text(f"PRICE = {price}\n")
+        transaction = "@quorate.transaction\nasync def quote(t: quorate.Transaction) -> int: return prices.PRICE\n"
+        (directory / "shop.py").write_text(f"import prices\n{source}{transaction}")
+        return str(directory / "shop.py")
+
+    old, faulty, corrected = (FIRST, 1), (WITH_NOTE, 2), (WITH_NOTE, 3)
+    first_path = write("first", *old)
+    settings = {"objects": {"code": first_path}, "timing": {"election_timeout_ms": 1000}}
+    cluster = make_cluster(3, settings, services=["objects"]).start()
+    configs = [node.config_path.read_text() for node in cluster.nodes]
+    eventually(lambda: all(node.get_json("/readyz") for node in cluster.nodes), "all nodes are ready")
+
+    def deploy(index: int, release: tuple[str, int], **status: int) -> None:
+        node = cluster.node(index)
+        node.stop()
+        node.config_path.write_text(configs[index].replace(first_path, write(f"{index}-{release[1]}", *release)))
+        cluster.start_node(node)
+        eventually(lambda: status.items() <= schemas_of(node).items() and node.get_json("/readyz"), f"it has {status}")
+
+    deploy(0, faulty, number=2)
+    succeed(cluster.command("schema", "rollback"))
+    deploy(0, old, number=3)
+    for index in range(3):
+        deploy(index, corrected, number=4)
+    deploy(1, faulty, superseded=2)
+    assert [request_json(f"http://{node.config.listen['objects']}/quote", {}) for node in cluster.nodes] == [3] * 3

@@ -8,6 +8,7 @@ from tests.mutation.campaign import RELEASES
 from tests.mutation.mutant import Change, Check, Mutant
 
 _REGISTRAR: Final = "quorate.services.objects.schemas.registrar"
+_POLICY: Final = "quorate.services.objects.schemas.release_policy"
 _REGISTRY: Final = "quorate.services.common.schema_registry"
 
 
@@ -31,7 +32,7 @@ MUTANTS: Final = (
     _mutant(
         "old_code_bypasses_access_rules",
         "The strictest access rules apply: each node applies only those of its own code",
-        Change(_REGISTRAR, "schema.to_json(), schema.disabled", "schema.to_json(), ()"),
+        Change(_REGISTRAR, "first_release, schema.disabled", "first_release, ()"),
         check="access rules",
     ),
     _mutant(
@@ -49,17 +50,23 @@ MUTANTS: Final = (
     _mutant(
         "stale_member_rolls_cluster_back",
         "One node never rolls a cluster back: a node that starts with an earlier schema registers it again",
-        Change(_REGISTRAR, "is_superseded = self._is_superseded(schema)", "is_superseded = False"),
+        Change(_POLICY, "else ReleaseAction.CHECK", "else ReleaseAction.REGISTER"),
         check="stale code",
     ),
     _mutant(
         "removed_canary_blocks_old_code",
         "Old code takes over when the newer code has left: it does so only if it has all methods and fields of that",
         Change(
-            _REGISTRAR,
-            "not self._is_last(schema) and not self._is_superseded(schema)",
-            "not (self._is_last(schema) or self._is_superseded(schema) or self._conflicts(schema))",
+            _POLICY,
+            "can_take_over and not has_successor:",
+            "can_take_over and not (has_successor or own.has_conflicts):",
         ),
+        check="blocked deployment",
+    ),
+    _mutant(
+        "corrected_release_is_superseded",
+        "A corrected release deploys without a command: only its schema identifies a release",
+        Change("quorate.objects.model.schema", "_hash((self.digest, source_digest))", "_hash(self.digest)"),
         check="blocked deployment",
     ),
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -16,8 +17,8 @@ from quorate.lab.simulation.harness.release_operator import (
 )
 from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
 from quorate.lab.simulation.runtime.plan import Injection, Plan, RunResult
-from quorate.objects.model.schema import Schema
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
+from quorate.services.objects.schemas.release_policy import ReleaseAction
 
 
 @pytest.mark.integration
@@ -33,7 +34,7 @@ def test_every_kind_of_release_is_deployed_while_messages_are_lost() -> None:
 
 def run_with_slow_rollback(monkeypatch: pytest.MonkeyPatch, delay_s: float, duration_s: float) -> RunResult:
     """Deploy a release to one node, roll it back with a delay, and then deploy another release."""
-    start_rollout, register = ReleaseOperator._start_rollout, SchemaRegistrar._register
+    start_rollout, register = ReleaseOperator._start_rollout, SchemaRegistrar._act
     rollouts = [(UNSET_FIELD, 0), (ADDED_FIELD, 1)]
 
     def start_next_rollout(operator: ReleaseOperator) -> None:
@@ -45,13 +46,13 @@ def run_with_slow_rollback(monkeypatch: pytest.MonkeyPatch, delay_s: float, dura
             if change == UNSET_FIELD:  # Omit the new index, because the check of indexes would wait for the rollback.
                 operator._target = operator._target[:-1]
 
-    async def roll_back_slowly(registrar: SchemaRegistrar, schema: Schema) -> None:
-        if registrar._registry.is_older(schema.digest):
+    async def roll_back_slowly(registrar: SchemaRegistrar, code: Any) -> None:
+        if registrar._action is ReleaseAction.TAKE_OVER:
             await asyncio.sleep(delay_s)
-        await register(registrar, schema)
+        await register(registrar, code)
 
     monkeypatch.setattr(ReleaseOperator, "_start_rollout", start_next_rollout)
-    monkeypatch.setattr(SchemaRegistrar, "_register", roll_back_slowly)
+    monkeypatch.setattr(SchemaRegistrar, "_act", roll_back_slowly)
     faults = (Injection("rollout", 1.0, duration_s - 1, "", 0.0),)
     return run(
         Plan(

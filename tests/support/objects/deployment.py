@@ -38,7 +38,7 @@ class Stock(quorate.Object):
 def load(source: str) -> UserCode:
     namespace: dict[str, Any] = {"__name__": __name__}
     exec(compile("import quorate\n" + source, "stock.py", "exec", dont_inherit=True), namespace)
-    return UserCode(namespace.values())
+    return UserCode(namespace.values(), source.encode())
 
 
 class HttpCluster(SynchronizedCluster):

@@ -92,10 +92,10 @@ def list_(endpoints: Endpoints, as_json: bool) -> None:
         _print_json({"schemas": registered})
         return
     rows = [
-        (str(each.number), each.digest[:12], ", ".join(map(str, each.nodes)) or "-", ", ".join(each.retired) or "-")
+        (str(each.number), each.release, ", ".join(map(str, each.nodes)) or "-", ", ".join(each.retired) or "-")
         for each in registered
     ]
-    click.echo(render_table(("SCHEMA", "DIGEST", "NODES", "RETIRED"), rows) if rows else "no schemas")
+    click.echo(render_table(("SCHEMA", "FIRST RELEASE", "NODES", "RETIRED"), rows) if rows else "no schemas")
 
 
 @schema.command(epilog=EPILOG)
@@ -106,13 +106,11 @@ def rollback(endpoints: Endpoints, number: int | None) -> None:
 
     Restart one node with the older code, run this command, and then restart the others. NUMBER defaults to the release
     before the newest, and is required if a node waits with another. It is refused if stored data needs the newer code.
-
-    To deploy a schema again after rolling it back, for example with a fix, you must pass its NUMBER.
     """
     if number is None:
         view = fetch_cluster_view(endpoints)
         superseded = {router.schemas.superseded or 0 for status in view.statuses() for router in status.routers} - {0}
-        number = rollback_target([each.digest for each in view.registered_schemas()], superseded)
+        number = rollback_target([each.release for each in view.registered_schemas()], superseded)
     is_changed = asyncio.run(_change(endpoints, "/schemas/rollback", {"number": number}))
     outcome = f"rolled back to schema {number}" if is_changed else f"schema {number} is already the current one"
     click.echo(f"{outcome}; restart every node that has other code")
@@ -129,19 +127,19 @@ def confirm_access(endpoints: Endpoints) -> None:
     click.echo("only the access rules of the members' code apply now" if is_changed else "there is nothing to confirm")
 
 
-def rollback_target(digests: list[str], superseded: set[int]) -> int:
+def rollback_target(releases: list[str], superseded: set[int]) -> int:
     """Return the default schema for a rollback. Repeating the command must not undo it, or go back further."""
-    if len(digests) < 2:
+    if len(releases) < 2:
         raise CliError(
             "there is no earlier schema; if only the bodies of methods have changed, just deploy the old code"
         )
-    is_rolled_back = digests.index(digests[-1]) < digests.index(digests[-2])
-    if others := sorted(superseded - {len(digests) - 1, len(digests)}):
+    is_rolled_back = releases.index(releases[-1]) < releases.index(releases[-2])
+    if others := sorted(superseded - {len(releases) - 1, len(releases)}):
         raise CliError(
             f"the target is unclear, because a node has the superseded schema {others[0]} and the current one is "
-            f"{len(digests)}: run `quorate schema rollback NUMBER` with a number from `quorate schema list`"
+            f"{len(releases)}: run `quorate schema rollback NUMBER` with a number from `quorate schema list`"
         )
-    return len(digests) if is_rolled_back else len(digests) - 1
+    return len(releases) if is_rolled_back else len(releases) - 1
 
 
 async def _change(endpoints: Endpoints, path: str, body: dict[str, object]) -> bool:

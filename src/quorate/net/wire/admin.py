@@ -308,6 +308,8 @@ class RegisteredSchema(msgspec.Struct, frozen=True):
     """The members that run the schema, or ran it when they went down."""
     retired: tuple[str, ...]
     """The classes and methods of this schema that have no data, so that new code need not read them."""
+    release: str = ""
+    """The release that introduced the schema. A rollback repeats it."""
 
 
 class SchemaStatus(msgspec.Struct, frozen=True, kw_only=True):

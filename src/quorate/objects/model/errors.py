@@ -38,7 +38,7 @@ _LIBRARY_DIRS: Final = (str(Path(os.__file__).parent), str(Path(__file__).parent
 
 def is_user_file(file: str) -> bool:
     """Return whether the file is user code, as opposed to the standard library, Quorate or an installed package."""
-    return not file.startswith(_LIBRARY_DIRS) and "site-packages" not in file
+    return not file.startswith(_LIBRARY_DIRS) and "site-packages" not in file and "dist-packages" not in file
 
 
 def problem_from_exception(error: BaseException, label: str) -> Problem:

@@ -7,6 +7,7 @@ import decimal
 import hashlib
 import importlib.abc
 import inspect
+import os
 import sys
 import traceback
 from collections.abc import Iterable, Iterator
@@ -204,7 +205,7 @@ def load(code: Path, source: bytes | None = None) -> UserCode:
         if location.root is None and file.parent != root:
             sys.path.append(str(file.parent))  # A file can import its neighbors like a script, even in a package.
         module = _import(module_name, file, source)
-        user_code = UserCode(vars(module).values(), source + _imported_sources(file, root), names[-1])
+        user_code = UserCode(vars(module).values(), _application_source(names, file, source, root), names[-1])
     except LoadError:
         raise
     except BaseException as error:  # user code may raise anything, including SystemExit
@@ -294,13 +295,37 @@ def _import(name: str, file: Path, source: bytes) -> ModuleType:
         sys.meta_path.remove(importer)
 
 
-def _imported_sources(file: Path, root: Path) -> bytes:
-    """Return the source of the other imported user modules in or below `root`, which may differ between nodes."""
-    files = {getattr(module, "__file__", None) or "" for module in [*sys.modules.values()]}
-    user_files = [
-        Path(path) for path in sorted(files) if path.endswith(".py") and is_user_file(path) and path != str(file)
-    ]
-    return b"".join([path.read_bytes() for path in user_files if path.is_relative_to(root) and path.exists()])
+def _application_source(module: tuple[str, ...], file: Path, source: bytes, root: Path) -> bytes:
+    """Return the source of a module, and of the application's modules that its import statements lead to.
+
+    The result identifies a release. `sys.modules` would depend on the host, and would miss imports inside functions.
+    """
+    directories = [root, *(Path(entry) for entry in sys.path if not any(Path(entry).glob("*.dist-info")))]
+    sources, seen, pending = {file: source}, {module}, [(module, file)]
+    for importer, path in pending:
+        for name in _imported_names(sources[path], importer if path.name == "__init__.py" else importer[:-1]):
+            if name in seen:
+                continue
+            seen.add(name)
+            files = (Path(each, "/".join(name) + suffix) for each in directories for suffix in ("/__init__.py", ".py"))
+            found = next((each for each in files if os.access(each, os.R_OK)), None)
+            if found and found not in sources and (name[0] == module[0] or is_user_file(str(found))):
+                sources[found] = found.read_bytes()
+                pending.append((name, found))
+    return b"\0".join(sources.values()).replace(b"\r\n", b"\n")
+
+
+def _imported_names(source: bytes, package: tuple[str, ...]) -> list[tuple[str, ...]]:
+    """Return the absolute names that a module in `package` may import, including all their parents."""
+    names = [package]
+    with suppress(SyntaxError, ValueError):  # The module may never be imported.
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Import):
+                names += [tuple(alias.name.split(".")) for alias in node.names]
+            elif isinstance(node, ast.ImportFrom):
+                parent = package[: len(package) + 1 - node.level] if node.level else ()
+                names += [(*parent, *filter(None, (node.module or "").split(".")), each.name) for each in node.names]
+    return sorted({name[: index + 1] for name in names for index in range(len(name))})
 
 
 def _describe_error(file: Path, root: Path, error: BaseException) -> str:

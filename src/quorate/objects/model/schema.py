@@ -104,6 +104,10 @@ class Schema(msgspec.Struct, frozen=True):
         ]
         return max(matches)[1] if matches else 0
 
+    def release_id(self, source_digest: str) -> str:
+        """Return the identity of the release with this schema and a `Catalogue.digest`."""
+        return _hash((self.digest, source_digest))[:16]
+
     def to_json(self) -> str:
         return msgspec.json.encode(self).decode()
 

@@ -33,6 +33,8 @@ class SchemaRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
     digest: str
     json: str
+    release: str
+    """The release that introduced the schema. A rollback repeats it."""
     disabled: tuple[AccessRule, ...] = ()
     stranded: tuple[SchemaPart, ...] = ()
     """The parts with data that this schema cannot read, because newer code wrote it before a rollback."""
@@ -67,8 +69,8 @@ class RunSchema(msgspec.Struct, frozen=True, array_like=True, tag="RunSchema", f
 
     node: int | None
     """None for an operator's rollback, which registers the schema without changing what any member runs."""
-    digest: str
-    """This is empty if the member runs no user code."""
+    release: str
+    """A release with the last schema, or an empty string if the member runs no user code."""
     record: SchemaRecord | None = None
     """If set, the schema is registered under the next number."""
     stranded: tuple[SchemaPart, ...] | None = None
@@ -96,9 +98,9 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
     group: int = 0
     """The group of the service's first shard, or 0 if nothing is registered."""
     records: tuple[SchemaRecord, ...] = ()
-    """The schemas in order of registration. The first has the number 1. A rollback repeats an earlier digest."""
-    members: dict[int, str] = {}
-    """The digest of the schema that each member runs, or ran when it went down."""
+    """The schemas in order of registration. The first has the number 1."""
+    members: dict[int, int] = {}
+    """The number of the schema that each member runs, or ran when it went down."""
     retired: tuple[SchemaPart, ...] = ()
     """The parts that cannot be written. New code need not read them, unless they are `unconfirmed`."""
     retirement: Retirement | None = None
@@ -111,7 +113,9 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
     held: tuple[AccessRule, ...] = ()
     """The rules that stay in force even then, until an operator confirms that they may be dropped."""
     rollback_number: int = 0
-    """The number that an operator's last rollback has registered, or 0."""
+    """The number that an operator's last rollback has registered, or 0. It supersedes all lower ones."""
+    releases: dict[str, int] = {}
+    """The number of each release that a member has ever run. Successive releases with one schema share a number."""
 
     @property
     def stranded(self) -> tuple[SchemaPart, ...]:
@@ -122,32 +126,30 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
         """Return the number under which a schema was last registered, or 0 if it never was."""
         return max([number for number, record in enumerate(self.records, 1) if record.digest == digest], default=0)
 
+    def is_last(self, digest: str) -> bool:
+        return bool(self.records) and digest == self.records[-1].digest
+
     def nodes_running(self, number: int) -> list[int]:
         """Return the members that run the schema with this number, or the same schema under another number."""
-        return [node for node, digest in self.members.items() if digest == self.records[number - 1].digest]
+        digest = self.records[number - 1].digest
+        return [node for node, each in self.members.items() if self.records[each - 1].digest == digest]
 
-    def is_older(self, digest: str) -> bool:
-        """Return whether a schema was first registered before the last one was, so that deploying it is a rollback."""
-        digests = [record.digest for record in self.records]
-        return digest in digests and digests.index(digest) < digests.index(digests[-1])
+    def is_older(self, number: int) -> bool:
+        """Return whether a schema was introduced before the last one was, so that returning to it is a rollback."""
+        releases = [record.release for record in self.records]
+        return number > 0 and releases.index(releases[number - 1]) < releases.index(releases[-1])
 
-    def is_withdrawn(self, digest: str) -> bool:
-        """Return whether an operator has chosen another schema since this one was last registered."""
-        return 0 < self.number_of(digest) < self.rollback_number
-
-    def has_successor(self, digest: str, node: int) -> bool:
+    def has_successor(self, number: int, node: int) -> bool:
         """Return whether a member other than `node` runs a later schema, or an operator has ordered that one will."""
-        number = self.number_of(digest)
-        others = {each for member, each in self.members.items() if member != node}
-        is_ordered = self.is_code_awaited and bool(self.members)
-        return 0 < number < len(self.records) and (is_ordered or any(self.number_of(each) > number for each in others))
+        is_running = any(each > number for member, each in self.members.items() if member != node)
+        return 0 < number < len(self.records) and (is_running or (self.is_code_awaited and bool(self.members)))
 
     def declared_rules(self) -> set[AccessRule]:
         """Return the access rules of the last schema, and of all that members run."""
-        return self._rules_of({*self.members.values(), *(record.digest for record in self.records[-1:])})
+        return self._rules_of({*self.members.values(), len(self.records)} - {0})
 
-    def _rules_of(self, digests: Collection[str]) -> set[AccessRule]:
-        return {rule for record in self.records if record.digest in digests for rule in record.disabled}
+    def _rules_of(self, numbers: Collection[int]) -> set[AccessRule]:
+        return {rule for number in numbers for rule in self.records[number - 1].disabled}
 
     def fence(self) -> SchemaFence:
         """Return the fence that every shard must log, without its indexes."""
@@ -162,30 +164,33 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
             return replace(changed, retirement=change.retirement)
         if isinstance(change, ConfirmAccess):
             return replace(changed, disabled=tuple(sorted(self.declared_rules())), held=())
-        members = self.members if change.node is None else {**self.members, change.node: change.digest}
+        if not change.release:
+            return replace(changed, members={node: each for node, each in self.members.items() if node != change.node})
         records = self.records if change.record is None else (*self.records, change.record)
-        if records and change.stranded is not None:
-            records = (*records[:-1], replace(records[-1], stranded=change.stranded))
-        confirmed = () if self.retirement is None else self.retirement.parts
-        changed = replace(
-            changed,
-            records=records,
-            members={node: digest for node, digest in sorted(members.items()) if digest},
-            retired=tuple(dict.fromkeys(self.fence().parts)),
-            retirement=None,
-            unconfirmed=tuple(part for part in self.unconfirmed if part not in confirmed),
-        )
-        if not change.digest:
+        if not records:
             return changed
-        # Only the last schema can gain a member, so these are its rules.
-        rules, running = changed._rules_of([change.digest]), {*changed.members.values()}
-        is_rollback = change.node is None or self.is_older(change.digest)
+        if change.stranded is not None:
+            records = (*records[:-1], replace(records[-1], stranded=change.stranded))
+        # A schema that is registered again takes its members and releases along.
+        previous, last = self.releases.get(change.release, 0), len(records)
+        releases = {**self.releases, change.release: last}
+        members = self.members if change.node is None else {**self.members, change.node: last}
+        members = {node: last if each == previous else each for node, each in sorted(members.items())}
+        confirmed = () if self.retirement is None else self.retirement.parts
+        rules, running = {*records[-1].disabled}, {*members.values()}
+        is_rollback = change.node is None or self.is_older(previous)
         held = {*(self.disabled if is_rollback else self.held)} - rules
         return replace(
             changed,
-            rollback_number=len(records) if change.node is None else self.rollback_number,
-            is_code_awaited=change.digest not in running,
-            disabled=tuple(sorted(rules.union(held if running == {change.digest} else self.disabled))),
+            records=records,
+            members=members,
+            releases={release: last if each == previous else each for release, each in releases.items()},
+            retired=tuple(dict.fromkeys(self.fence().parts)),
+            retirement=None,
+            unconfirmed=tuple(part for part in self.unconfirmed if part not in confirmed),
+            rollback_number=last if change.node is None else self.rollback_number,
+            is_code_awaited=last not in running,
+            disabled=tuple(sorted(rules.union(held if running == {last} else self.disabled))),
             held=tuple(sorted(held)),
         )
 
@@ -195,7 +200,7 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
 
     def with_only_members(self, nodes: Collection[int]) -> SchemaRegistry:
         """Return a registry in which no other nodes run a schema."""
-        members = {node: digest for node, digest in self.members.items() if node in nodes}
+        members = {node: number for node, number in self.members.items() if node in nodes}
         if members == self.members:
             return self
         held = {*self.held, *({*self.disabled} - self._rules_of(members.values()))}

@@ -50,9 +50,8 @@ CODE_SUPERSEDED: Final = ConditionType(
     "code_superseded",
     Severity.WARNING,
     (),
-    "The node has started with a schema that is outdated or was rolled back, so other nodes run its requests.",
-    "restart the node with the current code; to run its schema instead, as for a fix of a release that was rolled "
-    "back, run `quorate schema rollback NUMBER`",
+    "The node has started with a release that is outdated or was rolled back, so other nodes run its requests.",
+    "restart the node with the current code; to return to its release, run `quorate schema rollback NUMBER`",
 )
 ROLLBACK_INCOMPLETE: Final = ConditionType(
     "rollback_incomplete",

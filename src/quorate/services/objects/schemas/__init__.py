@@ -11,14 +11,13 @@ read every part that is not retired. A node whose code cannot read some parts tr
 
 Tightened access rules take the same steps, so every shard enforces them before the code that declares them runs.
 
-A node that starts with a *superseded* schema only scans, and then stands by. A rollback registers that schema again
-under a new number, on an operator's command or once no member runs a later schema. In the second case, parts with data
-do not prevent it. They are *stranded*: requests for their data fail until the newer code returns.
+A rollback registers an earlier schema again under a new number. If no member runs a later schema, parts with data do
+not prevent it. They are *stranded*: requests for their data fail until the newer code returns.
 
 A recovery can bring back the data of retired parts. The running code then fails on those values instead of misreading
 them, and any code that starts afterwards must be able to read the parts, or must retire them again.
 
-Start with `registrar`. `scan` finds the parts that have data. `code_routes` decides which nodes may run a function, and
-`newer_code` hands work to them. `backfill` builds and drops indexes. The replicated state is in
-`quorate.services.common.schema_registry`, and the comparison of two schemas in `quorate.objects.model.schema`.
+Start with `release_policy`, whose plans `registrar` carries out. `scan` finds the parts that have data. `code_routes`
+decides which nodes may run a function, and `newer_code` hands work to them. `backfill` builds and drops indexes. The
+replicated state is in `services.common.schema_registry`, and the comparison of two schemas in `objects.model.schema`.
 """

@@ -19,7 +19,7 @@ class CodeRoutes:
 
     def __init__(self, registry: SchemaRegistry, schemas: Sequence[Schema], own_node: NodeId, own_number: int) -> None:
         """`own_number` is 0 if this node runs no code."""
-        members = [(registry.number_of(digest), node) for node, digest in registry.members.items() if node != own_node]
+        members = [(number, node) for node, number in registry.members.items() if node != own_node]
         running = {number: schemas[number - 1] for number in sorted({own_number, *dict(members)} - {0})}
         self._newer_members: Final = sorted([member for member in members if member[0] > own_number], reverse=True)
         self._newer_schemas: Final = [schema for number, schema in running.items() if number > own_number]

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Collection, Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -29,6 +29,13 @@ from quorate.services.common.schema_registry import (
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.routing.messages import ChangedFunctions, PeerMessenger
 from quorate.services.objects.schemas.code_routes import CodeRoutes
+from quorate.services.objects.schemas.release_policy import (
+    CodeState,
+    LocalRelease,
+    ReleaseAction,
+    plan_release,
+    state_after_catch_up,
+)
 from quorate.services.objects.schemas.scan import PartScanner
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
@@ -49,11 +56,16 @@ MIN_RETIREMENT_TIMEOUT_MS: Final = 3_000
 """A `Retirement` may take this long, plus twice the duration of the first scan."""
 
 
-class SchemaRegistrar:
-    """Registers this node's schema, and tells the router which schemas the other members run.
+class _Code(NamedTuple):
+    """The code that the worker has loaded."""
 
-    The worker receives no work until its schema is accepted, superseded or refused.
-    """
+    catalogue: Catalogue
+    schema: Schema
+    release: str
+
+
+class SchemaRegistrar:
+    """Carries out the plans of `release_policy`, and tells the router which schemas the other members run."""
 
     def __init__(self, host: RouterHost, messenger: PeerMessenger, worker: WorkerClient, scanner: PartScanner) -> None:
         self.is_refused = False
@@ -72,17 +84,15 @@ class SchemaRegistrar:
         """The parsed records of the registry."""
         self._compared: tuple[Schema, list[Incompatibility]] | None = None
         """The last result of `_conflicts`. It holds until the records or the state of a part change."""
-        self._loaded: tuple[Catalogue, Schema] | None = None
+        self._code: _Code | None = None
+        self._state, self._action = CodeState.PENDING, ReleaseAction.NONE
         self.number = 0
         """The number of this node's schema, or 0 while it is not accepted."""
-        self._refusal: str | None = None
-        self._is_refusal_final = False
+        self._refusal = "", False
+        """In the state `REFUSE`, the reason and `SchemaStatus.is_refusal_final`."""
         self._attempt: tuple[int, Retirement] | None = None
         """The retirement that the running task has proposed, and the version that the registry would then have."""
         self._tasks: Final = BackgroundTasks()
-        self._is_standing_by = False
-        """Whether the code is superseded, but would take over in a rollback."""
-        self._has_checked_start = False
         self._announced = ChangedFunctions(0, ())
         self._is_stopped = False
         worker.on_loaded = self._on_loaded
@@ -107,7 +117,7 @@ class SchemaRegistrar:
 
     def _common_indexes(self) -> tuple[tuple[str, str], ...]:
         """Return the class name and id of each index that all members have."""
-        schemas = [self._schemas[self._registry.number_of(digest) - 1] for digest in self._registry.members.values()]
+        schemas = [self._schemas[number - 1] for number in self._registry.members.values()]
         declared = [
             {(name, index.id) for name, state in schema.classes.items() for index in state.indexes.values()}
             for schema in schemas
@@ -120,26 +130,27 @@ class SchemaRegistrar:
 
     def describe(self) -> SchemaStatus:
         """Return the registry and the state of this node's code, for the status document."""
-        registry = self._registry
+        registry, code = self._registry, self._code
         registered = [
             RegisteredSchema(
                 number,
                 record.digest,
-                tuple(registry.nodes_running(number)) if registry.number_of(record.digest) == number else (),
+                tuple(node for node, each in registry.members.items() if each == number),
                 tuple(part.name for part in registry.retired if part.number == number),
+                record.release,
             )
             for number, record in enumerate(registry.records, 1)
         ]
-        own = None if self._loaded is None else self._loaded[1]
+        refusal, is_final = self._refusal if self._state is CodeState.REFUSE else (None, False)
         return SchemaStatus(
             version=registry.version,
             registered=tuple(registered),
             number=self.number or None,
-            is_pending=own is not None and not (self.number or self._is_standing_by or self._refusal),
-            refusal=self._refusal,
-            is_refusal_final=self._is_refusal_final,
-            superseded=registry.number_of(own.digest) if own is not None and self._is_standing_by else None,
-            is_rollback_due=own is not None and self._is_rollback_due(own),
+            is_pending=code is not None and self._state is CodeState.PENDING,
+            refusal=refusal,
+            is_refusal_final=is_final,
+            superseded=registry.releases.get(code.release) if code and self._state is CodeState.FORWARD else None,
+            is_rollback_due=self._action is ReleaseAction.TAKE_OVER,
             is_code_awaited=registry.is_code_awaited,
             stranded=tuple(f"{part.name} of schema {part.number}" for part in registry.stranded),
             held_rules=self._held_rules(),
@@ -180,7 +191,7 @@ class SchemaRegistrar:
         """Return the parts that a schema cannot read, except those without data and those that it has stranded."""
         if self._compared is None or self._compared[0] is not schema:
             exempt = {*self._registry.retired}.difference(self._registry.unconfirmed)
-            if self._is_last(schema):
+            if self._registry.is_last(schema.digest):
                 exempt.update(self._registry.stranded)
             changes = incompatible_changes(self._schemas, schema)
             self._compared = schema, [change for change in changes if change.part not in exempt]
@@ -201,7 +212,7 @@ class SchemaRegistrar:
         self.disabled = frozenset((*registry.disabled, *self.fence.disabled))
         # The task that has begun a retirement must be left to finish it.
         if registry.retirement is None or (registry.version, registry.retirement) != self._attempt:
-            self._restart()
+            self._replan(self._state)
 
     def on_changed_functions(self, message: ChangedFunctions) -> None:
         """Stop running the functions that a schema has changed, if a peer has heard of it before this node."""
@@ -211,92 +222,56 @@ class SchemaRegistrar:
 
     def _on_loaded(self, catalogue: Catalogue) -> None:
         """Handle the start of a worker process. A restarted one may have imported modules that have changed."""
-        if self._loaded is not None and catalogue.schema == self._loaded[0].schema:
-            self._loaded = catalogue, self._loaded[1]
+        if self._code is not None and catalogue.schema == self._code.catalogue.schema:
+            # The release stays, because a mix of old and new files must not count as a deployment.
+            self._code = self._code._replace(catalogue=catalogue)
             if self._worker.catalogue is not None:
                 self._worker.resume(catalogue)
             return
-        self._loaded = catalogue, parse_schema(catalogue.schema)
-        self._worker.catalogue, self.number, self._refusal, self._is_refusal_final = None, 0, None, False
-        self._is_standing_by = False
-        self._restart()
+        schema = parse_schema(catalogue.schema)
+        self._code = _Code(catalogue, schema, schema.release_id(catalogue.digest))
+        self._worker.catalogue, self.number = None, 0
+        self._replan(CodeState.PENDING)
 
-    def _restart(self) -> None:
-        """Decide from the local registry whether the code may run, and start the changes that it still needs."""
+    def _replan(self, state: CodeState) -> None:
+        """Cancel the current action, and follow the plan for a state and the local registry."""
         self._tasks.cancel()
         self._attempt = None
         if self._is_stopped:
             return
-        registry, node = self._registry, self._host.node_id
+        registry, code = self._registry, self._code
         if registry.retirement is not None:
             self._tasks.spawn(self._cancel_retirement(registry.version, registry.retirement))
-        if self._loaded is None:
+        if code is None:
             self._update_routes()
             return
-        catalogue, schema = self._loaded
-        own_number = registry.number_of(schema.digest)
-        stranded = registry.records[own_number - 1].stranded if own_number else ()
+        worker_number = registry.number_of(code.schema.digest)
+        stranded = registry.records[worker_number - 1].stranded if worker_number else ()
         self._worker.set_schemas([record.json for record in registry.records], registry.retired, stranded)
-        is_recorded = registry.members.get(node) == schema.digest
-        # A stale registry is safe here, because the shards reject every part that was retired since.
+        local = LocalRelease(self._host.node_id, code.release, code.schema.digest, bool(self._conflicts(code.schema)))
         was_accepted = self.number > 0
-        self.number = own_number if (is_recorded and not self._is_standing_by) or self._is_usable(schema) else 0
+        self._state, self._action, self.number = plan_release(registry, local, state)
         self._update_routes()
-        if self.number:
-            self._refusal, self._is_refusal_final, self._is_standing_by = None, False, False
         if was_accepted != (self.number > 0):
             self.is_refused = was_accepted
             if self.number:
-                _log.info("the object code runs as schema %d", self.number)
-            self._worker.resume(catalogue)
-        if registry.retirement is not None or registry is not self._host.schema_registry():
-            return
-        if is_recorded and not self._has_checked_start:
-            self._tasks.spawn(self._check_for_missed_rollout())
-        self._has_checked_start |= not is_recorded
-        if not (is_recorded or (self._is_standing_by and self._is_superseded(schema))) or self._is_rollback_due(schema):
-            self._tasks.spawn(self._register(schema))
-        elif registry.stranded and self._is_last(schema):
-            self._tasks.spawn(self._recheck_stranded(schema))
+                _log.info("the object code runs as schema %d (release %s)", self.number, code.release)
+            self._worker.resume(code.catalogue)
+        can_act = registry.retirement is None and registry is self._host.schema_registry()
+        if can_act and self._action is not ReleaseAction.NONE:
+            self._tasks.spawn(self._act(code))
 
     def _update_routes(self) -> None:
         routes = self.routes = CodeRoutes(self._registry, self._schemas, self._host.node_id, self.number)
         self._messenger.preamble = ChangedFunctions(len(self._schemas), routes.changed) if routes.changed else None
         self.on_changed_functions(self._announced)
 
-    def _is_last(self, schema: Schema) -> bool:
-        return bool(self._schemas) and schema.digest == self._schemas[-1].digest
-
-    def _is_usable(self, schema: Schema) -> bool:
-        """Return whether a schema is the last one that was registered, and can read all other data.
-
-        An earlier schema needs a new number even without conflicts, because a worker never reads data with a later one.
-        """
-        return self._is_last(schema) and not self._conflicts(schema)
-
-    def _is_vetted(self, schema: Schema) -> bool:
-        """Return whether a member runs this node's schema, or this node stands by with it."""
-        return self._is_standing_by or schema.digest in self._registry.members.values()
-
-    def _is_superseded(self, schema: Schema) -> bool:
-        """Return whether this node must not start to run its schema, because the cluster has moved on from it.
-
-        A newer release that has only lost its last member, without an operator's rollback, may be deployed again.
-        """
-        registry = self._registry
-        is_old = registry.is_older(schema.digest) or registry.is_withdrawn(schema.digest) or self._is_vetted(schema)
-        return is_old and registry.has_successor(schema.digest, self._host.node_id)
-
-    def _is_rollback_due(self, schema: Schema) -> bool:
-        """Return whether this node's schema must take over, because no member runs a later one any more."""
-        return self._is_vetted(schema) and not self._is_last(schema) and not self._is_superseded(schema)
-
     def _awaits_rollback(self) -> bool:
         """Return whether the last schema has lost its members, and the code of some node is about to take over."""
         registry = self._registry
         if registry.members:
-            return not (registry.is_code_awaited or registry.nodes_running(len(registry.records)))
-        return self._loaded is not None and self._is_rollback_due(self._loaded[1])
+            return not (registry.is_code_awaited or len(registry.records) in registry.members.values())
+        return self._action is ReleaseAction.TAKE_OVER
 
     # --- operators' commands ---------------------------------------------------------------------------
 
@@ -307,11 +282,12 @@ class SchemaRegistrar:
             if await self.refresh() and (registry := self._registry).retirement is None:
                 if not 0 < number <= len(self._schemas):
                     return ChangeResponse(problem=f"there is no schema {number}; see `quorate schema list`")
-                if self._is_last(schema := self._schemas[number - 1]):
+                schema, record = self._schemas[number - 1], registry.records[number - 1]
+                if record.release == registry.records[-1].release:
                     return ChangeResponse(done=True, changed=has_tried)
                 conflicts, has_tried = self._conflicts(schema), True
                 problems = _find_obstacles(registry, schema, conflicts) or await self._retire(
-                    registry, conflicts, _registration(None, schema)
+                    registry, conflicts, RunSchema(None, record.release, record)
                 )
                 if problems:
                     heading = f"schema {number} is incompatible with the stored data:"
@@ -335,54 +311,73 @@ class SchemaRegistrar:
 
     # --- changes of the registry -----------------------------------------------------------------------
 
-    async def _register(self, schema: Schema) -> None:
-        """Try to register a schema, until a change of the registry cancels this task."""
-        retries = RetryDelays(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
-        rechecks = RetryDelays(RECHECK_DELAY_S, MAX_RECHECK_DELAY_S, self._host.random)
-        if len(members := self._host.members()) > MAX_RACING_MEMBERS:
-            recorded, own_node = self._registry.members, self._host.node_id
-            is_due = self._is_rollback_due(schema)
-            ahead = [node for node in members if node < own_node and (is_due or node not in recorded)]
-            await asyncio.sleep(RETRY_DELAY_S * sum(map(self._host.is_connected, ahead)))
-        while not (self._is_standing_by and self._is_superseded(schema)):
-            problems: tuple[str, ...] = ()
-            with contextlib.suppress(TimeoutError):
-                problems = await self._try_to_register(schema)
-            if problems:
-                self._refuse(problems)
+    async def _act(self, code: _Code) -> None:
+        """Repeat the planned action until it is done, or a new plan cancels this task."""
+        host, action = self._host, self._action
+        retries = RetryDelays(RETRY_DELAY_S, MAX_RETRY_DELAY_S, host.random)
+        rechecks = RetryDelays(RECHECK_DELAY_S, MAX_RECHECK_DELAY_S, host.random)
+        if len(members := host.members()) > MAX_RACING_MEMBERS and action is not ReleaseAction.CATCH_UP:
+            idle = () if action is ReleaseAction.TAKE_OVER else self._registry.members
+            ahead = [node for node in members if node < host.node_id and node not in idle]
+            await asyncio.sleep(RETRY_DELAY_S * sum(map(host.is_connected, ahead)))
+        while True:
+            if action is ReleaseAction.RETIRE_STRANDED:
                 await rechecks.sleep()
-            else:
-                await retries.sleep()
+            problems: tuple[str, ...] = ()
+            if self._registry.retirement is None:  # Otherwise this node is serving an operator's rollback.
+                with contextlib.suppress(TimeoutError):
+                    problems = await self._try_action(action, code)
+            if problems:
+                self._refuse("\n".join(problems), code)
+            await (rechecks if problems else retries).sleep()
 
-    async def _try_to_register(self, schema: Schema) -> tuple[str, ...]:
-        """Take the next step toward running a schema. Return why it is refused, if it is. Raises `TimeoutError`."""
-        host, registry, conflicts = self._host, self._registry, self._conflicts(schema)
-        node, run = host.node_id, _registration(host.node_id, schema)
-        if registry.retirement is not None:
-            return ()  # This node is serving an operator's rollback.
-        if self._is_usable(schema):
-            await host.change_schemas(registry.version, RunSchema(node, schema.digest))
+    async def _try_action(self, action: ReleaseAction, code: _Code) -> tuple[str, ...]:
+        """Try an action once. Return why the code is refused, if it is. Raises `TimeoutError`."""
+        host, registry, node = self._host, self._registry, self._host.node_id
+        match action:
+            case ReleaseAction.CATCH_UP:
+                if await self.refresh() and self._attempt is None:
+                    self._replan(state_after_catch_up(registry, node))
+            case ReleaseAction.JOIN:
+                await host.change_schemas(registry.version, RunSchema(node, code.release))
+            case ReleaseAction.TAKE_OVER:
+                await self._retire(registry, self._conflicts(code.schema), self._registration(code), may_strand=True)
+            case ReleaseAction.RETIRE_STRANDED:  # One node does this for the whole cluster.
+                peers = [each for each, number in registry.members.items() if number == self.number and each < node]
+                if not any(map(host.is_connected, peers)):
+                    changes = incompatible_changes(self._schemas, code.schema)
+                    conflicts = [each for each in changes if each.part in registry.stranded]
+                    await self._retire(registry, conflicts, RunSchema(node, code.release), may_strand=True)
+            case ReleaseAction.REGISTER | ReleaseAction.CHECK:
+                return await self._check_code(code, may_register=action is ReleaseAction.REGISTER)
+        return ()
+
+    async def _check_code(self, code: _Code, *, may_register: bool) -> tuple[str, ...]:
+        """Return why the code is refused. If it is not, try to register it, or else enter `FORWARD`."""
+        registry, node, schema = self._registry, self._host.node_id, code.schema
+        conflicts, misleading = self._conflicts(schema), misleading_changes(self._schemas, schema)
+        if (conflicts or misleading or not may_register) and not await self.refresh():
             return ()
-        if self._is_rollback_due(schema):
-            return await self._retire(registry, conflicts, run, may_strand=True)
-        is_superseded = self._is_superseded(schema)
-        misleading = misleading_changes(self._schemas, schema)
-        if (conflicts or misleading or is_superseded) and not await self.refresh():
-            return ()
-        problems = _find_obstacles(registry.with_only_members(registry.members.keys() - {node}), schema, conflicts)
-        problems += misleading
-        if not problems and not is_superseded and not (problems := await self._retire(registry, conflicts, run)):
+        others, run = registry.with_only_members(registry.members.keys() - {node}), self._registration(code)
+        problems = _find_obstacles(others, schema, conflicts) + misleading
+        if not problems and may_register and not (problems := await self._retire(registry, conflicts, run)):
             return ()
         if node in registry.members:
             # The node gives up its previous schema only now, because that can start a rollback.
-            await host.change_schemas(registry.version, RunSchema(node, ""))
+            await self._host.change_schemas(registry.version, RunSchema(node, ""))
             return ()
         problems = problems or _describe_stored(conflicts, await self._find_stored(conflicts))
-        if not problems:
-            _log.warning("the object code is superseded, so this node hands on all requests")
-            self._is_standing_by = True
-            self._hand_on_all_work(None)
+        if not problems and self._attempt is None:  # A new plan would cancel an operator's rollback.
+            _log.warning("the object code (release %s) is superseded, so this node hands on all requests", code.release)
+            self._hand_on_all_work(code)
+            self._replan(CodeState.FORWARD)
         return problems
+
+    def _registration(self, code: _Code) -> RunSchema:
+        schema, number = code.schema, self._registry.releases.get(code.release)
+        first_release = self._registry.records[number - 1].release if number else code.release
+        record = SchemaRecord(schema.digest, schema.to_json(), first_release, schema.disabled)
+        return RunSchema(self._host.node_id, code.release, record)
 
     async def _find_stored(self, conflicts: Sequence[Incompatibility]) -> set[SchemaPart]:
         """Return the conflicting parts that may have data. Raises `TimeoutError`."""
@@ -406,6 +401,8 @@ class SchemaRegistrar:
         stored = await self._find_stored(conflicts)
         if stored and not may_strand:
             return _describe_stored(conflicts, stored)
+        if run.record is not None and registry.is_last(run.record.digest):
+            stored.update(registry.stranded)  # `_conflicts` has left these out.
         run = replace(run, stranded=tuple(sorted(stored)))
         parts = tuple(part for part in _parts_of(conflicts) if part not in stored)
         declared = run.record.disabled if run.record is not None and registry.records else ()
@@ -435,30 +432,7 @@ class SchemaRegistrar:
         if self._attempt is attempt:
             self._attempt = None
             if self._registry.retirement is not None:
-                self._restart()
-
-    async def _check_for_missed_rollout(self) -> None:
-        """Stand by if this member has started with its recorded schema, but all others have moved on to later ones.
-
-        The code runs until a quorum can tell. The member stays recorded, so its access rules still apply.
-        """
-        while not await self.refresh():  # noqa: ASYNC110
-            await asyncio.sleep(MAX_RETRY_DELAY_S)
-        self._has_checked_start = True
-        if 0 < len(self.routes.newer_members(())) == len(self._registry.members) - 1:
-            self._is_standing_by = True
-            self._restart()
-
-    async def _recheck_stranded(self, schema: Schema) -> None:
-        """Retire the stranded parts once their data has been deleted. One node does this for the whole cluster."""
-        host, registry = self._host, self._registry
-        conflicts = [each for each in incompatible_changes(self._schemas, schema) if each.part in registry.stranded]
-        rechecks = RetryDelays(RECHECK_DELAY_S, MAX_RECHECK_DELAY_S, host.random)
-        while True:
-            await rechecks.sleep()
-            if not any(node < host.node_id and host.is_connected(node) for node in registry.nodes_running(self.number)):
-                with contextlib.suppress(TimeoutError):
-                    await self._retire(registry, conflicts, RunSchema(host.node_id, schema.digest), may_strand=True)
+                self._replan(self._state)
 
     async def _cancel_retirement(self, version: int, retirement: Retirement) -> None:
         """Cancel an attempt whose node has failed, so that the shards accept its parts again."""
@@ -467,25 +441,19 @@ class SchemaRegistrar:
         while not await self._host.change_schemas(version, SetRetirement(None)):  # noqa: ASYNC110
             await asyncio.sleep(MAX_RETRY_DELAY_S)
 
-    def _refuse(self, problems: tuple[str, ...]) -> None:
-        reason = "\n".join(problems)
-        self._is_refusal_final = not self._registry.members
+    def _refuse(self, reason: str, code: _Code) -> None:
         if len(self._host.members()) == 1:
             self._host.fail(CodeRefusedError(reason))
             return
-        if reason != self._refusal:
+        if self._state is not CodeState.REFUSE or reason != self._refusal[0]:
             _log.error("the object code is refused, so this node hands on all requests:\n%s", reason)
-        self._hand_on_all_work(reason)
+        self._state, self._refusal = CodeState.REFUSE, (reason, not self._registry.members)
+        self._hand_on_all_work(code)
 
-    def _hand_on_all_work(self, refusal: str | None) -> None:
-        assert self._loaded is not None
-        self._refusal, self.is_refused = refusal, True
+    def _hand_on_all_work(self, code: _Code) -> None:
+        self.is_refused = True
         if self._worker.catalogue is None:
-            self._worker.resume(self._loaded[0])
-
-
-def _registration(node: NodeId | None, schema: Schema) -> RunSchema:
-    return RunSchema(node, schema.digest, SchemaRecord(schema.digest, schema.to_json(), schema.disabled))
+            self._worker.resume(code.catalogue)
 
 
 def _stored_formats(registry: SchemaRegistry) -> tuple[object, ...]:

@@ -397,6 +397,37 @@ def test_withdrawn_release_is_superseded(ending: str) -> None:
     assert cluster.http("POST", "/order", {"price": {}})[1] == "new JPY"
 
 
+def test_corrected_release_deploys_while_members_still_run_the_faulty_one() -> None:
+    cluster, corrected = Deployment(source=OLD), WITH_PIN.replace('"new', '"fixed')
+    cluster.deploy(WITH_PIN, 0, 1, 2)
+    cluster.deploy(OLD, 0)
+    assert cluster.run(0, cluster.frontend(0).roll_back_schema(1)).changed
+    for node in 1, 0, 2:
+        assert cluster.deploy(corrected, node) == [4] and not conditions(cluster, node)
+        for each in range(3):
+            cluster.call(each, "set_pin")
+    assert cluster.deploy(WITH_PIN, 0) == [None] and cluster.call(0, "release") == "fixed"
+
+
+def test_data_stays_stranded_after_a_rollback_to_the_same_schema() -> None:
+    cluster = Deployment(source=OLD)
+    cluster.deploy(NEW_DEFAULT, 0)
+    assert cluster.deploy(OLD + "# reverted", 0, 1) == [3, 3]
+    cluster.deploy(WITH_PIN, 2)
+    cluster.call(0, "set_pin")
+    cluster.deploy(OLD + "# reverted", 2)
+    assert cluster.run(0, cluster.frontend(0).roll_back_schema(1)).changed
+    assert cluster.deploy(OLD, 0) == [6] and conditions(cluster) == ["newer_data"]
+
+
+def test_release_that_drops_the_last_index_is_not_a_rollback() -> None:
+    source = "class Stock(quorate.Object, indexes={}):\n    size: int = 0\n"
+    cluster = Deployment(source=source.replace(", indexes={}", ""))
+    assert cluster.deploy(source.format(["size"]), 0, 1, 2) == [2, 2, 2]
+    assert cluster.deploy(source.format([]), 0) == [3] and not conditions(cluster)
+    assert cluster.registry().records[0].digest == cluster.registry().records[2].digest
+
+
 @pytest.mark.parametrize("shard_count", [1, 3])
 def test_later_calls_wait_for_one_that_needs_newer_code(shard_count: int) -> None:
     source = """

@@ -40,6 +40,7 @@ DEPLOYMENT_COVERAGE: Final = (
     "canaries that store newer data",
     "other canaries",
     "rollbacks by command",
+    "corrected releases",
 )
 """The counter of each procedure."""
 STEP_TIMEOUT_S: Final = 30.0
@@ -99,7 +100,8 @@ class Deployments:
             lambda: self._try_canary(shop.REMOVED_METHOD),
             self._strand_newer_data,
             lambda: self._try_canary(self._reversible_change()),
-            lambda: self._roll_back(self._reversible_change()),
+            lambda: self._roll_back(self._create_release(self._reversible_change())),
+            self._deploy_corrected_release,
         ]
         named = [*zip(DEPLOYMENT_COVERAGE, procedures, strict=True)]
         yield from self._await_success("cancel")  # From now on, `refund` has a pending callback.
@@ -173,16 +175,18 @@ class Deployments:
             yield from self._remove_member(node)
             self._world.coverage["canaries removed"] += not self._is_member(node)
 
-    def _roll_back(self, kind: str) -> Steps:
+    def _roll_back(self, release: Release) -> Steps:
         """Deploy a release to some or all members, and return to the previous one with the operator's command."""
-        guarantees, release, members = self._guarantees, self._create_release(kind), self._members()
+        guarantees, members = self._guarantees, self._members()
         first, *others = self._random.sample(members, self._random.randint(2, len(members)))
         yield from self._deploy_first(first, release)
         for node in others:
             yield from self._deploy(node, release)
         guarantees.announced_s.pop(release[-1], None)
         self._restart(first, guarantees.stable)
-        yield from self._run_command("rollback", partial(_roll_back_to, guarantees.stable))
+        while not (number := self._number_of(guarantees.stable, self._random_member())):
+            yield "a node to list the schemas"
+        yield from self._run_command("rollback", lambda schemas: schemas.roll_back(number))
         yield from self._deploy(first, guarantees.stable)
         yield from self._announce(first, guarantees.withdrawn_s, release[-1])
         guarantees.withdrawn_s.clear()
@@ -191,14 +195,21 @@ class Deployments:
         yield from self._start_withdrawn_member(release)
         yield from self._abandon(release)
 
+    def _deploy_corrected_release(self) -> Steps:
+        """Roll a release back, and deploy a fix with the same schema. Its first node must run it without a command."""
+        faulty = self._create_release(shop.MODEL_FIELD)
+        yield from self._roll_back(faulty)
+        self._guarantees.stable = faulty
+        yield from self._roll_out(shop.BODY_FIX)
+
     def _start_withdrawn_member(self, release: Release) -> Steps:
         """Restart a member with a release whose rollback is complete. That must not register the release again."""
-        guarantees, digest = self._guarantees, shop.load_shop(release).schema.digest
+        guarantees = self._guarantees
         node, loss_count = self._random_member(), guarantees.lost_holder_count
         if guarantees.router(node) is None or len(self._members()) == 1:
             return
         registry = self._cluster.nodes[node].members.schemas
-        if not registry.is_withdrawn(digest):
+        if not 0 < self._number_of(release, node) < registry.rollback_number:
             return  # Faults have rolled the release back before the command did.
         self._restart(node, release)
         self._world.coverage["members with a withdrawn release"] += 1
@@ -298,9 +309,15 @@ class Deployments:
 
     def _knows(self, node: int, holder: int) -> bool:
         """Return whether a node has learned which release `holder` runs."""
-        router, digest = self._guarantees.router(node), shop.load_shop(self._cluster.releases[holder]).schema.digest
-        registered = () if router is None else router.describe_schemas().registered
-        return any(each.digest == digest and holder in each.nodes for each in registered)
+        number = self._number_of(self._cluster.releases[holder], node)
+        registered = () if (router := self._guarantees.router(node)) is None else router.describe_schemas().registered
+        return any(each.number == number and holder in each.nodes for each in registered)
+
+    def _number_of(self, release: Release, node: int) -> int:
+        """Return the number of a release's schema as far as a node knows it, or 0."""
+        code = shop.load_shop(release)
+        releases = self._cluster.nodes[node].members.schemas.releases if self._cluster.is_serving(node) else {}
+        return releases.get(code.schema.release_id(code.catalogue.digest), 0)
 
     # --- members -----------------------------------------------------------------------------
 
@@ -374,9 +391,3 @@ class Deployments:
         while guarantees.succeeded_s.get(request, -1) < start_s:
             yield f"a {request} request to succeed"
         guarantees.awaited_request = ""
-
-
-async def _roll_back_to(release: Release, schemas: SchemaRegistrar) -> ChangeResponse:
-    digest = shop.load_shop(release).schema.digest
-    numbers = [each.number for each in schemas.describe().registered if each.digest == digest]
-    return await schemas.roll_back(max(numbers, default=0))

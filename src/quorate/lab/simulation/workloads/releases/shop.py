@@ -27,6 +27,8 @@ FRAUD_CHECK: Final = "fraud_check"
 """Adds a method that `Order.review` schedules. Without such tasks, the previous release can read all data."""
 REMOVED_METHOD: Final = "removed_method"
 """Replaces the method that `Order.remind` schedules with an unused one. The shards then reject tasks for it."""
+BODY_FIX: Final = "body_fix"
+"""Changes only what the methods return, so the schema stays the same."""
 SECRET_PREFIX: Final = "secret-of-"
 
 _SOURCE: Final = """
@@ -69,8 +71,7 @@ class Order(quorate.Object):
     followed_up: list[Receipt] = []
     payments: list[Payment] = []
 
-    # A release that changes the access rules gets a method too. It could otherwise repeat a superseded schema.
-    vars().update(map(empty_method, changes(FRAUD_CHECK, REMOVED_METHOD, OPENED, CLOSED)))
+    vars().update(map(empty_method, changes(FRAUD_CHECK, REMOVED_METHOD)))
     vars().update(callbacks("_charged", CHARGES) + callbacks("_refunded", REFUNDS))
 
     def review(self, id: str) -> Receipt:
@@ -160,4 +161,5 @@ def load_shop(release: Release) -> UserCode:
     """Return the code of a release. The source also sees the names of this module."""
     namespace: dict[str, Any] = {**globals(), "RELEASE": release, "changes": lambda *kinds: changes_of(release, *kinds)}
     exec(compile(_SOURCE, "shop.py", "exec", dont_inherit=True), namespace)
-    return UserCode([namespace[name] for name in ("Order", "Account", "checkout", "charge", "refund")])
+    definitions = [namespace[name] for name in ("Order", "Account", "checkout", "charge", "refund")]
+    return UserCode(definitions, repr(release).encode())
