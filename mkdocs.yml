@@ -121,6 +121,7 @@ nav:
           - guides/object-transactions.md
           - guides/object-queries.md
           - guides/object-tasks.md
+          - guides/object-stuck-tasks.md
           - guides/object-activities.md
           - guides/object-values.md
           - guides/pydantic.md

@@ -284,6 +284,22 @@ groups:
           summary: "Tasks failed permanently in cluster {{ $labels.cluster }}"
           description: "Run `quorate task list --state failed`, and retry or cancel them."
           runbook: docs/guides/object-tasks.md#failed-tasks
+      - alert: QuorateTasksFailing
+        expr: sum by (cluster) (max by (cluster, shard) (quorate_failing_tasks)) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks keep failing in cluster {{ $labels.cluster }}: {{ $value }}"
+          description: "Run `quorate task list --state failing` to see their objects and errors."
+          runbook: docs/guides/object-stuck-tasks.md#get-an-alert
+      - alert: QuorateTasksOverdue
+        expr: sum by (cluster) (max by (cluster, shard) (quorate_overdue_tasks)) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks are overdue in cluster {{ $labels.cluster }}: {{ $value }}"
+          description: "Run `quorate task list --state overdue` and `quorate doctor`."
+          runbook: docs/guides/object-stuck-tasks.md#get-an-alert
       - alert: QuorateConsulAgentsFailed
         expr: max by (cluster) (quorate_failed_client_agents) > 0
         for: 5m

@@ -603,6 +603,25 @@ COUNT_RENDERED_CELLS = """async () => {
 }"""
 
 
+def test_tasks_are_found_by_their_object(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
+    (code := tmp_path / "invoices.py").write_text(TASKS_CODE)
+    node = make_cluster(1, {"objects": {"code": str(code)}}, services=["objects"]).start().node(0)
+    page = browser.new_context(locale="en-GB").new_page()
+    for key in (1, 2):
+        url = f"http://{node.config.listen['objects']}/invoice/{key}/send"
+        eventually(lambda: page.request.post(url, data={"note": "late"}).ok, "the invoice is sent")  # noqa: B023
+    eventually(lambda: len(node.get_json("/tasks?state=failed")["tasks"]) == 2, "both charges have failed")
+    page.goto(f"http://{node.config.listen.admin}/#/tasks")
+    expect(page.locator("tbody tr")).to_have_count(4)
+    page.get_by_role("searchbox").fill("Invoice/2")
+    page.keyboard.press("Enter")
+    expect(page.locator("td.mono")).to_have_text(["/invoice/2"] * 2)
+    page.goto(f"http://{node.config.listen.admin}/#/data/objects/invoice%2F1")
+    expect(page.locator("article.task")).to_have_count(2)
+    expect(page.locator("article.task .bad")).to_contain_text("ObjectError")
+    page.context.close()
+
+
 def test_tasks_are_listed_page_by_page(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
     (code := tmp_path / "invoices.py").write_text(TASKS_CODE)
     cluster = make_cluster(1, {"objects": {"code": str(code)}}, services=["objects"]).start()

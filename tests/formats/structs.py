@@ -751,7 +751,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     objects_commands.RetryTask(task_id="s1"),
     objects_commands.CancelTask(task_id="s1"),
-    routing_messages.ScanTasks(start=b"b1", end=b"b2", limit=3, only_dead_letters=True, options=ObjectReadOptions()),
+    routing_messages.ScanTasks(start=b"b1", end=b"b2", limit=3, state="failed", options=ObjectReadOptions()),
     routing_messages.ScannedTasks(tasks={}, last_key=b"b1", slots=((2, 3),)),
     objects_commands.Sweep(expire_before_ms=1, time_ms=2, horizon_ms=3),
     objects_commands.EnableOutbound(),

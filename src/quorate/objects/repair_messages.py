@@ -46,6 +46,7 @@ class ObjectRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     def from_line(data: bytes) -> ObjectRecord:
         """Parse the result of `to_line`. Raises `msgspec.DecodeError`."""
         members = decode_exactly(data, dict[str, Any])
+        members.pop("tasks", None)  # `quorate object show` adds them.
         if not isinstance(name := members.pop("class", None), str):
             raise msgspec.ValidationError("Object missing required string `class`")
         return msgspec.convert({**members, "class_name": name}, ObjectRecord)

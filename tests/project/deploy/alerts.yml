@@ -16,6 +16,30 @@ tests:
         exp_samples: [{labels: '{alertname="QuorateDeadLetters"}', value: 1}]
       - {expr: 'ALERTS{alertname="QuorateDeadLetters"}', eval_time: 250s, exp_samples: []}
 
+  - name: Tasks are failing for ten minutes
+    interval: 1m
+    input_series:
+      - {series: 'quorate_failing_tasks{cluster="shop", instance="db0", shard="1"}', values: "2x9 0x4"}
+      - {series: 'quorate_failing_tasks{cluster="shop", instance="db1", shard="1"}', values: "2x9 0x4"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing", alertname="QuorateTasksFailing"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname="QuorateTasksFailing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{alertname="QuorateTasksFailing"}', value: 1}]
+      - {expr: 'ALERTS{alertname="QuorateTasksFailing"}', eval_time: 12m, exp_samples: []}
+
+  - name: Tasks are overdue for ten minutes
+    interval: 1m
+    input_series:
+      - {series: 'quorate_overdue_tasks{cluster="shop", instance="db0", shard="1"}', values: "2x9 0x4"}
+      - {series: 'quorate_overdue_tasks{cluster="shop", instance="db1", shard="1"}', values: "2x9 0x4"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing", alertname="QuorateTasksOverdue"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname="QuorateTasksOverdue"})
+        eval_time: 6m
+        exp_samples: [{labels: '{alertname="QuorateTasksOverdue"}', value: 1}]
+      - {expr: 'ALERTS{alertname="QuorateTasksOverdue"}', eval_time: 12m, exp_samples: []}
+
   - name: A removed canary leaves newer data and stricter access rules
     interval: 1m
     input_series:

@@ -160,7 +160,9 @@ def test_own_key_takes_effect_once_across_clients(server: quorate.Server) -> Non
         assert bank.call(Account.add, "own", 1, idempotency_key="call") == 1
         assert bank.run(refund, "own", 2, idempotency_key="run") == 3
         asyncio.run(redeliver())
-        with pytest.raises(quorate.InvalidCommand, match="already used for a different request"):
+        with pytest.raises(
+            quorate.InvalidCommand, match=r"already used for a different request\. The first call took effect"
+        ):
             bank.run(refund, "own", 9, idempotency_key="run")
         assert bank.get(Account, "own").balance == 3
 

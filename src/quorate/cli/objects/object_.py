@@ -18,7 +18,9 @@ from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.endpoints import endpoint_option
 from quorate.cli.common.errors import CliError
 from quorate.cli.objects.session import RepairSession, parse_record, printable, unknown_outcome
+from quorate.cli.ops.task import list_tasks, render_tasks
 from quorate.common.docs_links import docs_help
+from quorate.objects.protocol.task_info import TaskInfo
 from quorate.objects.repair_messages import (
     DeleteRequest,
     ObjectRecord,
@@ -28,6 +30,7 @@ from quorate.objects.repair_messages import (
     decode_exactly,
 )
 
+MAX_SHOWN_TASKS = 100
 EPILOG = """\b
 Examples:
   quorate object show Order 17
@@ -59,11 +62,18 @@ def object_() -> None:
 @stored_option
 @endpoint_option
 def show(endpoints: Endpoints, class_name: str, key: str, stored: bool) -> None:
-    """Print an object as JSON.
+    """Print an object as JSON, with its pending tasks and dead letters.
 
     If its migration fails, this prints the stored fields and the error.
     """
-    click.echo(_format(_fetch(RepairSession(endpoints), class_name, key, stored)))
+    try:
+        record = _fetch(RepairSession(endpoints), class_name, key, stored)
+    except CliError as error:
+        # Tasks can outlive their object, or precede it.
+        if error.message.endswith("does not exist") and (tasks := _fetch_tasks(endpoints, class_name, key)):
+            raise CliError(f"{error.message}, but it has tasks:\n{render_tasks(tasks)}") from error
+        raise
+    click.echo(_format(record, _fetch_tasks(endpoints, class_name, key)))
 
 
 @object_.command(epilog=EPILOG)
@@ -114,6 +124,18 @@ def _fetch(session: RepairSession, class_name: str, key: str, stored: bool) -> O
     return asyncio.run(session.request("show", ShowRequest(class_name, key, stored), ObjectRecord))
 
 
+def _fetch_tasks(endpoints: Endpoints, class_name: str, key: str) -> list[TaskInfo]:
+    """Return an object's first tasks. They may be on any shard, whose outage must not prevent a repair."""
+    try:
+        tasks, next_id = asyncio.run(list_tasks(endpoints, {"object": f"{class_name}/{key}"}, MAX_SHOWN_TASKS))
+    except CliError as error:
+        click.echo(f"the object's tasks are not shown: {error.message}", err=True)
+        return []
+    if next_id is not None:
+        click.echo("more tasks may follow: use `quorate task list --object CLASS/KEY`", err=True)
+    return tasks
+
+
 def _write(session: RepairSession, record: ObjectRecord) -> None:
     _report(asyncio.run(session.request("write", WriteRequest([record]), WriteResponse)), record.class_name, record.key)
 
@@ -132,8 +154,9 @@ def _edit_interactively(session: RepairSession, record: ObjectRecord) -> None:
     Path(file.name).unlink()
 
 
-def _format(record: ObjectRecord) -> bytes:
-    return msgspec.json.format(record.to_line(), indent=2)
+def _format(record: ObjectRecord, tasks: Sequence[TaskInfo] = ()) -> bytes:
+    end = b',"tasks":%b}' % msgspec.json.encode(tasks) if tasks else b"}"
+    return msgspec.json.format(record.to_line().removesuffix(b"}") + end, indent=2)
 
 
 def _parse(data: bytes, class_name: str, key: str) -> ObjectRecord:

@@ -6,7 +6,8 @@ It also resumes the outbound HTTP requests of objects, and Consul's probes, whic
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import get_args
 
 import click
 import msgspec
@@ -16,17 +17,19 @@ from quorate.cli.common.endpoints import endpoint_option, find_node, format_comm
 from quorate.cli.common.errors import CliError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.member_change import check_change_response, submit_change
-from quorate.objects.protocol.task_info import TaskInfo
+from quorate.objects.protocol.task_info import TaskFilter, TaskInfo
 
 LIST_TIMEOUT_S = 10.0
 MAX_PAGE_SIZE = 1_000
 EPILOG = """\b
 Examples:
+  quorate task list --object Order/1001
   quorate task list --state failed
   quorate task retry 1766348326123-0000002a.0
   quorate task cancel 1766348326123-0000002a.0 --endpoint 10.0.0.1:4181
 
 A task that fails permanently is kept as a dead letter, with the state `failed`, until it is retried or cancelled.
+A pending task is also `failing` after three failed attempts, and `overdue` if it should have started a minute ago.
 """
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
@@ -39,19 +42,20 @@ def task() -> None:
 
 
 @task.command("list", epilog=EPILOG)
-@click.option("--state", type=click.Choice(["pending", "failed"]), help="List only tasks in this state.")
+@click.option("--object", "target", metavar="[CLASS/]KEY", help="List only the tasks of this object.")
+@click.option("--state", type=click.Choice(get_args(TaskFilter)), help="List only tasks in this state.")
 @click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="List at most this many.")
 @click.option("--after", metavar="ID", default="", help="Continue after this task.")
 @json_option
 @endpoint_option
-def list_(endpoints: Endpoints, state: str | None, limit: int, after: str, as_json: bool) -> None:
+def list_(endpoints: Endpoints, target: str | None, state: str | None, limit: int, after: str, as_json: bool) -> None:
     """List the pending tasks and dead letters of all shards, oldest first."""
-    tasks, next_id = asyncio.run(_fetch(endpoints, state, limit, after))
+    filters = {"state": state or ""} | ({} if target is None else {"object": target})
+    tasks, next_id = asyncio.run(list_tasks(endpoints, filters, limit, after))
     if as_json:
         _print_json({"tasks": tasks, "next": next_id})
         return
-    headers = ("ID", "STATE", "TARGET", "ATTEMPTS", "DUE OR FAILED (UTC)", "ERROR")
-    click.echo(render_table(headers, [_to_row(info) for info in tasks]) if tasks else "no tasks")
+    click.echo(render_tasks(tasks) if tasks else "no tasks")
     if next_id is not None:
         click.echo(f"more tasks may follow: add --after {next_id}", err=True)
 
@@ -108,12 +112,15 @@ async def _resume_outbound(endpoints: Endpoints) -> None:
     check_change_response(response, dry_run=False, force=False, status_command=status_command)
 
 
-async def _fetch(endpoints: Endpoints, state: str | None, limit: int, after: str) -> tuple[list[TaskInfo], str | None]:
+async def list_tasks(
+    endpoints: Endpoints, filters: Mapping[str, str], limit: int, after: str = ""
+) -> tuple[list[TaskInfo], str | None]:
+    """Return up to `limit` tasks, and the id after which more may follow. Raises `CliError`."""
     address, _ = await find_node(endpoints)
     tasks: list[TaskInfo] = []
     next_id: str | None = after
     while next_id is not None and len(tasks) < limit:
-        query = {"state": state or "", "after": next_id, "limit": min(limit - len(tasks), MAX_PAGE_SIZE)}
+        query = {**filters, "after": next_id, "limit": min(limit - len(tasks), MAX_PAGE_SIZE)}
         try:
             page = await fetch_tasks(address, endpoints.credentials, query, LIST_TIMEOUT_S)
         except AdminRequestError as error:
@@ -145,12 +152,18 @@ async def _change(endpoints: Endpoints, action: str, outcome: str, task_ids: Seq
         raise CliError("\n".join(f"cannot {action} {task_id}: {text}" for task_id, text in problems.items()))
 
 
+def render_tasks(tasks: Sequence[TaskInfo]) -> str:
+    headers = ("ID", "OBJECT", "STATE", "TARGET", "ATTEMPTS", "NODE", "TIME (UTC)", "ERROR")
+    return render_table(headers, [_to_row(info) for info in tasks])
+
+
 def _to_row(info: TaskInfo) -> tuple[str, ...]:
-    time = info.due_at or info.failed_at
-    time_text = "" if time is None else f"{time:%Y-%m-%d %H:%M:%S}"
+    times = {"started": info.started_at, "retry" if info.attempts else "due": info.due_at, "failed": info.failed_at}
+    time_text = next((f"{event} {time:%Y-%m-%d %H:%M:%S}" for event, time in times.items() if time), "")
+    state, node = "running" if info.is_running else info.state, "" if info.node is None else str(info.node)
     # An error may repeat a client's input, which must not control the terminal.
     target, error = ("".join(c if c.isprintable() else " " for c in text) for text in (info.target, info.error or ""))
-    return info.id, "running" if info.is_running else info.state, target, str(info.attempts), time_text, error
+    return info.id, ",".join(info.objects), state, target, str(info.attempts), node, time_text, error
 
 
 def _print_json(document: object) -> None:

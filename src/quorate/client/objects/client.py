@@ -585,44 +585,66 @@ class AsyncObjects:
     # --- tasks -------------------------------------------------------------------------------
 
     @lazy_results
-    async def task_pages(self, *, state: TaskState | None = None) -> AsyncIterator[Sequence[TaskInfo]]:
+    async def task_pages(
+        self,
+        cls: type[Object] | None = None,
+        key: str | None = None,
+        *,
+        state: TaskState | Literal["failing", "overdue"] | None = None,
+    ) -> AsyncIterator[Sequence[TaskInfo]]:
         """Iterate over the scheduled tasks of all shards, oldest first, fetching one page at a time.
 
         Tasks are omitted if they come from or call a class that does not allow callers to read and list its objects.
 
         Args:
-            state: `"pending"`, `"failed"` for dead letters, or `None` for both.
+            cls: With `key`, selects the tasks of one object, even if it was deleted. See `TaskInfo.objects`.
+            key: The key of that object. Without `cls`, it matches objects of any class.
+            state: `"pending"`, `"failed"` for dead letters, or `None` for both. `"failing"` selects the pending tasks
+                with at least three failed attempts, and `"overdue"` those that should have started a minute ago.
 
         Yields:
             A page of tasks from `AsyncObjects.task_pages`, or a single task from `Objects.tasks`.
 
         Raises:
-            InvalidCommand: The state is invalid.
+            InvalidCommand: The key or the state is invalid.
             Unavailable: No node could serve a page within the timeout.
         """
+        filters: dict[str, str] = {} if state is None else {"state": state}
+        if cls is not None or key is not None:
+            type_name = "" if cls is None else object_type_of(cls).name
+            filters["object"] = build_path(type_name, validate_key(cls or Object, key))
         after: str | None = ""
         while after is not None:
-            query = urlencode({"after": after} if state is None else {"after": after, "state": state})
+            query = urlencode({"after": after, **filters})
             response = await self._sender.request("GET", f"/-/tasks?{query}", "", {}, b"")
             page = msgspec.json.decode(response.body, type=TaskPage)
             yield page.tasks
             after = page.next
 
     @lazy_results
-    async def tasks(self, *, state: TaskState | None = None) -> AsyncIterator[TaskInfo]:
+    async def tasks(
+        self,
+        cls: type[Object] | None = None,
+        key: str | None = None,
+        *,
+        state: TaskState | Literal["failing", "overdue"] | None = None,
+    ) -> AsyncIterator[TaskInfo]:
         """Iterate over the scheduled tasks, for example `async for task in shop.tasks(state="failed")`.
 
         Args:
-            state: `"pending"`, `"failed"` for dead letters, or `None` for both.
+            cls: With `key`, selects the tasks of one object, even if it was deleted. See `TaskInfo.objects`.
+            key: The key of that object. Without `cls`, it matches objects of any class.
+            state: `"pending"`, `"failed"` for dead letters, or `None` for both. `"failing"` selects the pending tasks
+                with at least three failed attempts, and `"overdue"` those that should have started a minute ago.
 
         Yields:
             Each task that `task_pages` returns.
 
         Raises:
-            InvalidCommand: The state is invalid.
+            InvalidCommand: The key or the state is invalid.
             Unavailable: No node could serve a page within the timeout.
         """
-        async for page in self.task_pages(state=state):
+        async for page in self.task_pages(cls, key, state=state):
             for task in page:
                 yield task
 

@@ -75,7 +75,7 @@ OPERATOR_ONLY_PATHS: Final = (
 )
 """Read-only paths that still require an operator, because they expose stored values."""
 QUERY_PARAMETERS: Final[Mapping[Route, tuple[str, ...]]] = MappingProxyType(
-    {("GET", "/tasks"): ("state", "after", "limit"), ("GET", "/backup"): ("partial",)}
+    {("GET", "/tasks"): ("state", "after", "limit", "object"), ("GET", "/backup"): ("partial",)}
 )
 """The parameters of the routes that take any. Other parameters are rejected before a handler runs."""
 UNAUTHORIZED_RESPONSE: Final = replace(

@@ -1,6 +1,6 @@
 """Handlers for the admin API's routes for the tasks and dead letters of objects. All of them require an operator.
 
-    GET  /tasks          ?state=pending|failed&after=ID&limit=100, which returns {"tasks": [...], "next": ID | null}
+    GET  /tasks          ?object=CLASS/KEY&state=failed&after=ID&limit=100 returns {"tasks": [...], "next": ID | null}
     POST /tasks/retry    {"id": "1766348326123-0000002a.0"}
     POST /tasks/cancel   {"id": "1766348326123-0000002a.0"}
 

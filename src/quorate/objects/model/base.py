@@ -43,6 +43,12 @@ CALLER: Final[ContextVar[str | None]] = ContextVar("caller", default=None)
 It belongs to the call and not to an instance, because instances are cached and serve the calls of many clients.
 """
 
+TASK_LABEL: Final[ContextVar[str]] = ContextVar("quorate_task_label", default="")
+"""The `Call.task_label` of the running task."""
+
+LOCAL_INSTANCES: Final[ContextVar[list[ObjectBase] | None]] = ContextVar("quorate_local_instances", default=None)
+"""The objects that the running transaction has made by calling their class, which stores nothing."""
+
 WORKER_CLOCK: Final[ContextVar[Callable[[], int] | None]] = ContextVar("quorate_worker_clock", default=None)
 """Returns the Unix time in milliseconds. It is set while a worker runs user code."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

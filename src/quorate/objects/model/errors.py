@@ -15,7 +15,7 @@ from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.debugging import KEEPS_EXCEPTIONS, keep_exception
-from quorate.objects.model.base import InvalidSchedule, UnsupportedOperation
+from quorate.objects.model.base import TASK_LABEL, InvalidSchedule, UnsupportedOperation
 from quorate.objects.model.pydantic_json import has_hidden_values
 from quorate.objects.model.reflection import (
     NewerSchema,
@@ -31,6 +31,7 @@ _log = logging.getLogger(__name__)
 
 _JSON_ENCODE_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 SEE_LOG: Final = "see the node's log"
+MAX_CAUSE_CHARS: Final = 500
 
 _LIBRARY_DIRS: Final = (str(Path(os.__file__).parent), str(Path(__file__).parents[2]))
 """The directories of the standard library and of Quorate, which contain no user code."""
@@ -45,12 +46,19 @@ def problem_from_exception(error: BaseException, label: str) -> Problem:
     """Return the response for an exception raised by the function named `label`, such as `Stock.take`.
 
     Only an `ObjectError` is meant for callers. The message and traceback of any other exception may contain secrets, so
-    they go to the log only.
+    they go only to the log and, for a task, to `Problem.cause`.
     """
     problem = _describe_exception(error, label)
+    if problem.code == "failed" and TASK_LABEL.get():
+        problem = msgspec.structs.replace(problem, cause=describe_cause(error))
     if problem.code == "failed" and KEEPS_EXCEPTIONS.get():
         return msgspec.structs.replace(problem, details=msgspec.json.encode({"exception_id": keep_exception(error)}))
     return problem
+
+
+def describe_cause(error: BaseException) -> str:
+    """Return an exception's message as one short line, for `Problem.cause`."""
+    return " ".join(_safe_str(error)[:MAX_CAUSE_CHARS].split())
 
 
 def _describe_exception(error: BaseException, label: str) -> Problem:

@@ -13,6 +13,7 @@ from quorate._stored_names import stored_as
 from quorate.common.duration import Duration
 from quorate.objects.model.base import (
     CALLER,
+    LOCAL_INSTANCES,
     NO_DEFAULT,
     OWNER_ATTR,
     KeyedBase,
@@ -118,6 +119,8 @@ class Object(KeyedBase):
         """
         init_metadata(self, take_local_key(type(self), fields), 0)
         vars(self).update(object_type_of(type(self)).with_defaults(fields))
+        if (instances := LOCAL_INSTANCES.get()) is not None:
+            instances.append(self)
 
     @property
     def key(self) -> str:  # type: ignore[override]

@@ -11,7 +11,7 @@ import re
 import textwrap
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, get_args
 
 import msgspec
 
@@ -25,7 +25,7 @@ from quorate.objects.model.pydantic_json import json_schemas, needs_pydantic
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction, walk_types
 from quorate.objects.protocol.indexes import COUNT_PATH, OPERATORS, PAGING_PARAMETERS, Index
 from quorate.objects.protocol.request_id import MAX_GENERATION
-from quorate.objects.protocol.task_info import TaskPage
+from quorate.objects.protocol.task_info import TaskFilter, TaskPage
 from quorate.objects.protocol.watch_events import EVENT_STREAM
 
 _UNION_ADVICE: Final = (
@@ -208,7 +208,8 @@ def _describe_watch(operation: dict[str, Any]) -> None:
 
 def _task_paths(schemas: _SchemaRegistry) -> dict[str, Any]:
     listing = _operation("Tasks", "List pending and failed tasks", "list_tasks", schemas.get(TaskPage), (), schemas)
-    state = {"name": "state", "in": "query", "schema": {"type": "string", "enum": ["pending", "failed"]}}
+    state = {"name": "state", "in": "query", "schema": {"type": "string", "enum": [*get_args(TaskFilter)]}}
+    target = {"name": "object", "in": "query", "schema": {"type": "string"}, "description": "`CLASS/KEY`, or a key"}
     task_id = {"name": "id", "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
     done, statuses = {"type": "boolean", "const": True}, ("403", "404", "504")
     cancel = _operation("Tasks", "Cancel a task", "cancel_task", done, statuses, schemas)
@@ -219,7 +220,7 @@ def _task_paths(schemas: _SchemaRegistry) -> dict[str, Any]:
     for operation in (cancel, retry):
         operation["responses"]["504"]["description"] = "`unknown`: the request may have taken effect"
     return {
-        "/-/tasks": {"get": {**listing, "parameters": [state, *_page_parameters("tasks whose ids")]}},
+        "/-/tasks": {"get": {**listing, "parameters": [state, target, *_page_parameters("tasks whose ids")]}},
         "/-/tasks/{id}": {"parameters": [task_id], "delete": cancel},
         "/-/tasks/{id}/retry": {"parameters": [task_id], "post": retry},
     }

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
+import re
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, cast
 
 import msgspec
 
 from quorate._stored_names import stored_as
 from quorate.common.duration import Duration
+from quorate.common.serialization.models import is_model
 from quorate.errors import ObjectExists, ObjectNotFound
 from quorate.objects.model.base import (
     CALLER,
+    LOCAL_INSTANCES,
     TRANSACTION_ATTR,
     PendingRevision,
     PendingTask,
@@ -28,6 +32,9 @@ from quorate.objects.protocol.messages import ObjectName, ObjectState, ObjectWri
 P = ParamSpec("P")
 R = TypeVar("R")
 O = TypeVar("O", bound=Object)  # noqa: E741
+
+MAX_RELATED_OBJECTS: Final = 4
+_JSON_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 
 
 class ObjectReader(Protocol):
@@ -319,10 +326,59 @@ class Transaction:
         """Return whether the transaction has accessed the object. The worker calls this, not user code."""
         return name in self._tracked
 
-    def _collect_tasks(self) -> list[PendingTask]:
+    def _collect_tasks(self, writes: tuple[ObjectWrite, ...]) -> list[PendingTask]:
         """Return the tasks that the transaction and its objects scheduled. The worker calls this, not user code."""
+        if self._pending_tasks:
+            self._relate_tasks(writes)
         tasks = self._pending_tasks + [task for tracked in self._tracked.values() for task in tracked.take_tasks()]
         return sorted(tasks, key=lambda task: task.number) if tasks else tasks
+
+    def _relate_tasks(self, writes: tuple[ObjectWrite, ...]) -> None:
+        """Choose the objects under which each task of `later` is listed, because no object has scheduled it.
+
+        These are the accessed objects whose keys are in its arguments, and then the changed objects of other classes,
+        new ones first. So if a transaction schedules one task for each of many orders, each order lists only its own.
+        """
+        by_key: dict[bytes, list[ObjectName]] = {}
+        for name in self._tracked:
+            by_key.setdefault(msgspec.json.encode(name.key), []).append(name)
+        changed = sorted([each.target for each in writes], key=lambda name: bool(self._tracked[name].stored_state))
+        for task in self._pending_tasks:
+            if task.spec.url and task.spec.origin is None:
+                texts = dict.fromkeys(_JSON_STRING.findall(task.spec.body))
+                named = [name for text in texts for name in by_key.get(text, ())]
+                classes = {name.type_name for name in (*named, task.spec.owner(None)) if name is not None}
+                related = named + [name for name in changed if name.type_name not in classes]
+                task.spec = msgspec.structs.replace(task.spec, related=tuple(related[:MAX_RELATED_OBJECTS]))
+
+
+def check_created(result: object) -> None:
+    """Raise `UnsupportedOperation` if a transaction's result contains one of its `LOCAL_INSTANCES`."""
+    if not (instances := LOCAL_INSTANCES.get()):
+        return
+    local_ids, seen_ids, values = {*map(id, instances)}, set[int](), [result]
+    for value in values:
+        if id(value) in local_ids:
+            name = type(value).__name__
+            raise UnsupportedOperation(
+                f"the returned {name} was never created, so nothing was committed: {name}(...) makes only a local "
+                f"instance; use `await t.create({name}, key, ...)`"
+            )
+        if id(value) not in seen_ids:
+            seen_ids.add(id(value))
+            values += _members(value)
+
+
+def _members(value: Any) -> Iterable[object]:
+    if isinstance(value, dict):
+        return value.values()
+    if isinstance(value, list | tuple | set | frozenset):
+        return value
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.astuple(value)
+    if dataclasses.is_dataclass(value):
+        return [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    return vars(value).values() if is_model(type(value)) else ()
 
 
 class _TrackedObject:

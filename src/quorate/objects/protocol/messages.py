@@ -23,7 +23,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from typing import Final, TypeAlias
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import msgspec
 
@@ -36,6 +36,10 @@ class ObjectName(msgspec.Struct, frozen=True, array_like=True, gc=False, order=T
 
     type_name: str
     key: str
+
+    def path(self) -> str:
+        """Return the object's URL path, which also names it in task lists and logs."""
+        return f"/{self.type_name}/{quote(self.key, safe='')}"
 
 
 NEWER_SCHEMA: Final = "newer_schema"
@@ -93,6 +97,10 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     message: str
     details: bytes = b"{}"
     """A JSON object with additional fields for the error response."""
+    cause: str = ""
+    """The message of the unexpected exception that a task raised. It may hold secrets, so only operators see it."""
+    node: int | None = None
+    """The node that ran the code, if it did so for another node."""
 
 
 SHOW_ARGUMENTS: Final = "show_arguments"
@@ -211,10 +219,15 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     """The delay or time declared with `cron`, negated if it had passed. It identifies an unchanged declaration."""
     schedule: str = ""
     """If this task is the callback of a cron run, the name of that schedule, which limits its dead letters."""
+    related: tuple[ObjectName, ...] = ()
+    """The objects under which a task of `Transaction.later` is listed. They do not affect how it runs."""
 
     def argument_bytes(self) -> int:
         """Return the size of the user's data in this task and its callbacks."""
-        return len(self.body) + sum([len(each.arguments) for each in (self.on_result, self.on_error) if each])
+        key_bytes = sum([len(each.key.encode()) for each in self.related])
+        return (
+            key_bytes + len(self.body) + sum([len(each.arguments) for each in (self.on_result, self.on_error) if each])
+        )
 
     def has_callbacks(self) -> bool:
         return self.on_result is not None or self.on_error is not None
@@ -255,6 +268,8 @@ class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     trace: TraceContext | None = None
     has_callback: bool = False
     """Whether a callback receives the result, which then keeps its secrets and excluded fields."""
+    task_label: str = ""
+    """Names the task and its objects in log lines. It is empty for a client's call."""
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="CallBatch"):
@@ -346,6 +361,8 @@ class RunTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     trace: TraceContext | None = None
     has_callback: bool = False
     """See `Call.has_callback`."""
+    task_label: str = ""
+    """See `Call.task_label`."""
 
 
 class ObjectWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -393,6 +410,8 @@ class OutboundRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     needs_error: bool = False
     """Whether a callback receives the body of a successful response, or of any other. Otherwise, it is not read."""
     trace: TraceContext | None = None
+    task_label: str = ""
+    """See `Call.task_label`."""
 
     @property
     def timeout_s(self) -> float:
@@ -415,6 +434,8 @@ class RunActivity(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="R
     trace: TraceContext | None = None
     is_isolated: bool = False
     """Whether the attempt needs a process of its own. See `services.objects.workers.activity_pool`."""
+    task_label: str = ""
+    """See `Call.task_label`."""
 
 
 ActivityWork: TypeAlias = RunActivity | OutboundRequest

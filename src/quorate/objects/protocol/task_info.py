@@ -12,6 +12,10 @@ from quorate._stored_names import stored_as
 
 TaskState: TypeAlias = Literal["pending", "failed"]
 """Whether a task is still to be completed, or has failed permanently."""
+TaskFilter: TypeAlias = Literal["pending", "failing", "overdue", "failed"]
+"""A `TaskState`, or the pending tasks that have reached `FAILING_ATTEMPTS` or `OVERDUE_AFTER_S`."""
+FAILING_ATTEMPTS: Final = 3
+OVERDUE_AFTER_S: Final = 60
 
 TASK_NOT_FOUND: Final = "TaskNotFound"
 """The `Problem.name` for an id that names no pending task and no dead letter."""
@@ -40,7 +44,7 @@ class TaskInfo(msgspec.Struct, frozen=True):
     attempts: int
     """The number of failed attempts. Retrying a dead letter resets it."""
     error: str | None
-    """The error of the latest failed attempt."""
+    """The error of the latest failed attempt. Only operators see the message of an unexpected exception."""
     failed_at: datetime | None
     """The time of the latest failed attempt."""
     is_running: bool = False
@@ -49,6 +53,12 @@ class TaskInfo(msgspec.Struct, frozen=True):
     """Whether a failed attempt may have taken effect. See `TaskFailure.outcome_unknown`."""
     cron: str | None = None
     """The cron expression of a recurring task."""
+    objects: tuple[str, ...] = ()
+    """The objects that the task belongs to, as `/CLASS/KEY`: its origin or those of its transaction, and its target."""
+    node: int | None = None
+    """The node that runs the current attempt, or else the one that ran the latest failed attempt."""
+    started_at: datetime | None = None
+    """The time at which the current attempt started, if `is_running`."""
 
 
 @stored_as("TaskFailure", module="quorate.objects.protocol.task_info")

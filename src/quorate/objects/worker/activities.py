@@ -22,7 +22,7 @@ from quorate.common.security.outbound_policy import DestinationRefused
 from quorate.common.serialization.models import DEFAULTED_MEMBER
 from quorate.errors import ObjectError
 from quorate.objects.model.activity import CURRENT_ACTIVITY, ActivityInfo
-from quorate.objects.model.errors import SEE_LOG, problem_from_exception
+from quorate.objects.model.errors import SEE_LOG, describe_cause, problem_from_exception
 from quorate.objects.model.outbound import Secret, decode_headers
 from quorate.objects.model.pydantic_json import may_mask_values
 from quorate.objects.model.reflection import RemoteFunction
@@ -35,7 +35,6 @@ from quorate.objects.protocol.messages import (
     RunActivity,
     timeout_result,
 )
-from quorate.objects.protocol.task_info import redact_url
 from quorate.objects.worker.outbound import OutboundError, OutboundResponse, check_host
 from quorate.objects.worker.threads import BUSY_THREADS, ActivityThreads
 
@@ -86,7 +85,7 @@ class ActivityAttempt:
         except TimeoutError:
             return timeout_result(request, is_stuck=True)
         except (MemoryError, RuntimeError) as error:
-            _log.error("cannot start a thread for the activity %s: %s", request.activity, error)
+            _log.error("cannot start a thread for %s: %s", request.task_label, error)
             problem = problem_from_exception(MemoryError(), request.activity)
             return ActivityResult(request.work_id, problem=problem, outcome_unknown=True, is_stuck=True)
 
@@ -123,7 +122,13 @@ class ActivityAttempt:
     def _fail(self, error: BaseException) -> ActivityResult:
         request, is_final = self._request, isinstance(error, ObjectError)
         if not is_final:
-            _log.error("attempt %d of the activity %s failed", request.attempt, request.activity, exc_info=error)
+            _log.error(
+                "attempt %d of the activity %s failed in %s",
+                request.attempt,
+                request.activity,
+                request.task_label,
+                exc_info=error,
+            )
         problem = _limit_details(problem_from_exception(error, request.activity))
         is_stuck = isinstance(error, MemoryError)  # The process may still hold the memory.
         return ActivityResult(request.work_id, b"", problem, is_final, outcome_unknown=not is_final, is_stuck=is_stuck)
@@ -136,9 +141,11 @@ class ActivityAttempt:
             encoded = self._activity.encode_result(value, for_callback=True)
             is_secret = "pydantic" in sys.modules and may_mask_values(value)
         except BaseException as error:  # encoding runs user code
-            _log.error("the activity %s returned an invalid result", request.activity, exc_info=error)
+            _log.error("%s returned an invalid result", request.task_label, exc_info=error)
             message = f"the result of {request.activity} is not JSON of its declared type; {SEE_LOG}"
-            return _unusable_result(request.work_id, Problem("failed", "InvalidResult", message))
+            return _unusable_result(
+                request.work_id, Problem("failed", "InvalidResult", message, cause=describe_cause(error))
+            )
         if len(encoded) > MAX_RESULT_BYTES:
             return _oversized_result(request.work_id, f"the result of {request.activity} has {len(encoded)} bytes, and")
         return ActivityResult(request.work_id, encoded, is_secret=is_secret)
@@ -176,7 +183,7 @@ async def send_outbound(
         return ActivityResult(work_id, problem=problem, outcome_unknown=error.may_have_arrived)
     except (MemoryError, RuntimeError) as error:
         # User code has left no memory for another thread.
-        _log.error("%s: cannot send the request: %s", redact_url(request.url), error)
+        _log.error("%s: cannot send the request: %s", request.task_label, error)
         problem = problem_from_exception(MemoryError(), "the request")
         return ActivityResult(work_id, problem=problem, outcome_unknown=True, is_stuck=True)
     # The server could repeat a secret in its response.

@@ -43,7 +43,9 @@ from quorate.objects.model.activity import IS_METHOD_WORKER
 from quorate.objects.model.base import (
     CALLER,
     IN_OBJECT_CODE,
+    LOCAL_INSTANCES,
     OWNER_ATTR,
+    TASK_LABEL,
     WORKER_CLOCK,
     PendingRevision,
     PendingTask,
@@ -71,7 +73,7 @@ from quorate.objects.model.reflection import (
     TooLarge,
 )
 from quorate.objects.model.schema import parse_schema
-from quorate.objects.model.transaction import Transaction
+from quorate.objects.model.transaction import Transaction, check_created
 from quorate.objects.protocol.eventual import (
     FIRST_PROVISIONAL_DOT,
     NO_ENTRIES,
@@ -282,6 +284,7 @@ class UserCodeExecutor:
 
     async def _run_activity(self, request: RunActivity, respond: Respond) -> None:
         IS_METHOD_WORKER.clear()
+        TASK_LABEL.set(request.task_label)
         attempt = self._prepare_activity(request)
         if isinstance(attempt, Problem):
             respond(ActivityResult(request.work_id, problem=attempt, is_final=True))
@@ -349,11 +352,18 @@ class UserCodeExecutor:
             self._environment.on_progress(batch.work_id, index)  # restarts the time limit for each call
             if index:
                 setcontext(self._code.decimal_context.copy())
-            if call.trace is None:
-                result = self._run_call(object_type, batch.target, cached, call, revision)
-            else:
-                name, key = object_type.cls.__name__, batch.target.key
-                result = trace_call(name, key, call, self._run_call, object_type, batch.target, cached, call, revision)
+            previous_label = TASK_LABEL.set(call.task_label) if call.task_label else None
+            try:
+                if call.trace is None:
+                    result = self._run_call(object_type, batch.target, cached, call, revision)
+                else:
+                    name, key = object_type.cls.__name__, batch.target.key
+                    result = trace_call(
+                        name, key, call, self._run_call, object_type, batch.target, cached, call, revision
+                    )
+            finally:
+                if previous_label is not None:
+                    TASK_LABEL.reset(previous_label)
             if result is None:
                 break
             results.append(result)
@@ -625,6 +635,7 @@ class UserCodeExecutor:
     # --- transactions ------------------------------------------------------------------------
 
     async def _run_transaction(self, request: RunTransaction, respond: Respond) -> None:
+        TASK_LABEL.set(request.task_label)
         arguments = (
             self._read_task("", request.transaction, request.schema, request.arguments)
             if request.schema
@@ -647,6 +658,7 @@ class UserCodeExecutor:
             return
         prefetched = {state.target: state for state in request.prefetched}
         CALLER.set(request.caller or None)  # Each transaction is an asyncio task with its own context.
+        LOCAL_INSTANCES.set([])
         pending_revision = PendingRevision()
         transaction = Transaction(
             partial(self._read_object, request.work_id, prefetched),
@@ -657,14 +669,11 @@ class UserCodeExecutor:
         try:
             returned = await self._environment.await_transaction(function.run(transaction, *args, **kwargs))
             transaction._check_awaited()
+            check_created(returned)
             value = function.encode_result(returned, request.has_callback)
-            result = TransactionResult(
-                request.work_id,
-                value,
-                None,
-                transaction._collect_writes(),
-                self._finish_tasks(transaction._collect_tasks()),
-            )
+            writes = transaction._collect_writes()
+            tasks = self._finish_tasks(transaction._collect_tasks(writes))
+            result = TransactionResult(request.work_id, value, None, writes, tasks)
         except GeneratorExit:
             raise  # the coroutine is being garbage collected, so there is no event loop to respond on
         except BaseException as error:  # user code may raise anything
@@ -713,7 +722,7 @@ class UserCodeExecutor:
             # Free the frames' local variables, because logging needs memory.
             traceback.clear_frames(error.__traceback__)
         if not isinstance(error, ObjectError | NewerSchema):
-            _log.error("%s failed", label, exc_info=error)
+            _log.error("%s failed%s", label, f" in {task}" if (task := TASK_LABEL.get()) else "", exc_info=error)
 
     def _new_key(self, slot: int | None) -> str:
         """Generate an object key that starts with a timestamp, so that objects are listed in creation order."""

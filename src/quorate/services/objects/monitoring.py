@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from quorate.net.wire.admin import Condition, HealthCheck, NodeStatus, SchemaStatus, Severity
+from quorate.objects.protocol.task_info import FAILING_ATTEMPTS, OVERDUE_AFTER_S
 from quorate.services.monitoring import ConditionType, MetricSpec, ServiceMonitoring
 
 # Failed readiness is the signal that stops a rollout.
@@ -75,6 +76,30 @@ ACCESS_UNCONFIRMED: Final = ConditionType(
     "After a rollback or the removal of a member, access rules are in force that the running code does not declare.",
     "if clients may have this access, run `quorate schema confirm-access`",
 )
+TASKS_FAILING: Final = ConditionType(
+    "tasks_failing",
+    Severity.WARNING,
+    (),
+    f"Pending tasks have failed at least {FAILING_ATTEMPTS} times. The leaders of their shards report them.",
+    "find their objects and errors with `quorate task list --state failing`",
+)
+TASKS_OVERDUE: Final = ConditionType(
+    "tasks_overdue",
+    Severity.WARNING,
+    (),
+    f"Tasks have not started {OVERDUE_AFTER_S} seconds after they were due. The leaders of their shards report them.",
+    "run `quorate task list --state overdue`, then check the activity's `concurrency` and the other warnings",
+)
+
+
+def _find_task_conditions(status: NodeStatus, service: str) -> Iterator[Condition]:
+    led = [group for group in status.groups if group.service == service and group.leader == status.node]
+    if count := sum(int(group.store.get("failing_tasks", 0)) for group in led):
+        subject = "1 task keeps" if count == 1 else f"{count:,} tasks keep"
+        yield TASKS_FAILING.report(f"{subject} failing on node {status.node}", service)
+    if count := sum(int(group.frontend.get("overdue_tasks", 0)) for group in led):
+        subject = "1 task is" if count == 1 else f"{count:,} tasks are"
+        yield TASKS_OVERDUE.report(f"{subject} overdue on node {status.node}", service)
 
 
 def _find_release_conditions(node: int, service: str, schemas: SchemaStatus) -> Iterator[Condition]:
@@ -96,6 +121,7 @@ def _find_conditions(status: NodeStatus) -> Iterator[Condition]:
     for router in status.routers:
         service, stats = router.service, router.frontend
         yield from _find_release_conditions(status.node, service, router.schemas)
+        yield from _find_task_conditions(status, service)
         prefix = f"node {status.node} cannot serve {service}"
         if (refusal := router.schemas.refusal) is not None:
             cause = f"its code is refused as incompatible with the stored data:\n{refusal}"
@@ -117,6 +143,10 @@ def _find_conditions(status: NodeStatus) -> Iterator[Condition]:
 
 _METRICS: Final = (
     MetricSpec("dead_letters", "dead_letters", "Tasks that failed permanently and were not retried or cancelled."),
+    MetricSpec("failing_tasks", "failing_tasks", f"Pending tasks that have failed at least {FAILING_ATTEMPTS} times."),
+    MetricSpec(
+        "overdue_tasks", "overdue_tasks", f"Tasks that have not started {OVERDUE_AFTER_S} s after they were due."
+    ),
     MetricSpec(
         "oldest_prepared_deadline_s",
         "prepared_deadline_timestamp_seconds",
@@ -223,6 +253,8 @@ OBJECTS_MONITORING: Final = ServiceMonitoring(
         ACCESS_UNCONFIRMED,
         WORKERS_FAILING,
         MIGRATION_FAILED,
+        TASKS_FAILING,
+        TASKS_OVERDUE,
     ),
     _find_conditions,
 )

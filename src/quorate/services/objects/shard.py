@@ -376,6 +376,7 @@ class ShardFrontend:
             "cross_shard_transactions": self.resolver.committed_count,
             "recovered_transactions": self.resolver.recovered_count,
             "failed_tasks": self.task_scheduler.failed_count,
+            "overdue_tasks": self.store.tasks.index.overdue_count(self.group.wall_ms()),
             "calls": self.call_queues.executed_count + self._forwarded_count,
             "size_bytes": self.quota.used_bytes(),
             **self.mover.stats(),

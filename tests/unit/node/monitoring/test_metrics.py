@@ -234,6 +234,7 @@ def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     shard["frontend"] = {**shard["frontend"], "size_bytes": 9, "calls": 5, "moved_slots": 3}
     shard["frontend"] |= {"cross_shard_transactions": 2, "recovered_transactions": 1}
     shard["store"]["dead_letters"] = shard["frontend"]["failed_tasks"] = 1
+    shard["store"]["failing_tasks"] = shard["frontend"]["overdue_tasks"] = 1
     router = router_status(map_version=1, shards={"0": 3}, remaining_slots=0)
     eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots", "catch_up_slots"]
     eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]

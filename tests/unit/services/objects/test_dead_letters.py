@@ -110,7 +110,7 @@ def test_rejected_webhook_is_retried_with_its_idempotency_key_and_reveals_no_sec
     [task] = list_tasks(cluster, state="failed")
     assert (task.target, task.body, task.attempts) == ("https://example.com", [1], 1)
     assert "401" in str(task.error) and "hunter2" not in repr(task)
-    assert "giving up on task https://example.com," in caplog.text and "hunter2" not in caplog.text
+    assert "(https://example.com) of " in caplog.text and "hunter2" not in caplog.text
     assert all(cluster.shard(node).is_idle() for node in range(3))
     assert change(cluster, "retry", task) is None
     cluster.sleep(0.5)

@@ -7,7 +7,6 @@ import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeVar
-from urllib.parse import quote
 
 import msgspec
 
@@ -116,6 +115,11 @@ def is_rejection(problem: Problem) -> bool:
     return problem.code in ("object_error", "exists", "not_found") and not is_retryable(problem)
 
 
+def raised_on(node: int, problem: Problem | None) -> Problem | None:
+    """Set `Problem.node`, unless `node` has itself handed the work to another node."""
+    return problem if problem is None or problem.node is not None else msgspec.structs.replace(problem, node=node)
+
+
 async def await_result(start: Callable[[Callable[[R], None]], None]) -> R:
     """Call `start` with a callback, and wait for the result that is passed to the callback."""
     future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
@@ -176,8 +180,7 @@ def is_recorded(problem: Problem) -> bool:
 
 def object_path(key: bytes) -> str:
     """Return the URL path of the object with this row key."""
-    target = parse_object_key(key)
-    return f"/{target.type_name}/{quote(target.key, safe='')}"
+    return parse_object_key(key).path()
 
 
 def too_old(store: ObjectsStore, wall_ms: int = 0) -> RequestResult:
@@ -191,7 +194,11 @@ def too_old(store: ObjectsStore, wall_ms: int = 0) -> RequestResult:
 
 
 def request_id_reused() -> RequestResult:
-    message = "not executed: this idempotency key or request id was already used for a different request; use another"
+    message = (
+        "not executed: this idempotency key or request id was already used for a different request. The first call "
+        "took effect, unless it failed or is still running, so a new key can repeat its effect. To get its result, "
+        "send it again with the same arguments and credentials. Use a new key only for a separate operation"
+    )
     return _error_result("invalid", REQUEST_REUSED, message)
 
 

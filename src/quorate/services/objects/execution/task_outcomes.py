@@ -19,6 +19,7 @@ from quorate.common.runtime.random_source import RandomSource
 from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, Callback, Problem, TaskSpec
 from quorate.objects.protocol.task_info import TaskFailure, redact_url
 from quorate.services.objects.store.commands import AttemptFailure, Postpone, StoredTask, Task
+from quorate.services.objects.store.task_index import task_label
 
 _log = logging.getLogger(__name__)
 
@@ -53,28 +54,33 @@ def record_failure(
     now_ms: int,
     retries: RetryPolicy,
     random: RandomSource,
+    node: int | None,
     *,
     outcome_unknown: bool = False,
     is_secret: bool = False,
 ) -> Postpone:
-    """Log a failed attempt, and return the command that retries or ends its task. Clients can read the problem."""
+    """Log an attempt that has failed on `node`, and return the command that retries or ends its task."""
     spec, attempts, is_unknown = task.spec, task.attempts + 1, task.outcome_unknown or outcome_unknown
-    error, target = f"{problem.name}: {problem.message}"[:MAX_ERROR_CHARS], redact_url(spec.url)
+    error, label = f"{problem.name}: {problem.message}"[:MAX_ERROR_CHARS], task_label(key, task)
+    operator_error = f"{problem.name}: {problem.cause}"[:MAX_ERROR_CHARS] if problem.cause else ""
+    record, logged = AttemptFailure(error, now_ms, False, node, operator_error), operator_error or error
     delay_s = retries.delay_s(attempts, random)
     delay_ms = int(1000 * (delay_s or 0))
-    retry = Postpone(key.decode(), now_ms + delay_ms, True, AttemptFailure(error, now_ms), task.attempt_id, is_unknown)
-    if delay_s is not None and retry.due_ms < _next_run_ms(spec, now_ms):
-        _log.info("task %s will be retried in %d s: %s", target, delay_ms // 1000, error)
+    retry = Postpone(key.decode(), now_ms + delay_ms, True, record, task.attempt_id, is_unknown)
+    if delay_s is not None and retry.due_ms < _next_run_ms(key, task, now_ms):
+        _log.info("%s will be retried in %d s: %s", label, delay_ms // 1000, logged)
         return retry
     if spec.on_error is None:
-        _log.error("giving up on task %s, which becomes dead letter %s: %s", target, key.decode(), error)
+        _log.error("giving up on %s, which becomes a dead letter: %s", label, logged)
     elif is_unknown:
-        _log.warning("task %s has failed with an unknown outcome, which its callback is told: %s", target, error)
+        _log.warning("%s has failed with an unknown outcome, which its callback is told: %s", label, logged)
+    else:
+        _log.info("%s has failed, which its callback is told: %s", label, logged)
     failure = TaskFailure(
         problem.name, problem.message, is_unknown, attempts, spec.name or None, problem.details.decode()
     )
     successors = _successors(key, task, spec.on_error, msgspec.json.encode(failure), now_ms, is_secret)
-    return replace(retry, due_ms=now_ms, failure=AttemptFailure(error, now_ms, True), successors=successors)
+    return replace(retry, due_ms=now_ms, failure=replace(record, is_permanent=True), successors=successors)
 
 
 def clamp_cron_retry(task: Task, command: Postpone) -> Postpone:
@@ -105,18 +111,19 @@ def _successors(
         call = replace(call, callback_of=redact_url(spec.url), schedule=spec.name if spec.cron else "")
         successors.append(Task(call, task.origin, predecessor=key))
     if spec.cron and not spec.is_detached:
-        next_run = replace(spec, due_ms=_next_run_ms(spec, now_ms), trace=spec.trace and spec.trace.as_link())
+        next_run = replace(spec, due_ms=_next_run_ms(key, task, now_ms), trace=spec.trace and spec.trace.as_link())
         next_run = replace(next_run, cron_start_ms=-abs(spec.cron_start_ms))  # After a run, the start has passed.
         successors.append(Task(next_run, task.origin, 0, task.slot, task.role, predecessor=key))
     return tuple(successors)
 
 
-def _next_run_ms(spec: TaskSpec, now_ms: int) -> int:
+def _next_run_ms(key: bytes, task: Task, now_ms: int) -> int:
     """Return the next time of a cron task. Skipping the times before `now_ms` coalesces the runs that were missed."""
+    spec = task.spec
     if not spec.cron or spec.is_detached:
         return _NEVER_MS
     try:
         return CronSchedule(spec.cron, spec.timezone).next_after_ms(max(now_ms, spec.due_ms))
     except ValueError as error:  # The node that accepted the schedule may have a newer time zone database.
-        _log.error("the cron task %s will run again in one day: %s", redact_url(spec.url), error)
+        _log.error("the cron %s will run again in one day: %s", task_label(key, task), error)
         return now_ms + 86_400_000

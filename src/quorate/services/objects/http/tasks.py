@@ -1,6 +1,6 @@
 """The routes of the objects HTTP API that list, retry and cancel tasks, subject to the classes' access rules.
 
-GET    /-/tasks              ?state=pending|failed&after=ID&limit=100
+GET    /-/tasks              ?object=CLASS/KEY&state=pending|failing|overdue|failed&after=ID&limit=100
 POST   /-/tasks/ID/retry
 DELETE /-/tasks/ID
 """

@@ -31,6 +31,7 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
+from quorate.objects.protocol.task_info import TaskFilter
 from quorate.services.api import RejectReason
 from quorate.services.common.schema_registry import AccessRule, SchemaFence
 from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, ShardMap, SlotMove, SlotSpans
@@ -219,8 +220,10 @@ class ScanTasks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=103)
     end: bytes
     limit: int
     """The maximum number of rows to examine."""
-    only_dead_letters: bool
+    state: TaskFilter | None
     options: ObjectReadOptions
+    target: ObjectName | None = None
+    """See `matches_filter`."""
 
 
 class ScannedTasks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=103):

@@ -42,7 +42,7 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.protocol.schema_parts import function_part_name
 from quorate.services.objects.execution.background import BackgroundTasks
-from quorate.services.objects.execution.result import needs_newer_code
+from quorate.services.objects.execution.result import needs_newer_code, raised_on
 from quorate.services.objects.routing.messages import HandOver, HandOverResponse, PeerMessenger
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.workers.client import UserWork, WorkerClient, WorkResult, is_unknown_target
@@ -218,8 +218,12 @@ class NewerCodeClient:
             if output is None or isinstance(output, ReadObject):
                 self._messenger.send(node, HandOver(message.session_id, 0, CancelWork(0)))
         if isinstance(output, BatchResult):
+            results = tuple([replace(each, problem=raised_on(node, each.problem)) for each in output.results])
+            output = replace(output, results=results, problem=raised_on(node, output.problem))
             return replace(output, work_id=work.work_id, cache_tag=0)  # The state is in the other node's cache.
-        return replace(output, work_id=work.work_id) if isinstance(output, TransactionResult) else None
+        if isinstance(output, TransactionResult):
+            return replace(output, work_id=work.work_id, problem=raised_on(node, output.problem))
+        return None
 
     async def _exchange(self, node: NodeId, message: HandOver) -> _Output | None:
         """Send one step until it has a response. Return None if the node refuses it or falls silent."""

@@ -172,6 +172,10 @@ class AttemptFailure(msgspec.Struct, frozen=True, array_like=True, gc=False, for
     time_ms: int
     is_permanent: bool = False
     """Makes the task a dead letter, or a marker that of a dead letter (see `task_index`)."""
+    node: int | None = None
+    """The node that ran the attempt."""
+    operator_error: str = ""
+    """Replaces `error` for operators, if the problem had a `Problem.cause`."""
 
 
 class StoredTask(Task, frozen=True, array_like=True, gc=False):
@@ -188,6 +192,11 @@ class StoredTask(Task, frozen=True, array_like=True, gc=False):
     """The `position_ms` of a task that was postponed, and for which later calls must wait."""
     is_cancelled: bool = False
     """Whether the row remains only until its running attempt ends (see `task_table`)."""
+    node: int | None = None
+    started_ms: int = 0
+    """Where and when the attempt with `attempt_id` has started."""
+    first_due_ms: int = 0
+    """The due time of the next attempt before it was postponed without being counted, or 0."""
 
 
 class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -311,6 +320,7 @@ class StartAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2
     """See `Postpone.slot`."""
     is_renewal: bool = False
     """A full disk accepts a renewal, but starts no attempt."""
+    node: int | None = None
 
 
 class RetryTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20, forbid_unknown_fields=True):

@@ -60,7 +60,7 @@ from quorate.services.objects.store.two_phase import Decisions, PreparedTransact
 MAX_STATE_BYTES: Final = 1 << 20
 MAX_COMMIT_BYTES: Final = 4 << 20
 """The limit on the combined size of a commit's states, results and task bodies."""
-TASK_INDEX_BYTES: Final = 400
+TASK_INDEX_BYTES: Final = 550
 """The memory of a task's entries in the `TaskIndex`, without the names and keys in them."""
 RESULT_RETENTION_MS: Final = 60_000
 """How long after its timestamp a request id is accepted and its result is kept."""

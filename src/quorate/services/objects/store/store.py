@@ -357,6 +357,7 @@ class ObjectsStore(State):
             "cached_results": len(self.results.rows),
             "tasks": len(self.tasks) - len(self.tasks.index.dead_letters),
             "dead_letters": len(self.tasks.index.dead_letters),
+            "failing_tasks": len(self.tasks.index.failing),
             "outbound_requests": self.tasks.index.outbound_count,
             "outbound_paused": int(self.outbound_paused),
             "prepared": len(self.prepared),

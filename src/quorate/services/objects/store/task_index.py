@@ -21,13 +21,15 @@ from __future__ import annotations
 
 import re
 from bisect import insort
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
+from zlib import crc32
 
 import msgspec
 
-from quorate.objects.protocol.messages import TaskSpec, activity_name
+from quorate.objects.protocol.messages import ObjectName, TaskSpec, activity_name
 from quorate.objects.protocol.slots import key_slot
+from quorate.objects.protocol.task_info import FAILING_ATTEMPTS, OVERDUE_AFTER_S, TaskFilter, redact_url
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Rows
 from quorate.services.objects.store.commands import (
@@ -60,12 +62,15 @@ class TaskIndex:
     __slots__ = (
         "_by_due_time",
         "_by_name",
+        "_by_object_key",
+        "_by_overdue_time",
         "_by_owner",
         "_by_sequence",
         "_detached",
         "_outbound_queues",
         "dead_letters",
         "dormant_marker_count",
+        "failing",
         "leased",
         "outbound_count",
     )
@@ -90,8 +95,14 @@ class TaskIndex:
         self.dormant_marker_count = 0
         self.leased = SortedKeys()
         """The ids of the tasks whose attempt has started and not ended. They are in no queue."""
+        self.failing = SortedKeys()
+        """The ids of the pending tasks that keep failing."""
+        self._by_object_key = SortedKeys()
+        """The `_key_hash` of each of a task's objects, followed by the id of the task."""
+        self._by_overdue_time = SortedKeys()
 
     def add(self, task: Task, key: bytes) -> None:
+        self._update_filters(task, key, SortedKeys.add)
         if is_dead_letter(task):
             self.dead_letters.add(key)
         elif isinstance(task, StoredTask) and task.attempt_id:
@@ -108,6 +119,7 @@ class TaskIndex:
             self._by_name[name_key(task)] = key
 
     def remove(self, task: Task, key: bytes) -> None:
+        self._update_filters(task, key, SortedKeys.remove)
         if is_dead_letter(task):
             self.dead_letters.remove(key)
         elif isinstance(task, StoredTask) and task.attempt_id:
@@ -124,6 +136,25 @@ class TaskIndex:
                 del self._detached[name]
         elif task.spec.name:
             del self._by_name[name_key(task)]
+
+    def _update_filters(self, task: Task, key: bytes, update: Callable[[SortedKeys, bytes], None]) -> None:
+        """Maintain the indexes with which listings and metrics avoid a scan of all tasks."""
+        if task.role is TaskRole.MARKER or (isinstance(task, StoredTask) and task.is_cancelled):
+            return
+        for prefix in dict.fromkeys([_key_hash(name.key) for name in objects_of(task)]):
+            update(self._by_object_key, prefix + key)
+        if _is_failing(task):
+            update(self.failing, key)
+        if (overdue_ms := _overdue_ms(task)) is not None:
+            update(self._by_overdue_time, time_prefix(overdue_ms) + key)
+
+    def of_object_key(self, key: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        """Return up to `limit` ids in [start, end) of the tasks of all objects whose keys have the hash of `key`."""
+        prefix = _key_hash(key)
+        return [entry[len(prefix) :] for entry in self._by_object_key.take(prefix + start, prefix + end, limit)]
+
+    def overdue_count(self, now_ms: int) -> int:
+        return self._by_overdue_time.count(b"", time_prefix(now_ms))
 
     def _update_queue(self, task: Task, key: bytes, *, is_added: bool) -> None:
         name = queue_of(task.spec)
@@ -178,6 +209,50 @@ class TaskIndex:
         if (keys := self._by_due_time.get(queue)) is None:
             return []
         return [key[_ORDER_BYTES:] for key in keys.take(after + b"\0", time_prefix(now_ms + 1), limit)]
+
+
+def _key_hash(key: str) -> bytes:
+    return crc32(key.encode()).to_bytes(4, "big")
+
+
+def objects_of(task: Task) -> list[ObjectName]:
+    """Return the objects under which a task is listed: its origin or those of its transaction, and its target."""
+    names = [parse_object_key(task.origin)] if task.origin else [*task.spec.related]
+    target = task.spec.owner(None)
+    return names if target is None or target in names else [*names, target]
+
+
+def task_label(key: bytes, task: Task) -> str:
+    """Return the text that names a task in every log line."""
+    objects = ", ".join([name.path() for name in objects_of(task)]) or "a transaction"
+    return f"task {key.decode()} ({redact_url(task.spec.url)}) of {objects}"
+
+
+def matches_filter(task: Task, state: TaskFilter | None, target: ObjectName | None, now_ms: int) -> bool:
+    """Return whether a listing includes a task. A target with an empty class name stands for all classes."""
+    if target and not any(
+        name.key == target.key and target.type_name in ("", name.type_name) for name in objects_of(task)
+    ):
+        return False
+    if state == "failing":
+        return _is_failing(task)
+    if state == "overdue":
+        return (overdue_ms := _overdue_ms(task)) is not None and overdue_ms < now_ms
+    return state is None or is_dead_letter(task) == (state == "failed")
+
+
+def _is_failing(task: Task) -> bool:
+    return task.attempts >= FAILING_ATTEMPTS and not is_dead_letter(task)
+
+
+def _overdue_ms(task: Task) -> int | None:
+    """Return the time after which a task is overdue, or None if it does not wait. A running attempt has a timeout."""
+    due_ms = task.spec.due_ms
+    if isinstance(task, StoredTask):
+        if task.attempt_id or is_dead_letter(task):
+            return None
+        due_ms = task.first_due_ms or due_ms
+    return due_ms + OVERDUE_AFTER_S * 1000
 
 
 def _queue_key(name: str, queue: SortedKeys) -> bytes:

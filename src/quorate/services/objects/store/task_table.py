@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from quorate.objects.protocol.messages import TaskSpec
+from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import has_too_many_values
 from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.commands import (
@@ -102,9 +102,15 @@ class TaskTable:
         index = self.index
         return len(self.rows) > len(index.dead_letters) + index.dormant_marker_count or bool(len(self.deletions))
 
-    def dead_letter_keys(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
-        """Return the keys of up to `limit` dead letters in [start, end). They may be cancelled."""
-        return self.index.dead_letters.take(start, end, limit)
+    def candidates(
+        self, state: str | None, target: ObjectName | None, start: bytes, end: bytes, limit: int
+    ) -> list[bytes]:
+        """Return up to `limit` ids in [start, end) from the best index for a filter. Some may not match the filter."""
+        if target is not None:
+            return self.index.of_object_key(target.key, start, end, limit)
+        if state in ("failed", "failing"):
+            return (self.index.dead_letters if state == "failed" else self.index.failing).take(start, end, limit)
+        return self.rows.keys(start, end, limit)
 
     def find_replaced(self, task: Task) -> bytes | None:
         """Return the key of the existing task that has the same origin and name as `task`, if there is one."""
@@ -279,5 +285,5 @@ def _declaration(spec: TaskSpec) -> TaskSpec:
     """Return a cron task without the fields that depend on when, where and by which release it was declared."""
     on_result, on_error = [callback and replace(callback, schema=0) for callback in (spec.on_result, spec.on_error)]
     body = spec.body if has_too_many_values(spec.body) else normalize_arguments(spec.body)
-    spec = replace(spec, due_ms=0, cron_start_ms=0, origin=None, schema=0, trace=None)
+    spec = replace(spec, due_ms=0, cron_start_ms=0, origin=None, schema=0, trace=None, related=())
     return replace(spec, body=body, on_result=on_result, on_error=on_error)

@@ -56,7 +56,7 @@ from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardCl
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import AttemptFailure, Commit, Postpone, StartAttempt, StoredTask
 from quorate.services.objects.store.state import AbortReason
-from quorate.services.objects.store.task_index import queue_of, task_slot
+from quorate.services.objects.store.task_index import queue_of, task_label, task_slot
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
 
@@ -215,7 +215,7 @@ class ActivityRunner:
         key, task, start_ms = due.key, due.task, self._host.wall_ms()
         result: ActivityResult | None = _INTERRUPTED
         if not task.attempt_id:
-            task = replace(task, attempt_id=self._host.random.randrange(1, 1 << 62))
+            task = replace(task, attempt_id=self._host.random.randrange(1, 1 << 62), node=self._host.node_id)
             result = await self._run_under_lease(replace(due, task=task), options)
         # The outcome may have to wait for a shard without a quorum, which must not hold up the other shards.
         self._count(queue, -1)
@@ -248,7 +248,9 @@ class ActivityRunner:
 
     async def _extend_lease(self, due: DueActivity, *, is_renewal: bool) -> bool:
         """Take or renew the lease. Return False if the store refuses. Raises `TimeoutError`."""
-        command = StartAttempt(due.key.decode(), due.revision, due.task.attempt_id, is_renewal=is_renewal)
+        command = StartAttempt(
+            due.key.decode(), due.revision, due.task.attempt_id, is_renewal=is_renewal, node=due.task.node
+        )
         async with asyncio.timeout((LEASE_MS - RENEWAL_INTERVAL_MS) / 1000):
             return await self._replicate(due.task, command)
 
@@ -262,7 +264,7 @@ class ActivityRunner:
 
     def _work(self, work_id: int, due: DueActivity, options: ActivityOptions) -> ActivityWork:
         spec, task_id = due.task.spec, due.key.decode()
-        needs_result = spec.needs_result()
+        needs_result, label = spec.needs_result(), task_label(due.key, due.task)
         if name := activity_name(spec.url):
             attempt = due.task.attempts + 1
             return RunActivity(
@@ -276,6 +278,7 @@ class ActivityRunner:
                 needs_result,
                 spec.trace,
                 due.task.needs_isolation,
+                label,
             )
         has_key = any(name.lower() == "idempotency-key" for name, _ in spec.headers)
         headers = spec.headers if has_key else (*spec.headers, ("Idempotency-Key", task_id))
@@ -286,7 +289,7 @@ class ActivityRunner:
         )
         secrets_dir, needs_error = str(self._settings.secrets_dir or ""), spec.on_error is not None
         return OutboundRequest(
-            work_id, spec.url, spec.body, headers, policy, secrets_dir, needs_result, needs_error, spec.trace
+            work_id, spec.url, spec.body, headers, policy, secrets_dir, needs_result, needs_error, spec.trace, label
         )
 
     def _outcome_command(
@@ -300,7 +303,7 @@ class ActivityRunner:
             successors = successors_of(key, task, result.value, start_ms, result.is_secret)
             return Commit((), tasks=successors, completed_tasks=(key.decode(),))
         if problem.code in (NOT_STARTED, NEWER_SCHEMA):
-            failure = AttemptFailure(problem.message, now_ms)
+            failure = AttemptFailure(problem.message, now_ms, node=task.node)
             return Postpone(key.decode(), now_ms + RENEWAL_INTERVAL_MS, False, failure, task.attempt_id)
         retries = RetryPolicy(1 if result.is_final else options.attempts, options.backoff)
         command = record_failure(
@@ -310,6 +313,7 @@ class ActivityRunner:
             now_ms,
             retries,
             self._host.random,
+            task.node,
             outcome_unknown=result.outcome_unknown,
             is_secret=result.is_secret,
         )

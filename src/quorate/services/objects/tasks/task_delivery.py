@@ -31,7 +31,7 @@ from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import check_batch_result
 from quorate.services.objects.execution.lock_waits import wait_until_unlocked
 from quorate.services.objects.execution.quota import Purpose
-from quorate.services.objects.execution.result import RequestResult, is_retryable, over_quota
+from quorate.services.objects.execution.result import RequestResult, is_retryable, over_quota, raised_on
 from quorate.services.objects.execution.task_outcomes import successors_of
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import FindTask, RequestBody, RunTask, TaskOutcome, TaskStatus
@@ -200,7 +200,8 @@ class TaskDelivery:
         outcome = await self._execute(
             request.target, request.call, request.claim, lambda part, _: Prepare(attempt, part)
         )
-        return msgspec.structs.replace(outcome, attempt_id=attempt_id)
+        problem = raised_on(self._group.node_id, outcome.problem)
+        return msgspec.structs.replace(outcome, problem=problem, attempt_id=attempt_id)
 
     async def on_find_task(self, request: FindTask) -> TaskOutcome | None:
         if not await self._replica.read_index():

@@ -16,13 +16,15 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal
+from urllib.parse import unquote
 
 import msgspec
 from msgspec.structs import replace
 
-from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, SHOW_ARGUMENTS, Catalogue, Problem
+from quorate.objects.model.base import to_url_name
+from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, SHOW_ARGUMENTS, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.schema_parts import called_function
-from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskInfo, TaskPage, TaskState, redact_url
+from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskFilter, TaskInfo, TaskPage, redact_url
 from quorate.services.common.schema_registry import AccessRule
 from quorate.services.objects.execution.result import (
     STRONG_READ,
@@ -44,7 +46,7 @@ from quorate.services.objects.store.commands import (
     parse_object_key,
 )
 from quorate.services.objects.store.state import AbortReason
-from quorate.services.objects.store.task_index import is_dead_letter, task_slot
+from quorate.services.objects.store.task_index import is_dead_letter, matches_filter, objects_of, task_slot
 
 MAX_BODY_BYTES: Final = 4 << 10
 MAX_SCAN_ROWS: Final = 200
@@ -70,9 +72,20 @@ class TaskRequestError(Exception):
 class TaskQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of a request that lists tasks."""
 
-    state: TaskState | None = None
+    state: TaskFilter | None = None
     after: str = ""
     limit: int = 100
+    object: str | None = None
+    """`CLASS/KEY`, a URL path such as `/order/a%20b`, or only a key."""
+
+    def target(self) -> ObjectName | None:
+        """Return the object whose tasks are requested. Its class name is empty if any class matches."""
+        if (text := self.object) is None:
+            return None
+        if "/" not in text:
+            return ObjectName("", text)
+        class_name, _, key = text.removeprefix("/").partition("/")
+        return ObjectName(to_url_name(class_name), unquote(key) if text.startswith("/") else key)
 
     @classmethod
     def parse(cls, parameters: Mapping[str, Any]) -> TaskQuery:
@@ -83,8 +96,12 @@ class TaskQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             query = msgspec.convert(parameters, cls, strict=False)
             if query.state is None and parameters.get("state") is not None:  # msgspec converts "null" to None
                 raise msgspec.ValidationError(f"Invalid enum value {parameters['state']!r} - at `$.state`")
+            if (target := query.target()) is not None and not target.key:
+                raise msgspec.ValidationError("the object's key is missing")
         except msgspec.ValidationError as error:
-            message = f"expected state=pending|failed, after=ID and limit=NUMBER: {error}"
+            message = (
+                f"expected object=CLASS/KEY, state=pending|failing|overdue|failed, after=ID and limit=NUMBER: {error}"
+            )
             raise TaskRequestError(Problem("invalid", "BadRequest", message)) from None
         if not 1 <= query.limit <= MAX_PAGE_SIZE:
             message = f"limit={query.limit}: must be from 1 to {MAX_PAGE_SIZE}"
@@ -142,17 +159,18 @@ class TaskManager:
         """Return a page of tasks. Raises `TaskRequestError` if a shard cannot be read."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         after, infos, body_bytes = query.after, list[TaskInfo](), 0
+        is_operator = access is OPERATOR_ACCESS
         for _ in range(MAX_SCANS_PER_PAGE):
             request = ScanTasks(
-                after.encode() + b"\0", _END_OF_IDS, MAX_SCAN_ROWS, query.state == "failed", STRONG_READ
+                after.encode() + b"\0", _END_OF_IDS, MAX_SCAN_ROWS, query.state, STRONG_READ, query.target()
             )
             scanned = await self._scan(request, deadline_s)
             tasks, last_key, access = scanned.tasks, scanned.last_key, access.with_rules(scanned.disabled)
             for key, task in tasks.items():
-                if query.state in (None, _state_of(task)) and access.may_see(task):
+                if access.may_see(task):
                     if len(infos) == query.limit or body_bytes >= MAX_SCAN_BYTES:
                         return TaskPage(infos, infos[-1].id)
-                    infos.append(_describe(key, task))
+                    infos.append(_describe(key, task, is_operator))
                     body_bytes += len(task.spec.body)
             if last_key is None:
                 return TaskPage(infos, None)
@@ -176,7 +194,7 @@ class TaskManager:
         deadline_s, key, in_doubt = asyncio.get_running_loop().time() + timeout_s, task_id.encode(), is_retry
         command = msgspec.msgpack.encode(RetryTask(task_id) if action == "retry" else CancelTask(task_id))
         while True:
-            scanned = await self._scan(ScanTasks(key, key + b"\0", 1, False, STRONG_READ), deadline_s, in_doubt)
+            scanned = await self._scan(ScanTasks(key, key + b"\0", 1, None, STRONG_READ), deadline_s, in_doubt)
             access = access.with_rules(scanned.disabled)
             if (task := scanned.tasks.get(key)) is None or not access.may_see(task):
                 raise TaskRequestError(_not_found(task_id, in_doubt))
@@ -221,9 +239,8 @@ class TaskManager:
     async def _serve(self, shard: LocalShard, request: ScanTasks) -> ScannedTasks | None:
         if not shard.has_caught_up or not await shard.read_gate.wait(request.options):
             return None
-        store = shard.store
-        take_keys = store.tasks.dead_letter_keys if request.only_dead_letters else store.tasks.rows.keys
-        keys = take_keys(request.start, request.end, request.limit + 1)
+        store, now_ms = shard.store, shard.group.wall_ms()
+        keys = store.tasks.candidates(request.state, request.target, request.start, request.end, request.limit + 1)
         tasks: dict[bytes, StoredTask] = {}
         size_bytes, last_key = 0, None
         for index, key in enumerate(keys):
@@ -232,7 +249,9 @@ class TaskManager:
                 break
             size_bytes += len((store.tasks.rows.get(key) or (0, b""))[1])
             task = store.tasks.find(key)
-            if task is not None and task.role is not TaskRole.MARKER and store.ownership.owns(task_slot(task)):
+            if task is None or not matches_filter(task, request.state, request.target, now_ms):
+                continue
+            if task.role is not TaskRole.MARKER and store.ownership.owns(task_slot(task)):
                 is_shown = len(task.spec.body) <= MAX_BODY_BYTES and HIDDEN_ARGUMENTS not in task.spec.headers
                 is_shown = is_shown and (called_function(task.spec.url), SHOW_ARGUMENTS) not in store.fence.disabled
                 body = task.spec.body if is_shown else b""
@@ -255,11 +274,7 @@ def _as_unknown(result: RequestResult) -> Problem:
     return Problem("unknown", "OutcomeUnknown", message, result.problem.details)
 
 
-def _state_of(task: Task) -> TaskState:
-    return "failed" if is_dead_letter(task) else "pending"
-
-
-def _describe(key: bytes, task: StoredTask) -> TaskInfo:
+def _describe(key: bytes, task: StoredTask, is_operator: bool) -> TaskInfo:
     spec, failure = task.spec, task.failure
     try:
         body = msgspec.json.decode(spec.body)
@@ -267,18 +282,21 @@ def _describe(key: bytes, task: StoredTask) -> TaskInfo:
         body = None
     return TaskInfo(
         id=key.decode(),
-        state=_state_of(task),
+        state="failed" if is_dead_letter(task) else "pending",
         target=redact_url(spec.url),
         body=body,
         origin=object_path(task.origin) if task.origin else None,
         name=spec.name or None,
         due_at=None if is_dead_letter(task) else _to_datetime(spec.due_ms),
         attempts=task.attempts,
-        error=None if failure is None else failure.error,
+        error=None if failure is None else (is_operator and failure.operator_error) or failure.error,
         failed_at=None if failure is None else _to_datetime(failure.time_ms),
         is_running=bool(task.attempt_id),
         outcome_unknown=task.outcome_unknown,
         cron=spec.cron or None,
+        objects=tuple([name.path() for name in objects_of(task)]),
+        node=task.node if task.attempt_id or failure is None else failure.node,
+        started_at=_to_datetime(task.started_ms) if task.attempt_id else None,
     )
 
 

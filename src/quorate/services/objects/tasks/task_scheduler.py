@@ -33,7 +33,6 @@ from quorate.objects.protocol.messages import (
     Problem,
 )
 from quorate.objects.protocol.slots import key_slot
-from quorate.objects.protocol.task_info import redact_url
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
@@ -75,6 +74,7 @@ from quorate.services.objects.store.task_index import (
     position_ms,
     queue_of,
     sequence_of,
+    task_label,
     task_slot,
 )
 from quorate.services.objects.tasks.activity_runner import LEASE_MS, ActivityRunner
@@ -373,6 +373,7 @@ class TaskScheduler:
                     schema=spec.schema,
                     trace=spec.trace,
                     has_callback=spec.needs_result(),
+                    task_label=task_label(key, task),
                 )
                 if self._is_direct(task):
                     deadline_ms = self._group.now_ms() + TASK_TIMEOUT_MS
@@ -469,7 +470,7 @@ class TaskScheduler:
                 self._defer(key, min(max(self._group.now_ms() - start_ms, MIN_DEFERRAL_MS), MAX_DEFERRAL_MS))
                 return
         elif problem is not None:
-            _log.warning("task %s was rejected: %s: %s", redact_url(task.spec.url), problem.name, problem.message)
+            _log.warning("%s was rejected: %s: %s", task_label(key, task), problem.name, problem.message)
         self._release(key, problem is None)
 
     def _continue_sequence(self, sequence: bytes) -> None:
@@ -502,7 +503,8 @@ class TaskScheduler:
 
     def _fail(self, key: bytes, task: StoredTask, problem: Problem, max_attempts: int | None) -> None:
         retries = RetryPolicy(max_attempts, TASK_BACKOFF)
-        command = record_failure(key, task, problem, self._group.wall_ms(), retries, self._group.random)
+        node = self._group.node_id if problem.node is None else problem.node
+        command = record_failure(key, task, problem, self._group.wall_ms(), retries, self._group.random, node)
         self.failed_count += is_unhandled_failure(task, command)
         self._submit(key, command)
 

@@ -82,6 +82,7 @@ class TransactionAttempt:
         new_key_slot: int | None,
         prefetch: Sequence[ObjectName],
         has_callback: bool,
+        task_label: str,
     ) -> TransactionResult | None:
         """Run the function, and return its result. Return None if it reads too much (`exceeds_read_limit`).
 
@@ -95,6 +96,7 @@ class TransactionAttempt:
             new_key_slot: The slot for the keys that it generates, or None for any slot.
             prefetch: The objects that it will probably read.
             has_callback: See `Call.has_callback`.
+            task_label: See `Call.task_label`.
 
         Raises:
             AttemptFailed: A read has become stale or was refused, or the worker was restarted.
@@ -123,6 +125,7 @@ class TransactionAttempt:
                     schema,
                     trace,
                     has_callback,
+                    task_label=task_label,
                 )
             )
             while isinstance(message := await self._next_message(), ReadObject):

@@ -69,7 +69,7 @@ from quorate.services.objects.store.commands import (
     request_fingerprint,
 )
 from quorate.services.objects.store.state import MAX_COMMIT_BYTES, MAX_STATE_BYTES, Aborted, AbortReason, ApplyResult
-from quorate.services.objects.store.task_index import task_slot
+from quorate.services.objects.store.task_index import task_label, task_slot
 from quorate.services.objects.transactions.advisory_locks import AdvisoryLocks
 from quorate.services.objects.transactions.attempt import MAX_OBJECTS, MAX_READ_BYTES, TransactionAttempt
 from quorate.services.objects.transactions.coordinator import AttemptFailed, Coordinator, conflicting_object
@@ -110,6 +110,7 @@ class _TransactionRequest:
         "schema",
         "slot",
         "task_id",
+        "task_label",
         "trace",
         "transaction",
     )
@@ -132,6 +133,7 @@ class _TransactionRequest:
         self.caller = caller
         self.result_key = b"" if task_id else make_result_key(request_id)
         self.task_id = task_id
+        self.task_label = ""
         self.schema = 0
         """See `Call.schema`."""
         self.trace: TraceContext | None = None
@@ -232,6 +234,7 @@ class TransactionExecutor:
         )
         if task is not None:
             txn.schema = task.spec.schema
+            txn.task_label = task_label(task_id, task)
             txn.has_callback = task.spec.needs_result()
         txn.trace = trace if task is None else task.spec.trace
         expires_at_s = asyncio.get_running_loop().time() + timeout_s
@@ -389,6 +392,7 @@ class TransactionExecutor:
                 key_slot,
                 prefetch,
                 txn.has_callback,
+                txn.task_label,
             )
         except (AttemptFailed, asyncio.CancelledError):
             txn.extend_read_set(attempt.prefetch_misses)

@@ -136,7 +136,9 @@ class ActivityPool:
         can_retire = result.outcome_unknown or len(self._retired) < MAX_RETIRED
         if result.is_stuck and process is self._current and can_retire:
             assert result.problem is not None
-            _log.warning("replacing the activity process, because %s", result.problem.message)
+            _log.warning(
+                "replacing the activity process, because %s in %s", result.problem.message, assignment[0].task_label
+            )
             self._retired.append(process)
             self._current = None
             self.start()

@@ -5,6 +5,7 @@ import { confirm, runAction, showForm } from "./dialogs.js";
 import { hasEventualObjects } from "./eventual.js";
 import { request } from "./node.js";
 import { canModify, localReport, scheduleRender, serversOf, services, shardedRouter, state } from "./state.js";
+import { loadObjectTasks, showObjectTasks } from "./tasks.js";
 import { decode, encode, formatsOf, readable } from "./values.js";
 import { bytes, number, t, time } from "./words.js";
 
@@ -100,6 +101,7 @@ async function open(path) {
   updateUrl(path);
   const right = canModify() ? "change" : "look";
   item = (await request(query({ view: "item", path }), { right })) ?? { path, isMissing: true };
+  if (service === "objects" && canModify()) item.tasks = loadObjectTasks(decode(path) ?? path);
   historyIndex = 0;
   scheduleRender();
 }
@@ -405,6 +407,11 @@ export function showData() {
           make("p", { className: "quiet hint" }, t(searchResults ? "data.none" : "data.empty")),
       ),
     ),
-    make("div", { className: "card detail", "aria-live": "polite" }, detail()),
+    make(
+      "div",
+      { className: "card detail", "aria-live": "polite" },
+      detail(),
+      item?.tasks && showObjectTasks(item.tasks),
+    ),
   );
 }

@@ -12,10 +12,11 @@ const PAGE_SIZE = 100;
 const MAX_PAGE_SIZE = 1000; // the most that a node returns
 const STATES = ["failed", "pending"];
 const COLUMNS = {
-  failed: ["task", "failed", "attempts", "error", "actions"],
-  pending: ["task", "due", "attempts", "error", "actions"],
+  failed: ["task", "objects", "failed", "attempts", "member", "error", "actions"],
+  pending: ["task", "objects", "due", "attempts", "member", "error", "actions"],
 };
 
+let filter = ""; // the object whose tasks are listed, or empty for all
 let lists = null; // state -> { tasks, next, problem, isLoading }, or null if they must be fetched
 addEventListener("hashchange", () => (lists = null));
 
@@ -27,9 +28,9 @@ async function load(taskState, list, after = "") {
   list.isLoading = true;
   scheduleRender();
   try {
-    const page = await request(`/tasks?${new URLSearchParams({ state: taskState, after, limit: String(limit) })}`, {
-      right: "change",
-    });
+    const query = new URLSearchParams({ state: taskState, after, limit: String(limit) });
+    if (list.object) query.set("object", list.object);
+    const page = await request(`/tasks?${query}`, { right: "change" });
     Object.assign(list, { tasks: after ? [...list.tasks, ...page.tasks] : page.tasks, next: page.next, problem: "" });
   } catch (error) {
     list.problem = error.message;
@@ -39,8 +40,16 @@ async function load(taskState, list, after = "") {
 }
 
 function refresh() {
-  lists = Object.fromEntries(STATES.map((taskState) => [taskState, { tasks: [], ...lists?.[taskState] }]));
+  lists = Object.fromEntries(
+    STATES.map((taskState) => [taskState, { tasks: [], object: filter, ...lists?.[taskState] }]),
+  );
   for (const taskState of STATES) load(taskState, lists[taskState]);
+}
+
+function onFilterChange(event) {
+  filter = event.target.value.trim();
+  lists = null;
+  refresh();
 }
 
 async function change(action, task) {
@@ -79,12 +88,18 @@ function details(task) {
   );
 }
 
+function timeOf(task) {
+  const at = time(Date.parse(task.started_at ?? task.due_at ?? task.failed_at));
+  return task.started_at ? t("task.running", { time: at }) : at;
+}
+
 function cells(task) {
-  const at = task.due_at ?? task.failed_at;
   return [
     make("td", {}, details(task)),
-    make("td", {}, at && time(Date.parse(at))),
+    make("td", { className: "mono" }, task.objects.join(" ")),
+    make("td", {}, timeOf(task)),
     make("td", {}, number(task.attempts)),
+    make("td", {}, String(task.node ?? "")),
     make("td", { className: task.state === "failed" ? "bad" : "warn" }, task.error),
     make(
       "td",
@@ -139,6 +154,39 @@ function card(taskState) {
   );
 }
 
+/** Return a list for `showObjectTasks`, and start to fetch it. */
+export function loadObjectTasks(object) {
+  const list = { tasks: [], object };
+  load("", list);
+  return list;
+}
+
+/** Show one object's tasks in the data browser, whose pane is too narrow for the table. */
+export function showObjectTasks(list) {
+  const fact = (name, value) => make("div", {}, make("dt", {}, t(`column.${name}`)), make("dd", {}, value));
+  const entry = (task) =>
+    make(
+      "article",
+      { className: "task", "data-key": task.id },
+      details(task),
+      task.error && make("p", { className: task.state === "failed" ? "bad" : "warn" }, task.error),
+      make(
+        "dl",
+        { className: "facts" },
+        fact(task.state === "failed" ? "failed" : "due", timeOf(task)),
+        fact("attempts", number(task.attempts)),
+        task.node !== null && fact("member", String(task.node)),
+      ),
+    );
+  return [
+    (list.tasks.length > 0 || list.problem) && make("h3", {}, t("view.tasks")),
+    list.problem && make("p", { className: "bad", role: "alert" }, t("shards.failed", { problem: list.problem })),
+    list.tasks.map(entry),
+    list.next &&
+      make("button", { type: "button", disabled: list.isLoading, onclick: () => load("", list, list.next) }, t("more")),
+  ];
+}
+
 export function showTasks() {
   const obstacle = !hasTasks() ? t("tasks.unserved") : !canModify() && t("tasks.hidden");
   if (!obstacle && !lists) refresh();
@@ -149,6 +197,14 @@ export function showTasks() {
       "header",
       {},
       make("h1", {}, t("view.tasks")),
+      !obstacle &&
+        make("input", {
+          type: "search",
+          defaultValue: filter,
+          placeholder: t("tasks.filter"),
+          "aria-label": t("tasks.filter"),
+          onchange: onFilterChange,
+        }),
       !obstacle && make("button", { type: "button", onclick: refresh }, t("refresh")),
     ),
     obstacle ? make("p", { className: "card hint" }, obstacle) : STATES.map(card),

@@ -57,12 +57,15 @@ def test_client_manages_only_the_tasks_that_the_classes_allow(server: quorate.Se
         eventually(lambda: bills.get(Bill, "a").funds == 4, "the retried task runs")
         assert [bills.cancel_task(task.id) for task in (first, second, second)] == [False, True, False]
         assert [*bills.tasks()] == [kept]
+        assert [*bills.tasks(key="a")] == [kept] and not [*bills.tasks(SecretBill, "a")]
 
 
 @pytest.mark.parametrize(
     ("method", "path", "headers", "status"),
     [
         ("GET", "/-/tasks?state=done", {}, 400),
+        ("GET", "/-/tasks?object=bill/", {}, 400),
+        ("GET", "/-/tasks?object=/%ff/%25ff%00", {}, 200),
         ("GET", "/-/tasks?limit=0", {}, 400),
         ("GET", "/-/tasks?after=%ff%00", {}, 200),
         ("GET", "/-/tasks/1/retry", {}, 405),

@@ -1,0 +1,82 @@
+"""Tests which objects a transaction may return, and under which objects its tasks are listed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import pytest
+
+import quorate
+
+
+class Stock(quorate.Object):
+    sold: int = 0
+
+
+class Order(quorate.Object):
+    cents: int
+
+
+@dataclass
+class Receipt:
+    order: Order
+
+
+class Parcel(msgspec.Struct):
+    orders: dict[str, list[Order]]
+
+
+@quorate.transaction
+async def forget(t: quorate.Transaction, shape: int) -> tuple[Order | None, Receipt | None, Parcel | None]:
+    (await t.get(Stock, "forgotten")).sold += 1
+    order = Order(key="1", cents=1)
+    return [(order, None, None), (None, Receipt(order), None), (None, None, Parcel({"a": [order]}))][shape]
+
+
+@quorate.transaction
+async def create_from_draft(t: quorate.Transaction) -> Order:
+    draft = Order(key="draft", cents=1)
+    return await t.create(Order, draft.key, cents=draft.cents)
+
+
+@quorate.transaction
+async def check_out(t: quorate.Transaction, keys: list[str], passes_key: bool) -> None:
+    for item in "abcde":
+        (await t.get(Stock, item)).sold += 1
+    for key in keys:
+        await t.create(Order, key, cents=1)
+        t.later(3600).post("https://example.com", {"order": key if passes_key else None})
+
+
+@pytest.fixture(scope="module")
+def shop() -> Iterator[quorate.Objects]:
+    served: list[Any] = [Stock, Order, forget, create_from_draft, check_out]
+    with quorate.Server(objects=served) as server, quorate.Objects(server.objects) as client:
+        yield client
+
+
+@pytest.mark.parametrize("shape", range(3))
+def test_returning_an_object_that_was_never_created_commits_nothing(shop: quorate.Objects, shape: int) -> None:
+    with pytest.raises(quorate.CallFailed, match=r"Order was never created.*await t.create\(Order"):
+        shop.run(forget, shape)
+    assert shop.get(Stock, "forgotten").sold == 0
+
+
+def test_local_instance_that_is_not_returned_is_allowed(shop: quorate.Objects) -> None:
+    assert shop.run(create_from_draft).key == "draft"
+
+
+def test_task_of_a_transaction_is_listed_under_its_own_order(shop: quorate.Objects) -> None:
+    keys = ["1", "10", 'a/b "%41é', "2", "3", "4"]
+    shop.run(check_out, keys, True)
+    for key in keys:
+        assert [task.body for task in shop.tasks(Order, key)] == [{"order": key}]
+        assert [*shop.tasks(key=key)] == [*shop.tasks(Order, key)]
+    shop.run(check_out, ["unnamed"], False)
+    [task] = shop.tasks(Order, "unnamed")
+    assert task.objects == ("/order/unnamed", "/stock/a", "/stock/b", "/stock/c")
+    with pytest.raises(quorate.InvalidCommand, match="key"):
+        [*shop.tasks(Order)]
