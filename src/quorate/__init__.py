@@ -88,6 +88,7 @@ if TYPE_CHECKING:
         StateMachineFailed,
         Unavailable,
         VersionMismatch,
+        VersionRefused,
     )
     from quorate.objects.model.activity import ActivityInfo, activity, current_activity
     from quorate.objects.model.base import now
@@ -180,6 +181,7 @@ _NAMES_BY_MODULE = MappingProxyType(
             "StateMachineFailed",
             "Unavailable",
             "VersionMismatch",
+            "VersionRefused",
         ),
         "quorate.objects.model.activity": ("ActivityInfo", "activity", "current_activity"),
         "quorate.objects.model.base": ("now",),
@@ -312,6 +314,7 @@ __all__ = [
     "Unavailable",
     "Value",
     "VersionMismatch",
+    "VersionRefused",
     "Watch",
     "activity",
     "command",

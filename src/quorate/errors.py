@@ -208,7 +208,16 @@ class VersionMismatch(QuorateError):
     """A state or result does not match this program's declarations, because the cluster runs other code.
 
     The class has another `version`, or a result lacks a declared field. If `call` or `run` raises this error, the
-    request was executed, and only its result is unreadable. Deploy the cluster's code to this program.
+    request was executed and only its result is unreadable, unless the error is a `VersionRefused`. Deploy the cluster's
+    code to this program.
+    """
+
+
+@stored_as("VersionRefused")
+class VersionRefused(VersionMismatch, Refused):
+    """The call or transaction was not executed, because its result would contain a class of another `version`.
+
+    A retry, also with the same idempotency key, can succeed once this program and the cluster have the same version.
     """
 
 

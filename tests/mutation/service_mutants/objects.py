@@ -30,7 +30,13 @@ MUTANTS: Final = (
     _mutant(
         "old_code_rejects_newer_data",
         "Rollouts are invisible: a node fails a request that meets newer data instead of handing it to newer code",
-        Change(_WORKER_CLIENT, 'problem.code in (NEWER_SCHEMA, "invalid")', 'problem.code == "invalid"'),
+        Change(_WORKER_CLIENT, "problem.code in (NEWER_SCHEMA, ", "problem.code in ("),
+        check="rollouts",
+    ),
+    _mutant(
+        "call_runs_for_client_of_another_version",
+        "A call whose result the client cannot read is refused: it runs for a client of an older version",
+        Change("quorate.objects.model.errors", "cls._quorate_version != version", "cls._quorate_version < version"),
         check="rollouts",
     ),
     _mutant(

@@ -30,6 +30,7 @@ def test_every_kind_of_release_is_deployed_while_messages_are_lost() -> None:
     result = run(plan)
     assert result.violation is None
     assert not [name for name in (*COVERAGE_KEYS.values(), HANDED_OVER_KEY) if not result.coverage[name]]
+    assert result.coverage["problem version_mismatch"] and result.coverage["calls with versions"]
 
 
 def run_with_slow_rollback(monkeypatch: pytest.MonkeyPatch, delay_s: float, duration_s: float) -> RunResult:

@@ -31,6 +31,7 @@ class Box(quorate.Object, version=2, indexes=["size"]):
     size: int = 0  # more
 
     def grow(self) -> None: self.size += 1
+    def grown(self) -> "Box | None": self.size += 1; return self
     def data(self) -> Data: return Data(5)
     def nested(self) -> dict[int, list[Data | None]]: return {1: [None, Data(5)]}
     def unordered(self) -> frozenset[Data]: return frozenset([Data(5), Data(6)])
@@ -74,6 +75,47 @@ def test_state_needs_the_same_version_and_may_have_added_fields(url: str, versio
         else:
             assert isinstance(result, quorate.VersionMismatch)
             assert f"version 2 of Box, but this program has version {version}" in str(result)
+
+
+@pytest.mark.parametrize("version", [1, 3])
+def test_call_that_returns_another_version_does_not_run_or_use_up_its_key(url: str, version: int) -> None:
+    box, key = load(SOURCE)[0], f"refused-{version}"
+    other, fetch = load(SOURCE.replace("version=2", f"version={version}"))
+
+    async def send_batch() -> list[Any]:
+        async with quorate.AsyncObjects(url) as client:
+            calls = [client.call(each.grown, key) for each in (box, other, other, box, box)]
+            return await asyncio.gather(*calls, client.run(fetch), return_exceptions=True)
+
+    refused = quorate.VersionRefused
+    assert [*map(type, asyncio.run(send_batch()))] == [box, refused, refused, box, box, refused]
+    with quorate.Objects(url) as client:
+        for own_key in (None, key, key):
+            with pytest.raises(refused, match="not executed"):
+                client.call(other.grown, key, idempotency_key=own_key)
+        assert client.call(box.grown, key, idempotency_key=key).size == 4
+        with pytest.raises(quorate.VersionMismatch, match="was executed") as caught:
+            client.call(other.grown, key, idempotency_key=key)
+        assert not isinstance(caught.value, quorate.Refused)
+        client.call(other.grow, key)
+        assert client.get(box, key).size == 5
+
+
+def test_eventual_call_that_returns_another_version_does_not_run() -> None:
+    source = """
+    class Größe(quorate.Object, version=2): pass
+
+    class Visits(quorate.EventualObject):
+        count: crdt.Counter
+        def visit(self) -> list[Größe]: self.count.increment(); return []
+    """
+    served = {name: each.cls for name, each in load_source(source).object_types.items()}
+    new, old = served["visits"], load_source(source.replace("=2", "=1")).object_types["visits"].cls
+    with quorate.Server(objects=[*served.values()]) as server, quorate.Objects(server.objects) as client:
+        client.call(new.visit, "a")
+        with pytest.raises(quorate.VersionRefused):
+            client.call_with("one", old.visit, "a")
+        assert client.get(new, "a").count.value == 1
 
 
 @pytest.mark.parametrize("method", ["data", "nested", "unordered", "struct", "model", "custom"])

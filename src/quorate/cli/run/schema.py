@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from pathlib import Path
+from types import MappingProxyType
 
 import click
 import msgspec
@@ -17,7 +18,7 @@ from quorate.cli.objects.session import RepairSession, printable
 from quorate.cli.ops.member_change import submit_change
 from quorate.cli.run.serve import load_schema
 from quorate.common.docs_links import docs_help
-from quorate.net.wire.admin import SchemaCheck
+from quorate.net.wire.admin import ClientReport, SchemaCheck
 
 CHECK_TIMEOUT_S = 30.0
 EPILOG = """\b
@@ -34,13 +35,23 @@ schema of its code when it starts.
 CHECK_EPILOG = """\b
 Examples:
   quorate schema check shop.py --migrate --endpoint 10.0.0.1:4181 && ./deploy.sh
+  quorate schema check shop.py --fail-on-broken-clients
 
 \b
 Exit codes:
   0    the cluster would accept the code
-  1    the code is incompatible with the stored data, cannot be loaded, or fails to migrate an object
+  1    the code is incompatible with the stored data, cannot be loaded, or fails to migrate an object;
+       old clients could reset a field, or could fail and --fail-on-broken-clients is given
   69   the cluster could not be asked
 """
+ORDER_ADVICE = MappingProxyType(
+    {
+        "any": "any",
+        "nodes_first": "nodes first, then clients",
+        "clients_first": "clients first, then nodes",
+        "none": "none is safe for all requests; split the release, or avoid those listed until both are deployed",
+    }
+)
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
@@ -53,13 +64,26 @@ def schema() -> None:
 @schema.command(epilog=CHECK_EPILOG)
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--migrate", is_flag=True, help="Also load every stored object with the code, and name those that fail.")
+@click.option("--fail-on-broken-clients", is_flag=True, help="Exit with 1 if requests of old clients could fail.")
+@click.option(
+    "--allow-field-reset", is_flag=True, help="Accept that old clients reset a field that a record has gained."
+)
 @json_option
 @endpoint_option
-def check(endpoints: Endpoints, file: Path, migrate: bool, as_json: bool) -> None:
+def check(
+    endpoints: Endpoints,
+    file: Path,
+    migrate: bool,
+    fail_on_broken_clients: bool,
+    allow_field_reset: bool,
+    as_json: bool,
+) -> None:
     """Check whether a running cluster would accept the code in FILE, without deploying it.
 
     This is the check that a node makes when it starts with FILE. With --migrate, the command also downloads the objects
     and runs their __upgrade__() on this machine. It never writes anything.
+
+    It also reports the effect on clients that have the running code, and the order in which to deploy.
     """
     result, report = asyncio.run(_check(endpoints, load_schema(file).to_json())), None
     if migrate and result.compatible:
@@ -78,8 +102,30 @@ def check(endpoints: Endpoints, file: Path, migrate: bool, as_json: bool) -> Non
         click.echo(f"{file} is compatible with the stored data, and {known}")
         if report is not None:
             click.echo(f"loaded {report.checked:,} object{'' if report.checked == 1 else 's'} without an error")
+        if result.number is None or result.clients != ClientReport():
+            _print_client_report(result.clients)
     if not result.compatible or (report is not None and report.failed):
         sys.exit(EXIT_FAILURE)
+    if result.clients.reset_fields and not allow_field_reset:
+        failure = "old clients could reset a field; pass --allow-field-reset if it stays unused until they are gone"
+    elif result.clients.old_clients and fail_on_broken_clients:
+        failure = f"{file} breaks old clients"
+    else:
+        return
+    raise SystemExit(EXIT_FAILURE) if as_json else CliError(failure)
+
+
+def _print_client_report(report: ClientReport) -> None:
+    if not report.old_clients and not report.reset_fields:
+        click.echo("old clients keep working")
+    for heading, problems in (
+        ("warning: old clients can lose data:", report.reset_fields),
+        ("warning: old clients can fail once a node has this code:", report.old_clients),
+        ("new clients can fail until the nodes have this code:", report.new_clients),
+    ):
+        if problems:
+            click.echo("\n  ".join([heading, *map(str, problems)]))
+    click.echo(f"deployment order: {ORDER_ADVICE[report.order]}")
 
 
 @schema.command("list", epilog=EPILOG)

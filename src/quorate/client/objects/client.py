@@ -11,7 +11,7 @@ import os
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from random import SystemRandom
 from typing import (
     Any,
@@ -58,7 +58,13 @@ from quorate.errors import (
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.net.http1.inline_client import InlineHttpClient
 from quorate.objects.model.base import OWNER_ATTR
-from quorate.objects.model.deferred_calls import build_path, encode_call, encode_transaction, validate_key
+from quorate.objects.model.deferred_calls import (
+    build_path,
+    encode_call,
+    encode_transaction,
+    result_classes,
+    validate_key,
+)
 from quorate.objects.model.eventual_object import EventualObject
 from quorate.objects.model.json_values.decoder import OutputDecoder
 from quorate.objects.model.object import Object
@@ -233,13 +239,15 @@ class AsyncObjects:
             InvalidCommand: The method, the key or the arguments are invalid, so the call was not executed.
             Refused: The call was not executed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
+            VersionRefused: The call was not executed, because a class in its return type has another version.
             VersionMismatch: The call was executed, but its result does not match the declared return type.
         """
         return await self._call(method, key, args, kwargs, _take_own_key(method, kwargs))
 
     async def _call(self, method: Callable[..., R], key: str, args: Any, kwargs: Any, own_key: OwnKey | None) -> R:
         path, body = encode_call(method, key, args, kwargs)
-        response = await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body, own_key=own_key)
+        headers = _version_headers(method)
+        response = await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body, None, own_key, headers)
         return cast(R, self._decode(method, response))
 
     async def call_with(
@@ -270,7 +278,8 @@ class AsyncObjects:
             QuorateError: The other errors are those of `call`.
         """
         path, body = encode_call(method, key, args, kwargs)
-        response = await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body, consistency)
+        headers = _version_headers(method)
+        response = await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body, consistency, None, headers)
         return cast(R, self._decode(method, response))
 
     @overload
@@ -301,13 +310,15 @@ class AsyncObjects:
             InvalidCommand: The function is not a transaction that the cluster serves, or the arguments are invalid.
             Refused: The transaction was not committed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
+            VersionRefused: The transaction did not run, because a class in its return type has another version.
             VersionMismatch: The transaction was committed, but its result does not match the declared return type.
         """
         return await self._run(function, args, kwargs, _take_own_key(function, kwargs))
 
     async def _run(self, function: Callable[..., Awaitable[R]], args: Any, kwargs: Any, own_key: OwnKey | None) -> R:
         path, body = encode_transaction(function, args, kwargs)
-        return cast(R, self._decode(function, await self._sender.request("POST", path, "", {}, body, own_key=own_key)))
+        response = await self._sender.request("POST", path, "", _version_headers(function), body, own_key=own_key)
+        return cast(R, self._decode(function, response))
 
     def with_options(self, *, idempotency_key: str, retry_failed: bool = False) -> AsyncKeyedRequest:
         """Return an object whose `call`, `run` and `delete` send a request with the caller's own idempotency key.
@@ -702,16 +713,17 @@ class AsyncObjects:
         body: bytes,
         level: str | None = None,
         own_key: OwnKey | None = None,
+        headers: Mapping[str, str] = {},
     ) -> Awaitable[ClientResponse]:
         if object_type_of(cls).is_eventual:
             if own_key is not None:
                 raise InvalidCommand(
                     f"{cls.__name__} is an EventualObject, which cannot recognize a retry: omit idempotency_key"
                 )
-            return self._sender.request_eventual(method, path, key, level, body)
+            return self._sender.request_eventual(method, path, key, level, body, headers)
         if level is not None:
             raise InvalidCommand(f"{cls.__name__} is not an EventualObject, so its writes have no consistency level")
-        return self._sender.request(method, path, key, {}, body, own_key=own_key)
+        return self._sender.request(method, path, key, headers, body, own_key=own_key)
 
     async def _read(
         self,
@@ -875,6 +887,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             InvalidCommand: The method, the key or the arguments are invalid, so the call was not executed.
             Refused: The call was not executed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
+            VersionRefused: The call was not executed, because a class in its return type has another version.
             VersionMismatch: The call was executed, but its result does not match the declared return type.
         """
         return self._current_portal.run_inline(self._wrapped.call(method, key, *args, **kwargs), is_write=True)
@@ -938,6 +951,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             InvalidCommand: The function is not a transaction that the cluster serves, or the arguments are invalid.
             Refused: The transaction was not committed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
+            VersionRefused: The transaction did not run, because a class in its return type has another version.
             VersionMismatch: The transaction was committed, but its result does not match the declared return type.
         """
         return self._current_portal.run_inline(self._wrapped.run(function, *args, **kwargs), is_write=True)
@@ -1014,6 +1028,13 @@ class KeyedRequest:
     def delete(self, cls: type[Object], key: str) -> None:
         """Delete an object, like `Objects.delete`."""
         self._client.delete(cls, key, idempotency_key=self._own_key.key)
+
+
+@lru_cache(maxsize=1024)
+def _version_headers(function: Callable[..., Any]) -> Mapping[str, str]:
+    """Return the header with which the cluster refuses a call whose result this program could not read."""
+    versions = sorted(f"{quote(name)}={cls._quorate_version}" for name, cls in result_classes(function).items())
+    return {"quorate-class-versions": ", ".join(versions)} if versions else {}
 
 
 def _take_own_key(function: Callable[..., Any], kwargs: dict[str, Any]) -> OwnKey | None:

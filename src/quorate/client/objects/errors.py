@@ -26,6 +26,7 @@ from quorate.errors import (
     QuorateError,
     SessionLost,
     Unavailable,
+    VersionRefused,
 )
 from quorate.net.http1.client import ClientResponse
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
@@ -44,6 +45,7 @@ ERROR_TYPES_BY_CODE: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
         "unavailable": Unavailable,
         "unknown": OutcomeUnknown,
         "session_lost": SessionLost,
+        "version_mismatch": VersionRefused,
     }
 )
 """The exception for each problem code. Any other code is the caller's mistake and raises `InvalidCommand`."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import ssl
 import traceback
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Mapping
 from functools import partial
 from typing import Any, Final, cast
 
@@ -86,10 +86,10 @@ class InlineSender(RequestSender):
         return self._nodes.slots.without_dropped_shards(super().session_token().merge(self._inline_token))
 
     async def request_eventual(
-        self, method: str, path: str, key: str, level: str | None, body: bytes
+        self, method: str, path: str, key: str, level: str | None, body: bytes, headers: Mapping[str, str] = {}
     ) -> ClientResponse:
         """Always send the request from the loop, because the causal session is not thread-safe."""
-        request = super().request_eventual(method, path, key, level, body)
+        request = super().request_eventual(method, path, key, level, body, headers)
         return await request if self._portal.is_loop_thread else self._portal.run(request, is_write=method != "GET")
 
     async def _execute(self, request: StrongRequest, started: StartedAttempt | None = None) -> ClientResponse:

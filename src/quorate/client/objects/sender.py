@@ -53,7 +53,7 @@ from quorate.net.http1.client import ClientResponse, was_sent
 from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation, track_service
 from quorate.objects.debugging import DEBUGGER_CLOCK, SERVER_CLOCKS
 from quorate.objects.protocol.causal_token import has_overflowed, parse_client_token
-from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, QUOTA_EXHAUSTED
+from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, QUOTA_EXHAUSTED, VERSION_MISMATCH
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, id_of_key, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
@@ -260,7 +260,9 @@ class RequestSender:
                         self._learn_key_parameter(path, response)
                     return response
                 problem = parse_problem(response)
-                if problem.failure and request.retry_failed and not request.failure:
+                # A recorded refusal concerns the versions of that time, so it must not use up the caller's key.
+                may_supersede = request.retry_failed or problem.code == VERSION_MISMATCH
+                if problem.failure and may_supersede and not request.failure:
                     request.failure = problem.failure  # All further attempts name it, so they record one result.
                     continue
                 if problem.code == "session_lost":
@@ -348,7 +350,7 @@ class RequestSender:
 
     @traced
     async def request_eventual(
-        self, method: str, path: str, key: str, level: str | None, body: bytes
+        self, method: str, path: str, key: str, level: str | None, body: bytes, headers: Mapping[str, str] = {}
     ) -> ClientResponse:
         """Send a request for an eventually consistent class, and try other nodes while that cannot apply it twice."""
         if self._nodes.is_closed:
@@ -356,7 +358,12 @@ class RequestSender:
         loop = asyncio.get_running_loop()
         deadline_s = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s
         level, slot, session = level or self._eventual_level, key_slot(key) if key else None, self._causal_session
-        headers = {**self._nodes.auth_headers, "content-type": "application/json", "quorate-consistency": level}
+        headers = {
+            **headers,
+            **self._nodes.auth_headers,
+            "content-type": "application/json",
+            "quorate-consistency": level,
+        }
         if level == "session" or (self._eventual_level == "session" and level in ("quorum", "all")):
             headers["quorate-token"] = str(session.token(slot))
         needs_majority = level in MAJORITY_LEVELS

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -340,6 +340,30 @@ class SchemaStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The first few objects whose migration has failed on the node."""
 
 
+class ClientProblem(msgspec.Struct, frozen=True):
+    """A difference between the code of a client and that of the nodes."""
+
+    reason: str
+    affects: tuple[str, ...]
+    """The functions, and the classes whose reads, queries or deletions are affected."""
+
+    def __str__(self) -> str:
+        return f"{self.reason} (affects {', '.join(self.affects)})"
+
+
+class ClientReport(msgspec.Struct, frozen=True):
+    """The effect of a release on clients, compared with the code that the members run."""
+
+    order: Literal["any", "nodes_first", "clients_first", "none"] = "any"
+    """The order of deployment in which no request fails."""
+    old_clients: tuple[ClientProblem, ...] = ()
+    """Why old clients can fail with new nodes."""
+    new_clients: tuple[ClientProblem, ...] = ()
+    """Why new clients can fail with old nodes."""
+    reset_fields: tuple[ClientProblem, ...] = ()
+    """The added fields whose values are lost if an old client sends back a record that it has received."""
+
+
 class SchemaCheck(msgspec.Struct, frozen=True):
     """The response to `POST /schemas/check`."""
 
@@ -347,6 +371,7 @@ class SchemaCheck(msgspec.Struct, frozen=True):
     number: int | None = None
     """The number of the schema if it is already registered."""
     problems: tuple[str, ...] = ()
+    clients: ClientReport = ClientReport()
 
 
 class EventualStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ import msgspec
 from quorate._stored_names import stored_as
 from quorate.common.cron import CronSchedule
 from quorate.common.duration import Duration, to_seconds
+from quorate.common.serialization.declared_types import DeclaredType
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import (
     ACTIVITY_NAME_ATTR,
@@ -29,13 +30,14 @@ from quorate.objects.model.base import (
     is_transaction,
     receiver_count,
     reject_wrapped_activity,
+    to_url_name,
 )
 from quorate.objects.model.outbound import Secret, encode_headers, host_of
 from quorate.objects.model.pydantic_json import (
     encode_outbound,
     may_mask_values,
 )
-from quorate.objects.model.reflection import RemoteFunction, object_type_of
+from quorate.objects.model.reflection import RemoteFunction, function_type_hints, object_type_of
 from quorate.objects.protocol.messages import ACTIVITY_SCHEME, HIDDEN_ARGUMENTS, Callback, TaskSpec
 from quorate.objects.protocol.task_info import TaskFailure
 
@@ -124,6 +126,13 @@ def encode_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> by
         return _cached_remote_function(function, function.__name__).encode_arguments(by_name)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidCommand(f"{function.__qualname__}: {error}") from error
+
+
+@lru_cache(maxsize=1024)
+def result_classes(function: Callable[..., Any]) -> Mapping[str, type[ObjectBase]]:
+    """Return the object classes in the return type of a method or transaction, by their names in URLs."""
+    declared = DeclaredType(function_type_hints(function, function.__qualname__).get("return"))
+    return {to_url_name(part.cls.__name__): part.cls for part in declared.walk() if issubclass(part.cls, ObjectBase)}
 
 
 def check_task_arguments(function: Callable[..., Any], body: bytes) -> None:

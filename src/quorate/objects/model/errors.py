@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Callable
 from pathlib import Path
 from types import MemberDescriptorType
 from typing import Any, Final
@@ -16,6 +17,7 @@ from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.debugging import KEEPS_EXCEPTIONS, keep_exception
 from quorate.objects.model.base import TASK_LABEL, InvalidSchedule, UnsupportedOperation
+from quorate.objects.model.deferred_calls import result_classes
 from quorate.objects.model.pydantic_json import has_hidden_values
 from quorate.objects.model.reflection import (
     NewerSchema,
@@ -25,7 +27,7 @@ from quorate.objects.model.reflection import (
     TooLarge,
     encode_output,
 )
-from quorate.objects.protocol.messages import NEWER_SCHEMA, UNKNOWN_TARGET, Problem
+from quorate.objects.protocol.messages import NEWER_SCHEMA, UNKNOWN_TARGET, VERSION_MISMATCH, ClassVersions, Problem
 
 _log = logging.getLogger(__name__)
 
@@ -90,6 +92,22 @@ def invalid_arguments(error: Exception, label: str, function: RemoteFunction) ->
         error_name(type(error)),
         f"{label} takes a JSON object with {function.describe_parameters()}: {error}",
     )
+
+
+def version_refusal(function: Callable[..., Any], versions: ClassVersions) -> Problem | None:
+    """Return the error for a caller with these versions, or None if it can read the function's result.
+
+    The worker decides this, because during a rollout only it knows which release runs a call. The node treats the
+    refusal like any other error: a recorded result takes precedence, and the refusal of a retry is recorded.
+    """
+    for name, version in versions:
+        if (cls := result_classes(function).get(name)) is not None and cls._quorate_version != version:
+            message = (
+                f"not executed: {function.__name__} returns version {cls._quorate_version} of {cls.__name__}, but this "
+                f"program has version {version}; deploy the same version to the clients and the nodes"
+            )
+            return Problem(VERSION_MISMATCH, "VersionRefused", message)
+    return None
 
 
 def unknown_target(message: str, available: Any) -> Problem:

@@ -63,6 +63,8 @@ class StateSchema(msgspec.Struct, frozen=True):
     """The index of each field that has one."""
     base_versions: dict[str, int] = {}
     """The version of each of the user's object classes from which this one inherits."""
+    aliases: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+    """The name that clients see for each `Record.field` with a pydantic alias, if any. It is not used for storage."""
 
     @property
     def name(self) -> str:
@@ -108,6 +110,12 @@ class Schema(msgspec.Struct, frozen=True):
         """Return the identity of the release with this schema and a `Catalogue.digest`."""
         return _hash((self.digest, source_digest))[:16]
 
+    def public_functions(self) -> Iterator[tuple[str, Layout]]:
+        """Yield the `SchemaPart.name` and the parameters of each method and transaction that clients can call."""
+        for part, parameters in self.functions.items():
+            if not part.startswith(ACTIVITY_SCHEME) and not parameters.name.rpartition(".")[2].startswith("_"):
+                yield part, parameters
+
     def to_json(self) -> str:
         return msgspec.json.encode(self).decode()
 
@@ -141,11 +149,12 @@ def describe_code(
     """Return the schema of these classes, transactions and activities."""
     classes = {
         name: StateSchema(
-            describe_state(object_type).layout,
+            (builder := describe_state(object_type)).layout,
             0 if object_type.is_eventual else object_type.version,
             object_type.has_upgrade,
             object_type.indexes,
             _base_versions(object_type.cls),
+            _aliases(builder) or msgspec.UNSET,
         )
         for name, object_type in object_types.items()
     }
@@ -192,6 +201,15 @@ def _hides_arguments(function: RemoteFunction) -> bool:
 def _base_versions(cls: type[ObjectBase]) -> dict[str, int]:
     bases = cls.__mro__[1 : cls.__mro__.index(public_base(cls))]
     return {base.__name__: base._quorate_version for base in bases if issubclass(base, ObjectBase)}
+
+
+def _aliases(builder: LayoutBuilder) -> dict[str, str]:
+    return {
+        f"{record}.{name}": info.serialization_alias
+        for hint, record in builder.record_names.items()
+        for name, info in getattr(hint, "model_fields", {}).items()
+        if info.serialization_alias
+    }
 
 
 def _hash(value: object) -> str:
@@ -353,10 +371,9 @@ def _client_layouts(schema: Schema) -> Iterator[tuple[tuple[str, object], Layout
     """Yield the layouts that clients read or write, with keys that identify them across schemas."""
     for name, state in schema.classes.items():
         yield (name, state.version), state.layout
-    for part, parameters in schema.functions.items():
-        if not part.startswith(ACTIVITY_SCHEME) and not parameters.name.rpartition(".")[2].startswith("_"):
-            yield (part, "parameters"), parameters
-            yield (part, "result"), schema.results[part]
+    for part, parameters in schema.public_functions():
+        yield (part, "parameters"), parameters
+        yield (part, "result"), schema.results[part]
 
 
 def state_differences(old: StateSchema, new: StateSchema) -> list[Difference]:

@@ -44,6 +44,8 @@ class ObjectName(msgspec.Struct, frozen=True, array_like=True, gc=False, order=T
 
 NEWER_SCHEMA: Final = "newer_schema"
 """The `Problem.code` for work that had no effect, because only the code of a later schema can do it."""
+VERSION_MISMATCH: Final = "version_mismatch"
+"""The `Problem.code` for a call that did not run, because its caller could not read the result."""
 NOT_STARTED: Final = "not_started"
 """The `Problem.code` for an attempt of an activity that never began, and therefore does not count."""
 UNKNOWN_TARGET: Final = "Unknown"
@@ -75,6 +77,7 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     - "exists": The object to create already exists.
     - "not_found": The object, class, method or transaction does not exist.
     - "invalid": The key, the arguments or a header is invalid.
+    - "version_mismatch": The result would contain a class of another version than `quorate-class-versions` names.
     - "too_large": A state, or the total that a transaction reads or writes, exceeds its limit.
     - "too_old": The timestamp in the request id is too far in the past or the future. The field `now_ms` has the
       cluster's time.
@@ -251,6 +254,10 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
         return target if origin is None or origin == target else None
 
 
+ClassVersions: TypeAlias = tuple[tuple[str, int], ...]
+"""Class names, in the form used in URLs, with their versions."""
+
+
 class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A call of a replicated object's method, with its arguments. An empty method name reads the object's fields."""
 
@@ -270,6 +277,8 @@ class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether a callback receives the result, which then keeps its secrets and excluded fields."""
     task_label: str = ""
     """Names the task and its objects in log lines. It is empty for a client's call."""
+    versions: ClassVersions = ()
+    """The versions that the caller can read in the result. A class that is not listed may have any version."""
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="CallBatch"):
@@ -363,6 +372,8 @@ class RunTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """See `Call.has_callback`."""
     task_label: str = ""
     """See `Call.task_label`."""
+    versions: ClassVersions = ()
+    """See `Call.versions`."""
 
 
 class ObjectWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

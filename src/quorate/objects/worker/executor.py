@@ -59,6 +59,7 @@ from quorate.objects.model.errors import (
     invalid_arguments,
     problem_from_exception,
     unknown_target,
+    version_refusal,
     wrong_base_class,
 )
 from quorate.objects.model.eventual_object import EventualObject, EventualType
@@ -576,6 +577,8 @@ class UserCodeExecutor:
                 method = object_type.private_method(call.method)
             except TypeError:
                 return unknown_target(f"{object_type.cls.__name__} has no method {call.method}", object_type.methods)
+        if call.versions and (refusal := version_refusal(method.run, call.versions)):
+            return refusal
         try:
             args, kwargs = method.decode_arguments(arguments, call.schema != NO_SCHEMA)
         except BaseException as error:
@@ -648,6 +651,10 @@ class UserCodeExecutor:
         if function is None:
             problem = unknown_target(f"there is no transaction {request.transaction}", self._code.transactions)
             respond(TransactionResult(request.work_id, problem=problem))
+            return
+        if request.versions and (refusal := version_refusal(function.run, request.versions)):
+            unused = tuple([state.target for state in request.prefetched])
+            respond(TransactionResult(request.work_id, problem=refusal, unused_prefetches=unused))
             return
         try:
             args, kwargs = function.decode_arguments(arguments, request.schema != NO_SCHEMA)

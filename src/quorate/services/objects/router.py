@@ -29,7 +29,7 @@ from quorate.common.runtime.scheduler import Priority
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import ChangeResponse, EventualStatus, SchemaCheck, SchemaStatus
 from quorate.objects.protocol.indexes import Query
-from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem, TraceContext
+from quorate.objects.protocol.messages import Call, Catalogue, ClassVersions, ObjectName, Problem, TraceContext
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.api import FrontendConfig, Group
@@ -259,6 +259,7 @@ class ObjectsRouter:
         timeout_s: float = DEFAULT_TIMEOUT_S,
         caller: str | None = None,
         trace: TraceContext | None = None,
+        versions: ClassVersions = (),
     ) -> RequestResult:
         """Run a transaction and wait for the result.
 
@@ -267,7 +268,7 @@ class ObjectsRouter:
         Raises:
             ValueError: The request id is invalid.
         """
-        call = Call("", arguments, request_id, caller=caller, trace=trace)
+        call = Call("", arguments, request_id, caller=caller, trace=trace, versions=versions)
         return await self._execute(ObjectName("", transaction), call, is_retry, timeout_s)
 
     async def list(

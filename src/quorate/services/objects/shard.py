@@ -273,6 +273,7 @@ class ShardFrontend:
             local_only=local_only,
             caller=call.caller,
             trace=call.trace,
+            versions=call.versions,
         )
 
     def _run_task(

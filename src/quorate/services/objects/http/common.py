@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Mapping
+from functools import lru_cache
 from http import HTTPStatus
 from types import MappingProxyType
 from typing import Final
+from urllib.parse import unquote
 
 import msgspec
 
@@ -21,7 +24,7 @@ from quorate.objects.protocol.causal_token import (
     has_more_numbers,
     parse_client_token_in_steps,
 )
-from quorate.objects.protocol.messages import Call, Problem
+from quorate.objects.protocol.messages import Call, ClassVersions, Problem
 from quorate.objects.protocol.request_id import (
     MAX_GENERATION,
     MAX_TIMEOUT_S,
@@ -54,6 +57,7 @@ STATUS_BY_CODE: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
         "exists": HTTPStatus.CONFLICT,
         "not_found": HTTPStatus.NOT_FOUND,
         "invalid": HTTPStatus.BAD_REQUEST,
+        "version_mismatch": HTTPStatus.PRECONDITION_FAILED,
         "too_large": HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
         "too_old": HTTPStatus.BAD_REQUEST,
         "failed": HTTPStatus.INTERNAL_SERVER_ERROR,
@@ -73,6 +77,7 @@ STATUS_BY_CODE: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
 
 _OWN_HEADERS: Final = (
     "quorate-attempt",
+    "quorate-class-versions",
     "quorate-cluster",
     "quorate-consistency",
     "quorate-request-id",
@@ -81,6 +86,9 @@ _OWN_HEADERS: Final = (
     "quorate-timeout",
     "quorate-token",
 )
+_CLASS_VERSION: Final = re.compile(r"((?:[a-z0-9_]|%[0-9A-Fa-f]{2})+)=([0-9]{1,18})")
+MAX_CLASS_VERSIONS_CHARS: Final = 2_048
+"""Each call of a batch carries its own copy to the leader and the worker."""
 
 READ_FIELDS: Final = Call("", b"{}")
 """A call with an empty method name returns the object's fields."""
@@ -180,6 +188,16 @@ def _parse_idempotency_key(headers: Mapping[str, str]) -> str:
         return id_of_key(check_key(key), int(failure))
     except ValueError as error:
         raise RequestError("invalid", f"idempotency-key: {error}") from None
+
+
+@lru_cache(maxsize=256)
+def parse_class_versions(text: str) -> ClassVersions:
+    """Parse the value of the `quorate-class-versions` header. Raises `RequestError` if it is invalid."""
+    matches = [_CLASS_VERSION.fullmatch(item.strip()) for item in text[:MAX_CLASS_VERSIONS_CHARS].split(",")]
+    if len(text) > MAX_CLASS_VERSIONS_CHARS or not all(matches):
+        expected = f"a list such as `gift_card=2, stock=1`, of at most {MAX_CLASS_VERSIONS_CHARS} characters"
+        raise RequestError("invalid", f"quorate-class-versions: {text[:80]}: must be {expected}")
+    return tuple((unquote(match[1]), int(match[2])) for match in matches if match)
 
 
 def parse_timeout_s(request: Request) -> float:

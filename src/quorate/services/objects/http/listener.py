@@ -20,6 +20,7 @@ A POST must have `content-type: application/json`. The other request headers are
     quorate-request-id: 1766348326123-5f0c2e9ab1  a generated, timestamped id, instead of a key
     quorate-consistency: bounded; max-age=0.5     for a GET: strong, bounded, session or eventual
     quorate-token: 17                             the session token from the client's last response
+    quorate-class-versions: order=2, stock=1      refuse a call whose result would contain another version
     quorate-timeout: 2.5                          the timeout in seconds
     quorate-require-leader: true                  fail immediately, instead of waiting, if the shard has no leader
     authorization: Bearer TOKEN                   required if `objects.token_file` is set
@@ -66,7 +67,7 @@ from quorate.net.http1.strict_input import read_query
 from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.indexes import COUNT_PATH
-from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem, TraceContext
+from quorate.objects.protocol.messages import Call, Catalogue, ClassVersions, ObjectName, Problem, TraceContext
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import key_slot, primary_slot
 from quorate.services.api import ConsistencyLevel, FrontendConfig, client_url
@@ -93,6 +94,7 @@ from quorate.services.objects.http.common import (
     RequestError,
     RequestToken,
     encoding_failure_response,
+    parse_class_versions,
     parse_request_id,
     parse_seconds,
     problem_response,
@@ -167,6 +169,7 @@ class RequestExecutor(EventualHost, Protocol):
         timeout_s: float = DEFAULT_TIMEOUT_S,
         caller: str | None = None,
         trace: TraceContext | None = None,
+        versions: ClassVersions = (),
     ) -> RequestResult: ...
 
     @property
@@ -583,6 +586,7 @@ class HttpListener:
             read_query(request)
         parts, caller = _split_path(request.path), self._principal_of(request).name
         trace = TraceContext.from_headers(request.headers) if "traceparent" in request.headers else None
+        versions = parse_class_versions(text) if (text := request.headers.get("quorate-class-versions")) else ()
         if len(parts) == 3 and parts[2]:
             target = _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts)
             if parts[2][0] == "_":
@@ -590,11 +594,11 @@ class HttpListener:
                     "not_found", f"{parts[0]} has no public method {parts[2]}: only tasks can call private ones"
                 )
             if parts[0] in catalogue.eventual:
-                call = Call(parts[2], request.body or b"{}", "", "", caller, 0, trace)
+                call = Call(parts[2], request.body or b"{}", "", "", caller, 0, trace, False, "", versions)
                 return self._eventual.call(target, call, options)
             if options.consistency is not None:
                 _check_write_consistency(parts[0], options.consistency)
-            call = Call(parts[2], request.body or b"{}", options.request_id, "", caller, 0, trace)
+            call = Call(parts[2], request.body or b"{}", options.request_id, "", caller, 0, trace, False, "", versions)
             return self._submit_call(target, call, options.is_retry, None, options.timeout_s, options.token)
         if len(parts) == 1:
             if parts[0] not in (available := self._require_catalogue(found, parts[0]).transactions):
@@ -611,6 +615,7 @@ class HttpListener:
                 timeout_s=options.timeout_s,
                 caller=caller,
                 trace=trace,
+                versions=versions,
             )
             return self._await_response(pending, options.token, self._slot_of(request, parts))
         raise RequestError("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")

@@ -254,7 +254,9 @@ class LeaderForwarder:
         shard = self._shard_of(target, call) if primary is None else self._locator.owner(primary)
         if ids_left:
             request_id, key = self.request_ids.generate(shard, primary)
-            call = Call(call.method, call.arguments, request_id, "", call.caller, 0, call.trace)
+            call = Call(
+                call.method, call.arguments, request_id, "", call.caller, 0, call.trace, False, "", call.versions
+            )
         else:
             key = make_result_key(call.request_id)
         route = self._route(shard)

@@ -20,4 +20,5 @@ them, and any code that starts afterwards must be able to read the parts, or mus
 Start with `release_policy`, whose plans `registrar` carries out. `scan` finds the parts that have data. `code_routes`
 decides which nodes may run a function, and `newer_code` hands work to them. `backfill` builds and drops indexes. The
 replicated state is in `services.common.schema_registry`, and the comparison of two schemas in `objects.model.schema`.
+`client_report` predicts the effect of a release on clients.
 """

@@ -15,6 +15,7 @@ from typing import Final
 from quorate.objects.protocol.messages import (
     ActivityResult,
     BatchResult,
+    ClassVersions,
     ObjectName,
     ObjectState,
     ReadObject,
@@ -83,6 +84,7 @@ class TransactionAttempt:
         prefetch: Sequence[ObjectName],
         has_callback: bool,
         task_label: str,
+        versions: ClassVersions,
     ) -> TransactionResult | None:
         """Run the function, and return its result. Return None if it reads too much (`exceeds_read_limit`).
 
@@ -97,6 +99,7 @@ class TransactionAttempt:
             prefetch: The objects that it will probably read.
             has_callback: See `Call.has_callback`.
             task_label: See `Call.task_label`.
+            versions: See `Call.versions`.
 
         Raises:
             AttemptFailed: A read has become stale or was refused, or the worker was restarted.
@@ -125,7 +128,8 @@ class TransactionAttempt:
                     schema,
                     trace,
                     has_callback,
-                    task_label=task_label,
+                    task_label,
+                    versions,
                 )
             )
             while isinstance(message := await self._next_message(), ReadObject):

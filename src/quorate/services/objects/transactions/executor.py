@@ -24,7 +24,7 @@ import msgspec
 from quorate.common.backoff import RetryDelays
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
-from quorate.objects.protocol.messages import Call, ObjectName, TaskSpec, TraceContext, TransactionResult
+from quorate.objects.protocol.messages import Call, ClassVersions, ObjectName, TaskSpec, TraceContext, TransactionResult
 from quorate.objects.protocol.request_id import generation_of, named_slot
 from quorate.objects.protocol.slots import find_key_parameter, primary_slot
 from quorate.services.api import RejectReason
@@ -113,6 +113,7 @@ class _TransactionRequest:
         "task_label",
         "trace",
         "transaction",
+        "versions",
     )
 
     def __init__(
@@ -137,6 +138,7 @@ class _TransactionRequest:
         self.schema = 0
         """See `Call.schema`."""
         self.trace: TraceContext | None = None
+        self.versions: ClassVersions = ()
         self.slot = slot
         """The primary slot, which holds the cached result or the task."""
         self.may_forward = may_forward
@@ -207,6 +209,7 @@ class TransactionExecutor:
         local_only: bool = False,
         caller: str | None = None,
         trace: TraceContext | None = None,
+        versions: ClassVersions = (),
     ) -> RequestResult:
         """Run a transaction until it completes or times out.
 
@@ -220,6 +223,7 @@ class TransactionExecutor:
             local_only: Never forward the request, because another node has already forwarded it here.
             caller: See `Call.caller`.
             trace: The context of the span that caused the transaction.
+            versions: See `Call.versions`.
 
         Raises:
             ValueError: The request id is invalid.
@@ -237,6 +241,7 @@ class TransactionExecutor:
             txn.task_label = task_label(task_id, task)
             txn.has_callback = task.spec.needs_result()
         txn.trace = trace if task is None else task.spec.trace
+        txn.versions = versions
         expires_at_s = asyncio.get_running_loop().time() + timeout_s
         try:
             with self._timeouts.after(timeout_s):
@@ -251,7 +256,7 @@ class TransactionExecutor:
                             return msgspec.structs.replace(outcome, key_parameter=txn.key_parameter)
                         return outcome_unknown() if txn.in_doubt and not is_retry and _is_too_old(outcome) else outcome
                     self._last_forwarded_ms[transaction] = now_ms
-                call = Call("", arguments, request_id, caller=caller, trace=trace)
+                call = Call("", arguments, request_id, caller=caller, trace=trace, versions=versions)
                 remaining_s = expires_at_s - asyncio.get_running_loop().time()
                 was_in_doubt, txn.in_doubt = txn.in_doubt, True
                 target, forward = ObjectName("", transaction), self._forwarder.submit
@@ -393,6 +398,7 @@ class TransactionExecutor:
                 prefetch,
                 txn.has_callback,
                 txn.task_label,
+                txn.versions,
             )
         except (AttemptFailed, asyncio.CancelledError):
             txn.extend_read_set(attempt.prefetch_misses)

@@ -10,6 +10,7 @@ from typing import Final, Protocol, TypeAlias
 from quorate.objects.protocol.messages import (
     NEWER_SCHEMA,
     UNKNOWN_TARGET,
+    VERSION_MISMATCH,
     ActivityResult,
     BatchResult,
     Call,
@@ -248,8 +249,8 @@ def is_unknown_target(problem: Problem) -> bool:
 
 
 def _is_mismatch(problem: Problem) -> bool:
-    # This node may not have heard yet of the schema that has added the function, or changed its parameters.
-    return problem.code in (NEWER_SCHEMA, "invalid") or is_unknown_target(problem)
+    # This node may not have heard yet of the schema that has added the function, or changed its signature.
+    return problem.code in (NEWER_SCHEMA, VERSION_MISMATCH, "invalid") or is_unknown_target(problem)
 
 
 def _may_need_newer_code(result: WorkResult) -> bool:

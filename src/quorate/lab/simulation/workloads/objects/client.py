@@ -33,6 +33,7 @@ from quorate.lab.simulation.workloads.objects.journals import (
     running_timer,
 )
 from quorate.lab.simulation.workloads.objects.proxy import OWN_KEY_PREFIX, UnreliableProxy
+from quorate.lab.simulation.workloads.objects.releases import load_release
 from quorate.lab.simulation.workloads.objects.workflows.client import (
     WorkflowClient,
     find_workflow_violation,
@@ -73,6 +74,8 @@ class WorkloadClient:
     def activities(self) -> list[Callable[[], Awaitable[None]]]:
         """Return the activities from which the client chooses. The more frequent ones occur twice."""
         writes = [*2 * [self.call_method], *2 * [self.run_transaction], self.delete_or_recreate, self.retry_failed]
+        if self._history.migrated_cell()._quorate_version > 1:
+            writes.append(self.call_with_version)
         return [*writes, self.use_journals, self.use_chores, self.use_workflows, self.query_cells, self.read, self.read]
 
     async def query_cells(self) -> None:
@@ -120,6 +123,19 @@ class WorkloadClient:
             else:
                 record.read_versions, record.written_versions = {key: version - 1}, {key: version}
         self._record_reply(record, "calls completed")
+
+    async def call_with_version(self) -> None:
+        """Send a request as a client of the first or the newest release. Only code of its version may run it."""
+        random = self._world.random
+        code, key = random.choice([load_release(()), self._history.served_code()]), random.choice(self.cells)
+        cell, record = code.object_types[CELL], self._new_record([key])
+        call = partial(self._objects.call, cell.cls.touch_versioned)
+        run = partial(self._objects.run, code.transactions["run_versioned"].run)
+        if (result := await self._write(record, random.choice([call, run]), key, record.id)) is not None:
+            record.read_versions, record.written_versions = {key: result[0] - 1}, {key: result[0]}
+            if result[1] != cell.version:
+                self._world.fail("rollouts", f"version {result[1]} ran {record.id} for a client of {cell.version}")
+        self._record_reply(record, "calls with versions")
 
     async def run_transaction(self) -> None:
         """Run a transaction that reads some cells and writes others."""

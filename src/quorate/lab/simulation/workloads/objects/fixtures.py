@@ -85,7 +85,7 @@ class Cell(CellBase):
     """A cell as the clients know it, with the fields and methods that all releases have."""
 
 
-async def _get_cell(t: Transaction, key: str) -> CellBase:
+async def get_cell(t: Transaction, key: str) -> CellBase:
     """Read a cell as the class of this node's release."""
     cell: CellBase = await t.get(current_process().code.object_types["cell"].cls, key)
     return cell
@@ -97,11 +97,11 @@ async def touch_all(t: Transaction, id: str, see: list[str], touch: list[str], r
 
     Raise `Refusal` instead if the sum of those versions modulo `refuse` is 1.
     """
-    versions = {key: (await _get_cell(t, key)).look() for key in [*see, *touch]}
+    versions = {key: (await get_cell(t, key)).look() for key in [*see, *touch]}
     if sum(versions.values()) % refuse == 1:
         raise Refusal(versions)
     for key in touch:
-        (await _get_cell(t, key)).touch(id)
+        (await get_cell(t, key)).touch(id)
     return versions
 
 
@@ -111,15 +111,15 @@ async def touch_one(t: Transaction, id: str, selector: str, keys: list[str]) -> 
 
     Return the versions that both cells had before.
     """
-    version = (await _get_cell(t, selector)).look()
+    version = (await get_cell(t, selector)).look()
     key = keys[version % len(keys)]
-    return {selector: version, key: (await _get_cell(t, key)).touch(id) - 1}
+    return {selector: version, key: (await get_cell(t, key)).touch(id) - 1}
 
 
 @transaction
 async def bury(t: Transaction, id: str) -> int:
     """Archive the source cell's log, delete the cell and return its last version (see `deletion_checker`)."""
-    archive, source = await _get_cell(t, ARCHIVE_KEY), await _get_cell(t, SOURCE_KEY)
+    archive, source = await get_cell(t, ARCHIVE_KEY), await get_cell(t, SOURCE_KEY)
     archive._log().extend([*source._log(), id])
     t.delete(source)
     return source.look()

@@ -21,9 +21,11 @@ from quorate.lab.simulation.harness.release_operator import (
     UNSET_FIELD,
     has_toggled_index,
 )
-from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS, LOG_FIELD, CellBase, FollowUp
+from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS, LOG_FIELD, CellBase, FollowUp, get_cell
 from quorate.lab.simulation.workloads.objects.workflows.fixtures import define_release
 from quorate.objects.model.loader import UserCode
+from quorate.objects.model.object import Object
+from quorate.objects.model.transaction import Transaction, transaction
 
 REMINDER_DELAY_S: Final = 1e9
 """Longer than any run, so that each cell has a pending task."""
@@ -44,10 +46,12 @@ def load_release(release: tuple[str, ...], *other_classes: type) -> UserCode:
     def upgrade(cls: type, state: dict[str, Any], version: int) -> None:
         state[log_fields[-1]] = state.pop(log_fields[version - 1])
 
+    versioned_method, *versioned_definitions = _make_versioned(len(log_fields))
     namespace = {
         "__module__": __name__,
         "__annotations__": {log_field: list[str], **dict.fromkeys(added_fields, int)},
         log_field: [],
+        "touch_versioned": versioned_method,
         **dict.fromkeys(added_fields, 0),
         **{name: _make_method(name) for name in new_methods(release)},
         **_make_reminder(["amount", *_names(release, "amount", RENAMED_ARGUMENT)][-1]),
@@ -56,7 +60,7 @@ def load_release(release: tuple[str, ...], *other_classes: type) -> UserCode:
     options = {"version": len(log_fields), "indexes": ["size", "parity"] if has_toggled_index(release) else ["size"]}
     cell = types.new_class("Cell", (CellBase,), options, lambda body: body.update(namespace))
     added = [function for name in new_methods(release) for function in define_release(f"_{name}")]
-    return UserCode([cell, *DEFINITIONS, *added, *other_classes])
+    return UserCode([cell, *versioned_definitions, *DEFINITIONS, *added, *other_classes])
 
 
 def migrated_cell(cluster: SimulatedCluster) -> type[CellBase]:
@@ -83,6 +87,26 @@ def _make_reminder(field: str) -> dict[str, Callable[..., None]]:
 
     _remind.__annotations__["reminder"] = reminder_type
     return {"_schedule_reminder": _schedule_reminder, "_remind": _remind}
+
+
+def _make_versioned(version: int) -> tuple[Callable[..., Any], ...]:
+    """Return a method and a transaction that touch a cell and report `version`, and a class in their return type.
+
+    That class has no fields. If it were the cell's own, every release would change the return type.
+    """
+
+    class Versioned(Object, version=version):
+        pass
+
+    def touch_versioned(self: CellBase, id: str) -> Any:
+        return self.touch(id), version, []
+
+    async def run_versioned(t: Transaction, key: str, id: str) -> Any:
+        return touch_versioned(await get_cell(t, key), id)
+
+    for function in (touch_versioned, run_versioned):
+        function.__annotations__["return"] = tuple[int, int, list[Versioned]]
+    return touch_versioned, transaction(run_versioned), Versioned
 
 
 def _make_method(name: str) -> Callable[..., int]:

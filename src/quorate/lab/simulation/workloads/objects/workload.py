@@ -100,6 +100,7 @@ OBJECTS: Final = SimulatedService(
         "eventual reads",
         "problem too_old",
         "problem conflict",
+        "problem version_mismatch",
         "watched states",
         "watches interrupted",
         "requests batched",
