@@ -38,6 +38,9 @@ def test_operator_checks_code_follows_a_rollout_and_restores_a_backup(
 
     candidate.write_text(WITH_NOTE)
     assert "is compatible" in succeed(cluster.command("schema", "check", str(candidate)))
+    candidate.write_text(FIRST.replace("def add", "def _add"))
+    strict = cluster.command("schema", "check", str(candidate), "--fail-on-broken-clients")
+    assert strict.returncode == 1 and "(affects Stock.add)\ndeployment order: clients first" in strict.stdout
     candidate.write_text(RENAMED)
     assert "items: int was removed" in fail(cluster.command("schema", "check", str(candidate)))
 

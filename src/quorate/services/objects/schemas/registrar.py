@@ -28,6 +28,7 @@ from quorate.services.common.schema_registry import (
 )
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.routing.messages import ChangedFunctions, PeerMessenger
+from quorate.services.objects.schemas.client_report import client_report
 from quorate.services.objects.schemas.code_routes import CodeRoutes
 from quorate.services.objects.schemas.release_policy import (
     CodeState,
@@ -185,7 +186,8 @@ class SchemaRegistrar:
         problems = _find_obstacles(running, schema, conflicts) + misleading_changes(self._schemas, schema)
         if conflicts and not problems:
             problems = _describe_stored(conflicts, await self._scanner.find_stored(_parts_of(conflicts)))
-        return SchemaCheck(not problems, number, problems)
+        in_use = [each for index, each in enumerate(self._schemas, 1) if self._registry.nodes_running(index)]
+        return SchemaCheck(not problems, number, problems, client_report(in_use or self._schemas[-1:], schema))
 
     def _conflicts(self, schema: Schema) -> list[Incompatibility]:
         """Return the parts that a schema cannot read, except those without data and those that it has stranded."""

@@ -114,7 +114,8 @@ def test_rollback_is_accepted_until_data_needs_the_newer_schema(shard_count: int
         cluster.reshard(shard_count)
     assert cluster.deploy(WITH_NOTE, 0, 1, 2) == [2, 2, 2]
     cluster.call(0, "add")
-    assert cluster.check(FIRST) == SchemaCheck(True, 1)
+    check = cluster.check(FIRST)
+    assert check == SchemaCheck(True, 1, clients=check.clients) and check.clients.order == "clients_first"
     assert cluster.deploy(FIRST, 0, 1, 2) == [3, 3, 3]
     assert cluster.call(0, "add") == 2
     assert cluster.deploy(WITH_NOTE, 0, 1, 2) == [4, 4, 4]
