@@ -28,7 +28,7 @@ from quorate.services.common.schema_registry import (
 )
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.routing.messages import ChangedFunctions, PeerMessenger
-from quorate.services.objects.schemas.client_report import client_report
+from quorate.services.objects.schemas.client_report import client_report, reset_fields
 from quorate.services.objects.schemas.code_routes import CodeRoutes
 from quorate.services.objects.schemas.release_policy import (
     CodeState,
@@ -186,7 +186,7 @@ class SchemaRegistrar:
         problems = _find_obstacles(running, schema, conflicts) + misleading_changes(self._schemas, schema)
         if conflicts and not problems:
             problems = _describe_stored(conflicts, await self._scanner.find_stored(_parts_of(conflicts)))
-        in_use = [each for index, each in enumerate(self._schemas, 1) if self._registry.nodes_running(index)]
+        in_use = [self._schemas[each - 1] for each in sorted({*registry.members.values()})]
         return SchemaCheck(not problems, number, problems, client_report(in_use or self._schemas[-1:], schema))
 
     def _conflicts(self, schema: Schema) -> list[Incompatibility]:
@@ -258,6 +258,8 @@ class SchemaRegistrar:
             self.is_refused = was_accepted
             if self.number:
                 _log.info("the object code runs as schema %d (release %s)", self.number, code.release)
+                for problem in reset_fields(self._schemas[: self.number - 1][-1:], code.schema):
+                    _log.warning("old clients can lose data: %s", problem)
             self._worker.resume(code.catalogue)
         can_act = registry.retirement is None and registry is self._host.schema_registry()
         if can_act and self._action is not ReleaseAction.NONE:

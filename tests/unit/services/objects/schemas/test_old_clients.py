@@ -1,4 +1,4 @@
-"""Tests the header `quorate-class-versions` on every node of a cluster, during and after a migration."""
+"""Tests how the nodes of a cluster treat the clients of another release during a rollout."""
 
 from __future__ import annotations
 
@@ -46,3 +46,23 @@ def test_only_code_of_the_callers_version_runs_a_request(path: str) -> None:
     assert [send(0, text) for text in ("stock", "Stock=1", "stock=-1", "a=1," * 600 + "a=1")] == [400] * 4
     assert cluster.http("POST", path, {})[1]["items"] == 5
     assert cluster.http("POST", "/stock/apples/total", {}, quorate_class_versions="stock=1") == (200, 5)
+
+
+@pytest.mark.integration
+def test_nodes_log_the_checks_warning_about_a_reset_field(caplog: pytest.LogCaptureFixture) -> None:
+    first = """
+import msgspec
+class Place(msgspec.Struct):
+    shelf: int = 0
+
+class Stock(quorate.Object):
+    place: Place | None = None
+    def move(self, place: Place) -> None: self.place = place
+"""
+    second, cluster = first.replace("shelf", "floor: int = 0; shelf"), Deployment(source=first)
+    for node in range(3):
+        [problem] = cluster.check(second).clients.reset_fields
+        assert "Place.floor" in problem.reason and problem.affects == ("Stock.move",)
+        assert cluster.deploy(second, node) == [2]
+        assert caplog.text.count(str(problem)) == node + 1
+    assert not cluster.check(second).clients.reset_fields
