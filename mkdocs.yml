@@ -124,7 +124,6 @@ nav:
           - guides/object-stuck-tasks.md
           - guides/object-activities.md
           - guides/object-values.md
-          - guides/pydantic.md
           - guides/object-testing.md
           - guides/object-watches.md
           - guides/object-http.md

@@ -178,8 +178,8 @@ class ObjectError(QuorateError):
     """Base class of the errors that an object method or transaction raises to reject a call.
 
     Nothing is changed when it is raised. Subclass it for your application's errors. The caller receives the error with
-    its arguments and attributes, which must be JSON-serializable. An attribute is converted back to its original type
-    if the class body, or the `__init__` parameter of the same name, declares that type.
+    its arguments and attributes, which must be JSON-serializable. Decimals, times, UUIDs and enums keep their types. A
+    record, a set or a tuple does so if the class body, or the `__init__` parameter of the same name, declares its type.
 
     Example:
         ```python

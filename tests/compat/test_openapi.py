@@ -84,7 +84,7 @@ class Stock(quorate.Object, allow_delete=True):
 
 class Card(BaseModel, strict=True):
     kind: Literal["card"]
-    number: SecretStr
+    number: str
 
 
 class Cash(BaseModel):
@@ -94,7 +94,6 @@ class Cash(BaseModel):
 class Line(BaseModel):
     item_name: str = Field(alias="itemName", min_length=1, max_length=20)
     count: int = Field(default=1, gt=0, le=100)
-    note: str = Field(default="", exclude=True)
 
     @computed_field
     def is_bulk(self) -> bool:
@@ -116,7 +115,7 @@ class Order(quorate.Object, allow_delete=True):
         self.payment = payment
         return self.lines
 
-    def quote(self, discount: Discount) -> Discount:
+    def quote(self, discount: Discount, code: SecretStr | None = None) -> Discount:
         return discount
 
 

@@ -16,10 +16,10 @@ from quorate.client.etcd import errors as etcd_errors
 from quorate.client.objects import errors as objects_errors
 from quorate.client.shared import exactly_once
 from quorate.client.zookeeper import errors as zookeeper_errors
-from quorate.common.serialization import type_codecs
+from quorate.common.serialization import pydantic_json, type_codecs
 from quorate.common.serialization.layout_builder import DeclaredField, JsonLayoutBuilder
 from quorate.common.serialization.schema import describe_hint
-from quorate.objects.model import base, pydantic_json, reflection
+from quorate.objects.model import base, reflection
 from quorate.objects.model.errors import problem_from_exception, wrong_base_class
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.model.schema import describe_code
@@ -33,7 +33,7 @@ class Backoff:
 
 
 class Report(quorate.Object):
-    outcome: quorate.Backoff | quorate.TaskFailure | None = None
+    outcome: quorate.TaskFailure | None = None
     policies: defaultdict[str, quorate.Backoff] = defaultdict(quorate.Backoff)  # noqa: RUF012
 
     def fail(self, failure: quorate.TaskFailure, own: Backoff, policy: quorate.Backoff) -> None: ...

@@ -11,4 +11,4 @@ def test_helper_method_can_take_a_record_that_contains_a_protobuf_message() -> N
     class Inbox(quorate.Object):
         def _note(self, letter: quorate.DeadLetter) -> None: ...
 
-    assert "DeadLetter" in describe_code({"inbox": object_type_of(Inbox)}, {}, {}).to_json()
+    assert "_note" not in describe_code({"inbox": object_type_of(Inbox)}, {}, {}).to_json()

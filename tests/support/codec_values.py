@@ -88,13 +88,10 @@ class Place(NamedTuple):
 
 
 class Item(msgspec.Struct, rename="camel"):
-    """A sample struct with renamed fields and a `__post_init__` that changes a field."""
+    """A sample struct with renamed fields."""
 
     unit_price: int
     tags: list[str] = []
-
-    def __post_init__(self) -> None:
-        self.unit_price += 1
 
 
 class Row(msgspec.Struct, array_like=True, frozen=True):

@@ -51,7 +51,7 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     # The whole lock file would also upgrade the dependencies that these tools share with Quorate.
     locked = (ROOT / LOCK_FILE).read_text().splitlines()
     tools = [line for line in locked if line.partition("==")[0] in ("kazoo", "pytest", "pytest-timeout")]
-    options = ["--resolution", "lowest-direct", "--editable", ".[celery]", *tools]
+    options = ["--resolution", "lowest-direct", "--editable", ".[celery,pydantic]", *tools]
     return create_venv(tmp_path_factory.mktemp("oldest"), sys.executable, *options)
 
 
@@ -80,6 +80,11 @@ def test_smoke_check_passes_with_oldest_allowed_dependencies(python: Path) -> No
 
 def test_beat_scheduler_agrees_with_oldest_celery(python: Path) -> None:
     run(python, "-m", "pytest", "--noconftest", "--assert=plain", "-p", "no:cacheprovider", "tests/unit/test_celery.py")
+
+
+def test_values_work_with_oldest_pydantic(python: Path) -> None:
+    files = [f"tests/unit/objects/test_{name}.py" for name in ("accepted_types", "pydantic_fidelity", "values")]
+    run(python, "-m", "pytest", "--noconftest", "--assert=plain", "-p", "no:cacheprovider", *files)
 
 
 @pytest.mark.soak

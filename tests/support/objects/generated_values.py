@@ -12,9 +12,6 @@ import msgspec
 import pydantic
 from hypothesis import strategies as st
 
-HIDDEN: Final = "hunter2"
-"""The content of every secret and excluded field."""
-
 
 @dataclass(frozen=True)
 class Case:
@@ -54,7 +51,6 @@ def zoned(arguments: str, text: str) -> Case:
     return Case("datetime", value, f"{text}[Europe/Berlin]", is_hashable=True)
 
 
-SECRET: Final = Case("SecretStr", f"SecretStr({HIDDEN!r})", HIDDEN)
 REPEATED_HOUR: Final = zoned("2027, 10, 31, 2, 30, fold=1", "2027-10-31T02:30:00+01:00")
 _SIMPLE: Final = (
     REPEATED_HOUR,
@@ -67,6 +63,26 @@ _SIMPLE: Final = (
     Case("Color", "Color.RED", "red", is_hashable=True),
     Case("set[str]", "{*'quorate'}", [*"quorate"]),
     Case("dict[int, float]", "{2: 1.0, 1: 0.5}", {"2": 1.0, "1": 0.5}),
+    Case("tuple[None, bool, int, float]", "(None, True, 10**30, 1.0)", [None, True, 10**30, 1.0]),
+    Case("bytes", "b''", "", is_hashable=True),  # Other bytes are text in a model, and base64 elsewhere.
+    Case("UUID", "UUID(int=1)", "00000000-0000-0000-0000-000000000001", is_hashable=True),
+    Case("dict[date, time]", "{date(2027, 1, 2): time(9, 30)}", {"2027-01-02": "09:30:00"}),
+    Case("dict[Level, Rights]", "{Level.LOW: Rights.READ | Rights.WRITE}", {"1": 3}),
+    Case("dict[Color, Literal['a', 1]]", "{Color.RED: 1}", {"red": 1}),
+    Case("list[int | str | list[str] | None]", "[1, '1', ['1'], None]", [1, "1", ["1"], None]),
+    Case("frozenset[tuple[Count, ...]]", "frozenset([(1, 2)])", [[1, 2]]),
+    Case("Mapping[str, Sequence[int]]", "{'a': [1]}", {"a": [1]}),
+    Case("Counter[str]", "Counter(a=2)", {"a": 2}),
+    Case("OrderedDict[str, Any]", "OrderedDict(b=[1], a=None)", {"b": [1], "a": None}),
+    Case("defaultdict[str, list[int]]", "defaultdict(list, a=[1])", {"a": [1]}),
+    Case("Pair", "Pair(1, Decimal(2))", [1, "2"], is_hashable=True),
+    Case("HttpUrl", "HttpUrl('https://a.example/')", "https://a.example/", is_hashable=True),
+    Case("RootModel[list[int]]", "RootModel[list[int]]([1])", [1]),
+)
+EVERY_TYPE: Final = Case(
+    f"tuple[{', '.join(case.hint for case in _SIMPLE)}]",
+    f"({', '.join(case.value for case in _SIMPLE)})",
+    [case.json for case in _SIMPLE],
 )
 _DOUBTFUL: Final = (
     ("dict[str, Any]", "{'a': (1, 2)}"),
@@ -93,8 +109,8 @@ _JSON: Final = st.recursive(
 _FEATURES: Final = {
     "dataclass": ("frozen", "subclass", "transform"),
     "struct": ("frozen", "subclass", "transform", "alias", "union", "omit_defaults", "array_like"),
-    "model": ("frozen", "subclass", "transform", "alias", "union", "exclude", "extra", "serializer", "unset"),
-    "pydantic_dataclass": ("frozen", "alias"),
+    "model": ("frozen", "subclass", "transform", "alias", "union", "extra", "computed", "unset"),
+    "pydantic_dataclass": ("frozen", "transform"),
 }
 
 
@@ -110,14 +126,11 @@ def record(kind: str, inner: Case, *features: str) -> Case:
     alias = " = field(name='innerValue')" if kind == "struct" else " = Field(alias='innerValue')"
     lines = [f"inner: {inner.hint}{alias * ('alias' in features)}", "count: int = DEFAULT"]
     arguments, members = "count=1, **ADDED", dict[str, Any](count=1)
-    if "exclude" in features:
-        lines.append("pin: str = Field('', exclude=True)")
-        arguments, members = f"pin={HIDDEN!r}, {arguments}", {**members, "pin": HIDDEN}
     lines.append("if RELEASE > 1: added: str = 'USD'")
     if "unset" in features:
         lines += ["tags: list[int] = Field(default_factory=lambda: [1])", "level: int = DEFAULT"]
-    if "serializer" in features:
-        lines.append("write = field_serializer('count')(lambda self, count: str(count))")
+    if "computed" in features:
+        lines.append("twice = computed_field(lambda self: 2 * self.count, return_type=int)")
     if "transform" in features and kind == "model":
         lines.append("double = field_validator('count')(lambda count: 2 * count)")
     elif "transform" in features:
@@ -129,6 +142,7 @@ def record(kind: str, inner: Case, *features: str) -> Case:
     source = decorator + "\n    ".join([header.replace("@", name), *lines]) + "\n"
     if tag:
         source += f"{header.replace('@', f'Other{name}')}\n    other: int\n"
+        source += "    type: Literal['other']\n" * (kind == "model")
     cls = f"Sub{name}" if "subclass" in features else name
     if cls != name:
         source += f"{decorator}class {cls}({name}):\n    more: int = 0\n"
@@ -172,7 +186,6 @@ def cases(draw: st.DrawFn, depth: int = 3, validator: str = "") -> Case:
     leaves: list[st.SearchStrategy[Case]] = [
         _SCALARS.map(lambda value: Case(type(value).__name__, repr(value), value, is_hashable=True)),
         st.sampled_from([replace(constrained(name), may_be_refused=name == misplaced) for name in ("Meta", "Field")]),
-        st.just(SECRET),
         st.sampled_from(_SIMPLE),
         st.builds(lambda hint, value: Case(f"dict[str, {hint}]", repr({"k": value}), {"k": value}), json_hints, _JSON),
         st.sampled_from([Case(hint, value, may_be_refused=True) for hint, value in _DOUBTFUL]),
@@ -180,18 +193,16 @@ def cases(draw: st.DrawFn, depth: int = 3, validator: str = "") -> Case:
     return draw(st.one_of(leaves))
 
 
-def describe(value: Any, omitted: tuple[str, ...] = ()) -> Any:
+def describe(value: Any) -> Any:
     """Return data that is equal only for values with the same classes, fields and time zones, in any release."""
-    if isinstance(value, pydantic.SecretStr):
-        return "secret", "pin" in omitted or value.get_secret_value()
     if isinstance(value, pydantic.BaseModel | msgspec.Struct) or dataclasses.is_dataclass(value):
-        fields = {name: getattr(value, name, None) for name in ("inner", "count", "pin", "more")}
+        fields = {name: getattr(value, name, None) for name in ("root", "inner", "count", "more")}
         fields["added"] = getattr(value, "added", "USD")
-        return type(value).__name__, {name: describe(fields[name], omitted) for name in fields if name not in omitted}
+        return type(value).__name__, {name: describe(fields[name]) for name in fields}
     if isinstance(value, dict):
-        return {key: describe(item, omitted) for key, item in value.items()}
+        return {repr(key): describe(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        items = [describe(item, omitted) for item in value]
+        items = [describe(item) for item in value]
         return type(value).__name__, items if isinstance(value, list | tuple) else sorted(items, key=repr)
     if isinstance(value, datetime):
         return value.isoformat(), getattr(value.tzinfo, "key", None), value.fold

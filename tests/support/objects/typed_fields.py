@@ -11,7 +11,11 @@ def holder(hint: Any, **options: Any) -> Any:
 
 
 def echo(hint: Any) -> RemoteFunction:
+    return receiver(hint, hint)
+
+
+def receiver(hint: Any, result: Any = None) -> RemoteFunction:
     def function(self: Any, value: Any) -> Any: ...
 
-    function.__annotations__ = {"value": hint, "return": hint}
+    function.__annotations__ = {"value": hint, "return": result}
     return RemoteFunction(function, "echo")

@@ -20,8 +20,7 @@ class Struct(msgspec.Struct, omit_defaults=True, rename="upper"):
     cents: int = 0  # more
 
 class Model(pydantic.BaseModel):
-    hidden: int = pydantic.Field(0, exclude=True)
-    aliased: int = pydantic.Field(0, serialization_alias="other")
+    aliased: int = pydantic.Field(0, alias="other")
     cents: int = 0  # more
 
 class Custom(pydantic.BaseModel, use_enum_values=True):

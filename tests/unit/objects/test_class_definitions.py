@@ -190,7 +190,7 @@ def define_synchronous_transaction() -> None:
         (define_cached_property, "Stock.price would return a stale result after the object changes"),
         (define_cached_method, "Stock.price would return a stale result"),
         (define_method_that_shadows_a_type, r"Stock: an annotation is not a type \(a method named `list`"),
-        (define_non_json_parameter, "Stock.take cannot be represented in JSON"),
+        (define_non_json_parameter, "Stock.take: .* is not a supported type"),
         (define_version_zero, "Stock: version=0 must be an integer of at least 1"),
         (define_synchronous_transaction, "order: a transaction must be defined with `async def`"),
     ],

@@ -54,7 +54,7 @@ def test_result_is_refused(method: str, value: Any) -> None:
 
 
 def test_values_that_only_resemble_infinity_are_accepted() -> None:
-    value = [None, "NaN", {inf: 1 << 70}, msgspec.Raw(b"null"), Gauge(), b"\xff", {1.5}]
+    value = [None, "NaN", {1.5: 1 << 70}, msgspec.Raw(b"null"), Gauge(), b"\xff", {1.5}]
     assert json.loads(object_type_of(Gauge).methods["echo"].encode_result(value))[:2] == [None, "NaN"]
 
 

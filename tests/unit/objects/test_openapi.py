@@ -21,7 +21,11 @@ class SoldOut(quorate.ObjectError):
 class Problem(pydantic.BaseModel):
     """Has the name of one of Quorate's own schemas."""
 
-    text: str = pydantic.Field(serialization_alias="message")
+    text: str
+
+    @pydantic.computed_field
+    def message(self) -> str:
+        return self.text
 
 
 class Stock(quorate.Object, allow_delete=True):
@@ -78,7 +82,7 @@ def test_docstring_declares_errors() -> None:
 def test_model_has_separate_input_and_output_schemas() -> None:
     operation = API["paths"]["/stock_take"]["post"]
     assert [*resolve(body(operation["requestBody"])["properties"]["problem"])["properties"]] == ["text"]
-    assert [*body(operation["responses"]["200"])["properties"]] == ["message"]
+    assert [*body(operation["responses"]["200"])["properties"]] == ["text", "message"]
     assert "detail" in API["components"]["schemas"]["Problem"]["properties"]
 
 

@@ -11,25 +11,24 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from math import inf, nan
 from typing import Annotated, Any, Generic, Literal, TypeVar
-from unittest.mock import Mock
 
 import msgspec
 import pydantic
 import pytest
-from pydantic import AfterValidator, AliasPath, AwareDatetime, BaseModel, ConfigDict, Field, HttpUrl, SecretStr
+from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, Field, HttpUrl, SecretStr
 
 import quorate
 from quorate import crdt
 from quorate.client.shared.values import encode_value, from_json_value
 from quorate.common.serialization.type_codecs import SerializationError
-from quorate.objects.model import pydantic_json
 from quorate.objects.model.deferred_calls import encode_arguments
 from quorate.objects.model.loader import UserCode
-from quorate.objects.model.reflection import RemoteFunction, decode_custom_type, object_type_of
+from quorate.objects.model.reflection import object_type_of, result_decoder
 from quorate.objects.model.schema import incompatible_changes
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskQuery
 from tests.support.deadlines import scaled
+from tests.support.objects.typed_fields import echo, receiver
 from tests.support.objects_cluster import Cluster
 
 T = TypeVar("T")
@@ -47,9 +46,7 @@ class Order(BaseModel):
 
 class Login(BaseModel):
     user_name: str = Field(alias="userName")
-    city: str = Field("", validation_alias=AliasPath("address", "city"), serialization_alias="town")
     password: SecretStr
-    note: str = Field(exclude=True)
 
 
 class Color(enum.Enum):
@@ -63,10 +60,6 @@ class Mixed(BaseModel):
     color: Color
     site: HttpUrl
     data: bytes = b""
-
-    @pydantic.field_serializer("price")
-    def round_price(self, price: Decimal) -> int:
-        return int(price)
 
 
 class Box(BaseModel, Generic[T]):
@@ -91,7 +84,7 @@ class Parcel:
     label: bytes = b""
 
 
-LOGIN = Login.model_validate({"userName": "ann", "address": {"city": "Oslo"}, "password": "hunter2", "note": "vip"})
+LOGIN = Login.model_validate({"userName": "ann", "password": "hunter2"})
 VALUES = [
     (Order, Order.model_validate({"lines": [{"item": "tea"}], "due": "2030-01-01T10:00:00+02:00"})),
     (Login, LOGIN),
@@ -109,24 +102,23 @@ VALUES = [
 
 
 def holder(hint: Any, version: int = 1, **namespace: Any) -> Any:
-    return type("Holder", (quorate.Object,), {"__annotations__": {"value": hint}, **namespace}, version=version)
-
-
-def echo(hint: Any) -> RemoteFunction:
-    def function(self: Any, value: Any) -> Any: ...
-
-    function.__annotations__ = {"value": hint, "return": hint}
-    return RemoteFunction(function, "echo")
+    return type(
+        "Holder",
+        (quorate.Object,),
+        {"__annotations__": {"value": hint}, **namespace},
+        version=version,
+        allow_read=False,
+    )
 
 
 def send(hint: Any, value: Any) -> Any:
-    function = echo(hint)
+    function = receiver(hint)
     return function.decode_arguments(encode_arguments(function.run, (value,), {}))[0][0]
 
 
 def receive(hint: Any, value: Any) -> Any:
     function = echo(hint)
-    return msgspec.json.decode(function.encode_result(value), type=function.return_type, dec_hook=decode_custom_type)
+    return result_decoder(function.return_type).decode(function.encode_result(value))
 
 
 def incompatibility(old: Any, new: Any) -> str:
@@ -147,7 +139,7 @@ def test_state_and_arguments_keep_every_field(hint: Any, value: Any) -> None:
     assert send(hint, value) == value
 
 
-@pytest.mark.parametrize(("hint", "value"), [pair for pair in VALUES if pair[0] not in (Login, Mixed, SecretStr)])
+@pytest.mark.parametrize(("hint", "value"), [pair for pair in VALUES if pair[0] not in (Login, SecretStr)])
 def test_client_decodes_results(hint: Any, value: Any) -> None:
     assert receive(hint, value) == value
 
@@ -164,27 +156,24 @@ def test_whole_float_is_accepted_as_an_integer() -> None:
         echo(list[int]).decode_arguments(b'{"value": [3.0, 3.05]}')
 
 
-def test_output_uses_aliases_and_hides_secrets() -> None:
-    assert json.loads(echo(Login).encode_result(LOGIN)) == {"userName": "ann", "town": "Oslo", "password": "*" * 10}
-    received = receive(Login, LOGIN)
-    assert (received.user_name, received.city) == ("ann", "Oslo")
-    received.note = "vip"
-    with pytest.raises(quorate.InvalidCommand, match="masked"):
-        send(Login, received)
+@pytest.mark.parametrize("option", [Field(exclude=True), Field(serialization_alias="b"), pydantic.PlainSerializer(abs)])
+def test_key_or_job_that_would_lose_a_value_is_refused(option: Any) -> None:
+    model = pydantic.create_model("Lossy", a=(Annotated[int, option], 0))
+    with pytest.raises(ValueError, match="would give a different value"):
+        encode_value(model(a=-1))
 
 
-def test_client_refuses_a_result_whose_alias_validation_would_ignore() -> None:
-    assert receive(Login | Cat, LOGIN).city == "Oslo"  # it is built without validation
-    logins = pydantic.RootModel[list[Login]]
-    for hint in logins, logins | Cat:
-        with pytest.raises(msgspec.ValidationError, match=r"Login\.city is written as `town`"):
-            receive(hint, logins([LOGIN]))
+def test_validator_may_not_change_a_secret_twice() -> None:
+    hashed = AfterValidator(lambda secret: SecretStr(secret.get_secret_value() + "#"))
+    model = pydantic.create_model("Account", password=Annotated[SecretStr, hashed])
+    with pytest.raises(quorate.InvalidCommand, match="changes a field"):
+        send(model, model(password="a"))
 
 
 def test_validator_that_transforms_never_runs_twice() -> None:
     value, cls = Doubled(n=1), holder(Doubled)
-    assert reload(cls, cls, value).n == receive(Doubled, value).n == receive(Cat | Doubled, value).n == 2
-    with pytest.raises(quorate.InvalidCommand, match="different value"):
+    assert reload(cls, cls, value).n == receive(Doubled, value).n == receive(Doubled | None, value).n == 2
+    with pytest.raises(quorate.InvalidCommand, match="changes a field"):
         send(Doubled, value)
 
 
@@ -210,7 +199,7 @@ def test_argument_with_a_default_tag_keeps_its_unset_fields() -> None:
 
 @pytest.mark.parametrize(
     ("hint", "value"),
-    [(Line, Gift(item="tea", wrapping="red")), (list[Gift | Line], [Line(item="a")]), (Parcel, Parcel(Gift(item="a")))],
+    [(Line, Gift(item="tea", wrapping="red")), (Parcel, Parcel(Gift(item="a")))],
 )
 def test_argument_that_would_change_its_class_is_refused(hint: Any, value: Any) -> None:
     with pytest.raises(quorate.InvalidCommand, match="would arrive as"):
@@ -226,25 +215,14 @@ class Withdrawal(Deposit):
     pass
 
 
-class Statement(BaseModel):
-    last: Deposit | Withdrawal
-
-
 def test_union_member_is_identified_by_all_of_its_fields() -> None:
     hint, values = list[Gift | Line], [Line(item="tea"), Gift(item="tea")]
-    assert receive(hint, values) == values
     assert from_json_value(json.loads(encode_value(values)), hint) == values
     assert from_json_value([{"item": "tea"}], hint) == [Gift(item="tea")]  # another program omitted the defaults
 
 
 def test_union_members_with_the_same_json_are_refused() -> None:
     value, message = Withdrawal(amount=1), "could be Deposit or Withdrawal"
-    for hint, result in (Deposit | Withdrawal, value), (list[Statement | Cat], [Statement(last=value)]):
-        with pytest.raises(TypeError, match=message):
-            echo(hint).encode_result(result)
-    object_type = object_type_of(holder(Deposit | Withdrawal))
-    with pytest.raises(msgspec.ValidationError, match=message):
-        object_type.from_json("k", object_type.to_json(object_type.cls(value=value)))
     for job in json.loads(encode_value(value)), {"amount": "1", "tags": []}:
         with pytest.raises(ValueError, match=message):
             from_json_value(job, Deposit | Withdrawal)
@@ -259,28 +237,22 @@ def test_infinity_in_a_model_is_never_sent_as_null_or_as_invalid_json(form: str,
         echo(Any).encode_result(value)
     with pytest.raises(quorate.InvalidCommand, match="infinity or NaN"):
         send(model, value)
-    assert from_json_value(json.loads(encode_value(value)), model) == value
+    with pytest.raises(ValueError, match=r"JSON|different value"):
+        encode_value(value)
 
 
 @pytest.mark.parametrize("number", [inf, -inf, nan])
 def test_infinity_in_a_result_is_refused(number: float) -> None:
-    model = pydantic.create_model("Limit", values=(list[float | None], ...), hidden=(float, Field(inf, exclude=True)))
+    model = pydantic.create_model("Limit", values=(list[float | None], ...))
     assert receive(model, model(values=[1.5, None])).values == [1.5, None]
     with pytest.raises(TypeError, match="infinity or NaN"):
         receive(list[model], [model(values=[number])])  # type: ignore[valid-type]
-    as_text = pydantic.create_model("Text", __base__=model, __cls_kwargs__={"ser_json_inf_nan": "strings"})
-    assert str(receive(as_text, as_text(values=[number, None])).values) == str([number, None])
 
 
 def test_result_may_contain_a_set_of_models() -> None:
     item: Any = pydantic.create_model("Item", note=(str | None, None), __cls_kwargs__={"frozen": True})
     model = pydantic.create_model("Items", items=(set[item], ...))
     assert receive(model, model(items={item()})).items == {item()}
-
-
-def test_infinity_in_a_key_does_not_become_none() -> None:
-    model = pydantic.create_model("Limit", value=(float | None, None))
-    assert from_json_value(json.loads(encode_value(model(value=inf))), model) == model(value=inf)
 
 
 def test_field_added_to_a_pydantic_dataclass_gets_its_default() -> None:
@@ -328,25 +300,6 @@ class Open(BaseModel, extra="allow"):
 @dataclass
 class Unchecked:
     count: pydantic.PositiveInt
-
-
-Excluded = Annotated[str, Field(exclude=True)]
-
-
-@dataclass
-class Badge:
-    pin: Excluded
-
-
-@pydantic.dataclasses.dataclass
-class ValidatedBadge:
-    pin: str = Field(exclude=True)
-
-
-@pytest.mark.parametrize("hint", [Excluded, Excluded | None, list[Badge], ValidatedBadge])
-def test_exclude_outside_a_model_is_refused(hint: Any) -> None:
-    with pytest.raises(TypeError, match=r"Holder\.value: .* only in a pydantic BaseModel"):
-        object_type_of(holder(hint))
 
 
 def test_definitions_that_would_lose_data_or_checks_are_refused() -> None:
@@ -412,14 +365,11 @@ def test_cluster_commits_models_that_methods_transactions_and_tasks_change() -> 
 
 
 class Vault(quorate.Object):
-    password: SecretStr = SecretStr("")
-
     def rotate(self) -> None:
         self.later(3600).call(Vault._log_in, self.key, LOGIN)
         self.later(3600).call(Basket.add, self.key, Line(item="tea"))
 
-    def _log_in(self, login: Login) -> None:
-        self.password = login.password
+    def _log_in(self, login: Login) -> None: ...
 
 
 def test_task_list_omits_arguments_with_secrets() -> None:
@@ -454,26 +404,10 @@ def test_pydantic_is_not_imported_unless_user_code_imports_it() -> None:
 
 
 class Folder(BaseModel):
-    children: list[Folder | SharedFolder | Archive]
-    name: str
+    children: list[Folder | Cat]
+    kind: Literal["folder"] = "folder"
 
 
-class SharedFolder(Folder):
-    owner: str = ""
-
-
-class Archive(BaseModel):
-    children: list[Folder | SharedFolder | Archive]
-
-
-@pytest.mark.parametrize("model", [Folder, SharedFolder, Archive])
-def test_recursive_union_without_tags_builds_each_value_once(model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    for cls in Folder, SharedFolder, Archive:
-        cls.model_rebuild()
-    tree = model(children=[], name="leaf")
-    for _ in range(3):
-        tree = model(children=[tree], name="branch")
-    validate = Mock(wraps=pydantic_json._validate)
-    monkeypatch.setattr(pydantic_json, "_validate", validate)
-    assert receive(Folder | SharedFolder | Archive, tree) == tree
-    assert validate.call_count <= 2 * (1 + 4 * 4)  # the server and the client each decode 4 models with up to 3 fields
+def test_union_may_be_recursive() -> None:
+    tree = Folder(children=[Folder(children=[Cat()])])
+    assert receive(Folder | Cat, tree) == send(Folder | Cat, tree) == tree

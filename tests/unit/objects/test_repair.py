@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
-from pydantic import BaseModel, Field, SecretStr, field_serializer, field_validator
+from pydantic import BaseModel, Field, SecretStr, field_validator
 
 import quorate
 from quorate.objects.model.reflection import object_type_of
@@ -21,11 +21,10 @@ from quorate.objects.worker.repair.records import run_repair
 
 
 class Card(BaseModel, frozen=True):
-    """Has an alias, a validator and both kinds of hidden field."""
+    """Has an alias, a validator and a secret."""
 
     label: str = Field(alias="Label")
     pin: SecretStr = SecretStr("default")
-    risk: int = Field(default=0, exclude=True)
 
     @field_validator("label")
     @classmethod
@@ -34,24 +33,12 @@ class Card(BaseModel, frozen=True):
         return label
 
 
-class Iban(BaseModel):
-    """Hides a value with a serializer."""
-
-    number: str
-    bank: str = ""
-
-    @field_serializer("number")
-    def shorten(self, number: str) -> str:
-        return number[-2:]
-
-
-class Wallet(quorate.Object):
+class Wallet(quorate.Object, allow_read=False):
     """Hides values at several depths."""
 
     owner: str = ""
     token: SecretStr | None = None
     cards: dict[str, list[Card]] = {}  # noqa: RUF012
-    iban: Iban | None = None
 
 
 class Color(enum.Enum):
@@ -97,11 +84,11 @@ class Order(quorate.Object):
 
 
 def card(label: str, number: int) -> Card:
-    return Card(Label=label, pin=SecretStr(f"pin{number}"), risk=number)
+    return Card(Label=label, pin=SecretStr(f"pin{number}"))
 
 
 AT = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
-WALLET = Wallet(token=SecretStr("t0ken"), cards={"eu": [card("a", 1), card("b", 2)]}, iban=Iban(number="DE1234"))
+WALLET = Wallet(token=SecretStr("t0ken"), cards={"eu": [card("a", 1), card("b", 2)]})
 ORDER = Order(
     cents=1,
     tags={"x", "y"},
@@ -183,7 +170,7 @@ def test_invalid_values_are_refused(fields: dict[str, Any], reason: str, stored:
         (lambda cards: cards[1].update(Label="c"), [card("a", 1), card("c", 2)]),
         (lambda cards: cards.reverse(), [card("b", 2), card("a", 1)]),
         (lambda cards: cards.pop(0), [card("b", 2)]),
-        (lambda cards: cards[0].update(pin="new"), [Card(Label="a", pin=SecretStr("new"), risk=1), card("b", 2)]),
+        (lambda cards: cards[0].update(pin="new"), [Card(Label="a", pin=SecretStr("new")), card("b", 2)]),
     ],
 )
 def test_hidden_values_stay_with_their_items(change: Callable[[Any], object], expected: list[Card]) -> None:
@@ -195,11 +182,9 @@ def test_hidden_values_stay_with_their_items(change: Callable[[Any], object], ex
     [
         (lambda state: state["cards"].update(us=state["cards"]["eu"]), "is a secret"),
         (lambda state: [each.update(Label="c") for each in state["cards"]["eu"]], "is a secret"),
-        (lambda state: state["cards"]["eu"].append({"Label": "c", "pin": "real"}), "is excluded"),
         (lambda state: state["cards"]["eu"][0].pop("pin"), "pin` is missing"),
         (lambda state: state["cards"]["eu"][0].update(risk=9), "risk` is not a field"),
         (lambda state: state["cards"]["eu"][0].update(Label=""), "label is empty"),
-        (lambda state: state["iban"].update(bank="b"), "serializers"),
         (lambda state: state.update(token=""), "is a secret"),
     ],
 )
@@ -207,7 +192,7 @@ def test_hidden_values_are_never_guessed(change: Callable[[Any], object], reason
     assert reason in edit(WALLET, change)
 
 
-@pytest.mark.parametrize("field", ["token", "cards", "iban"])
+@pytest.mark.parametrize("field", ["token", "cards"])
 def test_an_object_is_not_created_without_its_hidden_values(field: str) -> None:
     wallet = Wallet(**{field: getattr(WALLET, field)})
     assert "no stored value" in edit(wallet, lambda state: None, exists=False)
@@ -216,7 +201,9 @@ def test_an_object_is_not_created_without_its_hidden_values(field: str) -> None:
 
 
 def test_the_stored_view_changes_hidden_values_but_refuses_masks() -> None:
-    assert edit(WALLET, lambda state: state["cards"]["eu"][0].update(risk=9), stored=True).cards["eu"][0].risk == 9
+    assert edit(WALLET, lambda state: state["cards"]["eu"][0].update(pin="pin9"), stored=True).cards["eu"][0] == card(
+        "a", 9
+    )
     assert "masked" in edit(WALLET, lambda state: state.update(token="*" * 10), stored=True)
 
 

@@ -74,10 +74,12 @@ def with_parameter(declaration: str) -> str:
 from typing import Annotated
 from pydantic import BaseModel, Field
 class Cat(BaseModel):
+    kind: Literal["cat"]
     name: str
 class Dog(Cat):
     is_good: bool = True
 class Fish(Cat):
+    kind: Literal["fish"]
     fins: int
 {declaration}
 class Order(quorate.Object):
@@ -107,7 +109,6 @@ DATACLASS = "@pydantic.dataclasses.dataclass\nclass A:\n    n: "
         (MODEL.replace("BaseModel", "BaseModel, extra='allow'") + "int", MODEL + "int"),
         (DATACLASS + "int", DATACLASS + "int = Field(gt=0)"),
         ("class A(pydantic.RootModel):\n    root: int", "class A(pydantic.RootModel):\n    root: int = Field(gt=0)"),
-        ("A = Cat | Dog", "A = Cat"),
         ("A = Fish | Cat", "A = Cat"),
     ],
 )
@@ -117,7 +118,8 @@ def test_parameter_may_become_wider_but_not_narrower(wide: str, narrow: str) -> 
 
 
 def test_new_member_of_a_union_must_not_take_the_arguments_of_an_old_one() -> None:
-    assert "from Cat to Dog | Cat" in refusal(with_parameter("A = Cat"), with_parameter("A = Dog | Cat"))
+    with pytest.raises(TypeError, match="cannot tell Dog from Cat"):
+        refusal(with_parameter("A = Cat"), with_parameter("A = Dog | Cat"))
 
 
 def test_message_shows_a_constraint_but_its_code_does_not() -> None:
@@ -228,9 +230,6 @@ LINE = "@dataclass\nclass A:\n    count: int"
         ("A = int | None", "A = int", True),
         (POINT.format("x", "y"), POINT.format("y", "x"), True),
         ("A = enum.Enum('A', ['ON', 'OFF'])", "A = enum.Enum('A', ['OFF', 'ON'])", True),
-        (PETS + "Cat", PETS + "Dog | Cat", True),
-        (PETS + "Cat | Dog", (PETS + "Cat | Dog").replace("Dog", "Hound"), True),
-        (PETS + "Cat", PETS + "Cat | Dog", False),
         (PETS + "Cat", PETS + "Dog", False),
         ("A = int", "A = float | None", False),
         (LINE, LINE.replace("@dataclass", "@dataclass(frozen=True)"), False),

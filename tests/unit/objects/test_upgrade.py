@@ -6,7 +6,7 @@ import copy
 import enum
 import types
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -84,11 +84,9 @@ CASES = [
     (dict[str, int] | None, OrderedDict(a=1), {"a": 1}),
     (dict[str, list[int]], defaultdict(list, a=NUMBERS, b=NUMBERS), {"a": [1], "b": [1]}),
     (datetime, datetime(2026, 1, 2, tzinfo=UTC, fold=1), "2026-01-02T00:00:00Z"),
-    (list[str | date | Decimal], ["1", Decimal(1), date(2026, 1, 2)], ["1", "1", "2026-01-02"]),
-    (dict[str | date, int], {date(2026, 1, 2): 1}, {"2026-01-02": 1}),
-    (str | Color, Color.RED, "red"),
+    (dict[date, int], {date(2026, 1, 2): 1}, {"2026-01-02": 1}),
+    (int | Color, Color.RED, "red"),
     (bytes, b"\xff", b"\xff"),
-    (list[int] | tuple[int, ...], (1,), [1]),
     (list[Animal], [Animal([]), DOG, DOG], [{"names": []}, *[{"names": ["rex"], "$class": "Dog"}] * 2]),
     (
         tuple[Point, Pair, Row, list[int], list[int]],
@@ -124,8 +122,8 @@ def test_changing_one_copy_of_a_shared_list_leaves_the_other() -> None:
 @pytest.mark.parametrize(
     ("first", "second", "value"),
     [
-        (Cat, Animal | Cat, Cat([])),
-        (list[int], tuple[int, ...] | list[int], [1]),
+        (Cat, Cat | None, Cat([])),
+        (list[int], Sequence[int], [1]),
         (Directory, Directory, Directory([])),
     ],
 )

@@ -21,9 +21,8 @@ import quorate
 from quorate.cli.objects.export import export
 from tests.support.deadlines import scaled
 from tests.support.objects.generated_values import (
-    HIDDEN,
+    EVERY_TYPE,
     REPEATED_HOUR,
-    SECRET,
     Case,
     cases,
     constrained,
@@ -35,21 +34,25 @@ pytestmark = pytest.mark.integration
 
 APPLICATION: Final = """
 import enum, quorate
-from collections import OrderedDict
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Annotated, Any, Literal, Optional
+from typing import Annotated, Any, Literal, NamedTuple, NewType, Optional
+from uuid import UUID
 from zoneinfo import ZoneInfo
 from msgspec import Meta, Struct, field
 from msgspec.structs import force_setattr
-from pydantic import BaseModel, Field, JsonValue, SecretStr, field_serializer, field_validator
+from pydantic import BaseModel, Field, HttpUrl, JsonValue, RootModel, computed_field, field_validator
 from pydantic.dataclasses import dataclass as pydantic_dataclass
 
 # Release 2 adds a field to each record and changes a default. Release 3 migrates, and tightens the constraints.
 RELEASE = {release}
 DEFAULT, LIMIT, ADDED, ARRIVED = min(RELEASE, 2), 10 if RELEASE < 3 else 1, dict(), dict()
 Color = enum.Enum("Color", dict(RED="red"))
+Level, Rights = enum.IntEnum("Level", "LOW"), enum.Flag("Rights", "READ WRITE")
+Count, Pair = NewType("Count", int), NamedTuple("Pair", [("count", int), ("price", Decimal)])
 
 {case.definitions}
 T = {case.hint}
@@ -104,7 +107,6 @@ TASK_PATHS: Final = (
     "transaction_callback",
     "callback_argument",
 )
-FOR_CLIENTS: Final = ("pin",)
 _MODULE_NUMBERS: Final = count()
 
 
@@ -139,24 +141,19 @@ class Journey:
         try:
             yield
         except quorate.QuorateError as error:
-            self.check_hidden(f"error of {path}", str(error))
             if not may_be_refused and not self.case.may_be_refused:
                 self.failures.append((f"{path} is refused", f"{error!r} from {error.__cause__!r}"))
 
-    def check(self, path: str, receive: Callable[[], Any], omitted: tuple[str, ...] = (), sender: Any = None) -> None:
+    def check(self, path: str, receive: Callable[[], Any], is_output: bool = False, sender: Any = None) -> None:
         """Check that a value arrives equal. A path with its own `sender` may always refuse the value."""
         with self.refusable(path, sender is not None):
-            sent, received = describe((sender or self.old).value(), omitted), describe(value := receive(), omitted)
+            sent, received = describe((sender or self.old).value()), describe(value := receive())
             if received != sent:
                 self.failures.append((f"{path} changes the value", f"{sent} became {received}"))
             # Output and state have every field, so only arguments tell which ones were set.
             assigned = {"tags", "level"} & getattr(value, "model_fields_set", set())
-            if assigned and not omitted and "state" not in path:
+            if assigned and not is_output and "state" not in path:
                 self.failures.append((f"{path} sets a field", repr(assigned)))
-
-    def check_hidden(self, path: str, text: str) -> None:
-        if HIDDEN in text:
-            self.failures.append((f"{path} reveals a hidden value", text))
 
     def check_refused(self, rule: str, send: Callable[[], object]) -> None:
         with suppress(quorate.QuorateError):
@@ -167,9 +164,9 @@ class Journey:
             method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
             connection.request(method, path, data, {"content-type": "application/json"})
             response = connection.getresponse()
-            self.check_hidden(path, text := response.read().decode())
+            text = response.read().decode()
         if response.status != 200:
-            raise quorate.QuorateError(text.replace(HIDDEN, ""))
+            raise quorate.QuorateError(text)
         return text
 
     def arrived(self, key: str) -> Any:
@@ -206,8 +203,8 @@ class Journey:
         self.check("argument", partial(self.send, self.old))
         if not self.case.may_be_refused:
             self.check("JSON argument", partial(self.post, "take", value=self.case.json))
-        self.check("result", partial(self.client.call, self.old.Port.give, "a"), FOR_CLIENTS)
-        self.check("transaction result", partial(self.client.run, self.old.give), FOR_CLIENTS)
+        self.check("result", partial(self.client.call, self.old.Port.give, "a"), is_output=True)
+        self.check("transaction result", partial(self.client.run, self.old.give), is_output=True)
         for path in TASK_PATHS:
             self.check(path, partial(self.post, path))
         if "extra=" not in self.case.definitions:
@@ -215,7 +212,7 @@ class Journey:
             self.check("new argument for old code", partial(self.send, self.new), sender=self.new)
             self.new.ADDED.clear()
         if "more: int" not in self.case.definitions:
-            self.check("old result for a new client", self.old_result, FOR_CLIENTS)
+            self.check("old result for a new client", self.old_result, is_output=True)
 
     def old_result(self) -> Any:
         try:
@@ -227,16 +224,15 @@ class Journey:
     def check_reads(self) -> None:
         client, box = self.client, self.old.Box
         self.check("state", self.stored)
-        self.check("read", lambda: client.get(box, "a").values[0], FOR_CLIENTS)
-        self.check("query", lambda: next(iter(client.list(box, where={"label": "a"}))).values[0], FOR_CLIENTS)
+        self.check("read", lambda: client.get(box, "a").values[0], is_output=True)
+        self.check("query", lambda: next(iter(client.list(box, where={"label": "a"}))).values[0], is_output=True)
         with client.watch(box, "a") as watch:
-            self.check("watch", lambda: next(watch).values[0], FOR_CLIENTS)
+            self.check("watch", lambda: next(watch).values[0], is_output=True)
         [returned] = client.call(box.myself, "a")["boxes"]
-        self.check("returned object", lambda: returned.values[0], FOR_CLIENTS)
+        self.check("returned object", lambda: returned.values[0], is_output=True)
         if returned.key != "a":
             self.failures.append(("a returned object loses its key", repr(returned)))
         exported = CliRunner().invoke(export, ["--url", self.server.objects, "Box"], catch_exceptions=False).stdout
-        self.check_hidden("export", exported)
         if json.loads(exported)["state"] != json.loads(self.http("/box/a")):
             self.failures.append(("the export differs from a read", exported))
 
@@ -265,10 +261,10 @@ class Journey:
             self.server.advance_time(3600, timeout=scaled(30))
             self.check("old task for new code", partial(self.arrived, "timer"))
             self.check("old argument for new code", partial(self.send, old))
-            self.check("new result for an old client", partial(self.client.run, old.give), FOR_CLIENTS)
+            self.check("new result for an old client", partial(self.client.run, old.give), is_output=True)
             self.client.call(new.Box.store, "c")
             self.check("old state for new code", self.stored)
-            self.check("new state for an old client", lambda: self.client.get(old.Box, "c").values[0], FOR_CLIENTS)
+            self.check("new state for an old client", lambda: self.client.get(old.Box, "c").values[0], is_output=True)
             self.client.call(new.Port.task, "rollback", 3600)
         with self.serving(old):
             self.server.advance_time(7200, timeout=scaled(30))
@@ -276,8 +272,8 @@ class Journey:
             self.check("new state for old code", partial(self.stored, "c"))
         with self.serving(strict), self.refusable("a change next to an old violation"):
             self.check("migrated state", self.stored)
-            self.check("migrated read", lambda: self.client.get(strict.Box, "a").values[0], FOR_CLIENTS)
-            self.check("migrated result", partial(self.client.call, strict.Box.first, "a"), FOR_CLIENTS)
+            self.check("migrated read", lambda: self.client.get(strict.Box, "a").values[0], is_output=True)
+            self.check("migrated result", partial(self.client.call, strict.Box.first, "a"), is_output=True)
             self.client.call(strict.Box.rename, "a")
 
 
@@ -291,11 +287,12 @@ def failures_of(case: Case) -> list[tuple[str, str]]:
 # `make soak` loads a profile with many more examples, which then differ in each run.
 @(settings() if settings().max_examples > 100 else settings(max_examples=10, derandomize=True))
 @given(cases())
-@example(record("model", record("model", SECRET, "exclude", "alias"), "union"))
-@example(record("model", constrained("Field"), "serializer"))
+@example(EVERY_TYPE)
+@example(record("struct", EVERY_TYPE, "union"))
+@example(record("model", record("model", EVERY_TYPE, "computed", "alias"), "union"))
+@example(record("model", constrained("Field"), "extra"))
 @example(record("model", Case("list[int] | set[int]", "{1}", may_be_refused=True)))
-@example(record("pydantic_dataclass", record("dataclass", SECRET), "alias"))
-@example(record("model", SECRET, "serializer", "transform"))
+@example(record("pydantic_dataclass", record("dataclass", EVERY_TYPE)))
 @example(record("model", REPEATED_HOUR, "unset", "union"))
 @example(record("struct", constrained("Meta"), "omit_defaults"))
 @example(record("dataclass", record("model", REPEATED_HOUR)))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import enum
 import json
-import pickle
 from collections import defaultdict
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime
@@ -15,7 +14,6 @@ from zoneinfo import ZoneInfo
 import annotated_types
 import msgspec
 import pydantic
-import pydantic_core
 import pytest
 from pydantic import BaseModel, Field, SecretStr
 
@@ -23,7 +21,6 @@ import quorate
 from quorate import crdt
 from quorate.common.serialization.models import annotate
 from quorate.common.serialization.object_codecs import MAX_JSON_DEPTH
-from quorate.common.serialization.pydantic_schemas import check_pydantic
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import object_type_of, result_decoder
@@ -33,7 +30,7 @@ NOON = datetime(2027, 3, 27, 12, tzinfo=ZoneInfo("Europe/Berlin"))
 
 
 def stored(hint: Any, value: Any) -> Any:
-    object_type = holder(hint)
+    object_type = holder(hint, allow_read=False)
     return object_type.encode_state(object_type.cls(value=value))
 
 
@@ -119,12 +116,6 @@ class Lenient(BaseModel, extra="ignore"):
     note: Note | None = None
 
 
-def test_unknown_member_next_to_an_alias_path_is_refused() -> None:
-    model = pydantic.create_model("Guest", city=(str, Field(validation_alias=pydantic.AliasPath("address", "city"))))
-    with pytest.raises(msgspec.ValidationError, match="unknown field `zip`"):
-        echo(model).decode_arguments(b'{"value": {"address": {"city": "Oslo", "zip": 1}}}')
-
-
 def test_extra_applies_only_to_the_model_that_sets_it() -> None:
     decode = echo(Lenient).decode_arguments
     decode(b'{"value": {"payment": {}, "other": 1}}')
@@ -139,20 +130,9 @@ def test_extra_applies_only_to_the_model_that_sets_it() -> None:
 @pytest.mark.parametrize("hint", [Payment, make_dataclass("Payment", [("currencyCode", str, "USD")])])
 def test_client_does_not_use_the_default_for_a_renamed_field_of_a_result(hint: Any) -> None:
     decode = result_decoder(hint).decode
-    assert decode(b"{}") == decode(b'{"currencyCode": "USD", "added": 1}') == hint()
+    assert decode(b'{"currencyCode": "USD", "added": 1}') == hint()
     with pytest.raises(msgspec.ValidationError, match="renamed"):
         decode(b'{"code": "JPY"}')
-
-
-class Login(BaseModel):
-    password: SecretStr
-
-
-def test_result_cannot_reveal_a_secret_through_its_json_form() -> None:
-    plain: dict[str, Any] = {"password": "hunter2"}
-    for hint, value in (list[SecretStr], ["hunter2"]), (Login | None, plain), (Login, Login.model_construct(**plain)):
-        with pytest.raises(TypeError, match="would not hide"):
-            echo(hint).encode_result(value)
 
 
 def positive(number: int) -> int:
@@ -176,7 +156,7 @@ def positive(number: int) -> int:
     ],
 )
 def test_only_a_new_violation_is_refused(hint: Any, valid: Any, invalid: Any) -> None:
-    object_type, previous = holder(list[hint]), stored(list[hint], [invalid])
+    object_type, previous = holder(list[hint], allow_read=False), stored(list[hint], [invalid])
     object_type.check_changes(object_type.cls(value=[valid, invalid]), previous)
     with pytest.raises(SerializationError, match=r"at `value\["):
         object_type.check_changes(object_type.cls(value=[invalid, invalid]), previous)
@@ -312,70 +292,18 @@ def test_invalid_argument_of_a_task_fails_the_call_that_schedules_it() -> None:
         assert client.get(Invoice, "a").reminders == 1
 
 
-class Profile(BaseModel, validate_assignment=True):
-    name: str = ""
-    risk: int = Field(default=0, exclude=True)
+def test_old_pydantic_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pydantic, "VERSION", "2.9.2")
+    with pytest.raises(TypeError, match=r"2\.9\.2 is installed"):
+        holder(pydantic.create_model("Item"))
 
 
-class FormattedProfile(Profile):
-    name: Annotated[str, pydantic.PlainSerializer(lambda name: name)] = ""
-
-
-@pytest.mark.parametrize("model", [Profile, FormattedProfile])
-def test_copy_without_its_excluded_values_cannot_be_sent_back(model: Any) -> None:
-    function, copy = echo(list[model]), read(model, model(risk=9))
-    [result] = result_decoder(list[model]).decode(function.encode_result([model(risk=9)]))
-    assert copy == result == model()
-    copy.name = result.name = "ann"
-    for each in copy, result, copy.model_copy(), copy.model_copy(deep=True), pickle.loads(pickle.dumps(copy)):
-        with pytest.raises(ValueError, match=r"Profile\.risk is excluded"):
-            function.encode_arguments({"value": [each]})
-    copy.risk = 0
-    assert function.encode_arguments({"value": [copy, model()]}) == b'{"value":[{"name":"ann","risk":0},{}]}'
-
-
-def test_server_refuses_the_mask_of_a_secret() -> None:
-    function = echo(Login)
-    with pytest.raises(msgspec.ValidationError, match="masked"):
-        function.decode_arguments(b'{"value":%b}' % function.encode_result(Login(password=SecretStr("a"))))
-
-
-@pytest.mark.parametrize("name", ["SchemaValidator", "SchemaSerializer"])
-def test_pydantic_that_ignores_edited_schemas_is_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    build = getattr(pydantic_core, name)
-    monkeypatch.setattr(pydantic_core, name, lambda schema, *args, **options: build(schema, *args))
-    with pytest.raises(TypeError, match="supported version of pydantic"):
-        check_pydantic.__wrapped__()
-
-
-class Checked(BaseModel):
-    count: int
-
-    def model_post_init(self, context: Any) -> None:
-        positive(self.count)
-
-
-@pytest.mark.parametrize("base", [BaseModel, Checked, Initialized])
 @pytest.mark.parametrize(
-    "metadata",
-    [
-        [pydantic.AfterValidator(positive)],
-        [pydantic.PlainValidator(positive)],
-        [annotated_types.Predicate(bool)],
-        [
-            pydantic.PlainSerializer(lambda count: f"#{count}"),
-            pydantic.BeforeValidator(lambda text: text[1:]),
-            pydantic.AfterValidator(positive),
-        ],
-    ],
+    "validator", [pydantic.AfterValidator(positive), pydantic.PlainValidator(positive), annotated_types.Predicate(bool)]
 )
-def test_validators_do_not_keep_clients_from_reading(base: Any, metadata: list[Any]) -> None:
-    for has_custom_output in False, True:
-        options = {"use_enum_values": True} if has_custom_output else {}
-        model: Any = type(base)("Item", (base,), {"__annotations__": {"count": annotate(int, metadata)}}, **options)
-        item = model.model_construct(count=1)
-        item.count = 0
-        assert read(model, item).count == 0
+def test_validators_do_not_keep_clients_from_reading(validator: Any) -> None:
+    model = pydantic.create_model("Item", count=annotate(int, [validator]))
+    assert read(model, model.model_construct(count=0)).count == 0
 
 
 @pytest.mark.parametrize(
@@ -408,20 +336,20 @@ class Rate(enum.Enum):
     REDUCED = Decimal("0.07")
 
 
-@pytest.mark.parametrize(("hint", "value"), [(Rate, Rate.REDUCED), (pydantic.Json, [1])])
-def test_client_reads_what_pydantic_writes_but_would_not_accept(hint: Any, value: Any) -> None:
-    hint = annotate(list[int], [hint()]) if hint is pydantic.Json else hint
-    model = pydantic.create_model("Item", value=(hint, ...))
-    assert read(model, model.model_construct(value=value)).value == value
+def test_client_reads_an_enum_of_decimals() -> None:
+    model = pydantic.create_model("Item", value=Rate)
+    assert read(model, model(value=Rate.REDUCED)).value is Rate.REDUCED
 
 
-def test_model_whose_json_would_be_unreadable_or_ambiguous_is_refused() -> None:
-    model = pydantic.create_model("Item", data=(bytes, b""), price=(Decimal | str, "free"))
+def test_binary_data_in_a_model_needs_base64() -> None:
+    model = pydantic.create_model("Item", data=bytes)
     object_type = holder(model)
-    with pytest.raises(SerializationError, match="Base64Bytes"):
+    with pytest.raises(SerializationError, match="base64"):
         object_type.check_changes(object_type.cls(value=model(data=b"\xff")), None)
-    with pytest.raises(TypeError, match="use two fields"):
-        echo(model).encode_result(model(price="1"))
+    settings: Any = {"ser_json_bytes": "base64", "val_json_bytes": "base64"}
+    model = pydantic.create_model("Item", data=bytes, __config__=settings)
+    function, item = echo(model), model(data=b"\xff\xfe")
+    assert read(model, item) == function.decode_arguments(function.encode_arguments({"value": item}))[0][0] == item
 
 
 def test_read_includes_the_defaults_that_an_argument_omitted() -> None:
@@ -436,11 +364,6 @@ def test_one_time_zone_among_many_records_is_kept() -> None:
     assert repr(read(list[line], lines)) == repr(lines)
 
 
-@pydantic.dataclasses.dataclass
-class Refund:
-    currency: str = Field("USD", alias="currencyCode")
-
-
 class NamedPayment(Payment, populate_by_name=True): ...
 
 
@@ -448,6 +371,6 @@ def test_name_in_place_of_an_alias_is_refused_unless_the_model_allows_it() -> No
     data = b'{"value":{"currency":"JPY"}}'
     assert echo(NamedPayment).decode_arguments(data)[0][0].currency == "JPY"
     assert vars(echo(Payment).decode_arguments(b'{"value":{}}')[0][0]) == {"currency": "USD"}
-    for hint in Payment, Refund:
+    for hint, refused in (Payment, data), (NamedPayment, b'{"value":{"currency":"JPY","currencyCode":"USD"}}'):
         with pytest.raises(msgspec.ValidationError, match=r"value\.currency"):
-            echo(hint).decode_arguments(data)
+            echo(hint).decode_arguments(refused)

@@ -38,7 +38,6 @@ from quorate.client.objects.errors import TaskNotFound
 from quorate.client.objects.inline_sender import InlineSender
 from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistency, HttpClientFactory, NodePool
 from quorate.client.objects.queries import CountProgress, Page, encode_query
-from quorate.client.objects.results import check_complete
 from quorate.client.objects.sender import OwnKey, RequestSender
 from quorate.client.objects.watch import AsyncObjectWatch, EventReceiver, ObjectWatch
 from quorate.client.shared.config import (
@@ -755,7 +754,6 @@ class AsyncObjects:
             decoder = self._decoders[function] = result_decoder(return_type)
         try:
             result = decoder.decode(response.body)
-            check_complete(result, response.body)
         except msgspec.DecodeError as error:
             raise _schema_mismatch(f"{function.__qualname__} was executed, but its result", error) from error
         return result

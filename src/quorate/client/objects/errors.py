@@ -31,6 +31,7 @@ from quorate.errors import (
 from quorate.net.http1.client import ClientResponse
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
 from quorate.objects.debugging import find_exception
+from quorate.objects.model.json_values.undeclared import describe_classes, restore_classes
 from quorate.objects.model.reflection import result_decoder
 from quorate.objects.protocol.messages import REPLAY_NOTICE
 from quorate.objects.protocol.task_info import TASK_NOT_FOUND
@@ -59,6 +60,8 @@ class ProblemBody(msgspec.Struct):
     error: str = ""
     arguments: list[Any] = []
     attributes: dict[str, msgspec.Raw] = {}
+    classes: dict[str, Any] = {}
+    """The result of `describe_classes` for `args` and for each attribute that needs it."""
     exception_id: str = ""
     """Set only by `quorate.Server`. See `quorate.objects.debugging`."""
     now_ms: int = 0
@@ -122,8 +125,17 @@ def _build_error(problem: ProblemBody) -> QuorateError:
         return failure
     for error_type in _all_subclasses(ObjectError):
         if error_name(error_type) == problem.error:
-            error = _rebuild_error(error_type, problem.arguments)
-            _restore_attributes(error, problem.attributes)
+            values = {name: msgspec.json.decode(data) for name, data in problem.attributes.items()}
+            values["args"], notes = problem.arguments, []
+            for name, classes in problem.classes.items():
+                try:
+                    values[name] = restore_classes(values[name], classes, error_type.__module__)
+                except ValueError as reason:  # The caller must still learn that the call was rejected.
+                    notes.append(f"`{name}` may have its JSON form: {reason}")
+            error = _rebuild_error(error_type, values["args"])
+            _restore_attributes(error, problem.attributes, values)
+            if notes:
+                vars(error).setdefault("__notes__", []).extend(notes)
             return error
     return ObjectError(f"{problem.error}: {problem.detail}")
 
@@ -137,7 +149,7 @@ def _rebuild_error(error_type: type[ObjectError], arguments: Sequence[Any]) -> O
     return error_type.__new__(error_type, *arguments)
 
 
-def _restore_attributes(error: ObjectError, attributes: Mapping[str, msgspec.Raw]) -> None:
+def _restore_attributes(error: ObjectError, attributes: Mapping[str, msgspec.Raw], values: Mapping[str, Any]) -> None:
     """Set the attributes that the error had on the server, with their declared types where possible."""
     hints: dict[str, Any] = {}
     for declaration in [*(base.__init__ for base in reversed(type(error).__mro__)), type(error)]:  # type: ignore[misc]
@@ -146,12 +158,12 @@ def _restore_attributes(error: ObjectError, attributes: Mapping[str, msgspec.Raw
     for name, data in attributes.items():
         if name.startswith("__"):
             continue
-        value = msgspec.json.decode(data)
+        value = values[name]
         try:
             value = result_decoder(hints[name]).decode(bytes(data))
         except (KeyError, TypeError, msgspec.DecodeError):
             with contextlib.suppress(KeyError, TypeError, ValueError):
-                if msgspec.json.encode(vars(error)[name]) == bytes(data):
+                if not describe_classes(value) and msgspec.json.encode(vars(error)[name]) == bytes(data):
                     continue  # the constructor has rebuilt it, with its original type
         with contextlib.suppress(AttributeError):  # a read-only property in this version of the class
             object.__setattr__(error, name, value)

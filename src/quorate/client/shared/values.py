@@ -35,15 +35,14 @@ def encode_value(value: Value) -> bytes:
 
     Raises:
         TypeError: The value is not bytes, text or JSON-serializable.
-        ValueError: It contains NaN or an infinity, which JSON cannot represent. A pydantic model is exempt, because it
-            must validate to an equal model.
+        ValueError: It contains NaN or an infinity, which JSON cannot represent. Or it is a pydantic model that
+            does not validate to an equal model.
     """
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    is_model = hasattr(value, "__pydantic_serializer__")
-    text = json.dumps(value, ensure_ascii=False, allow_nan=is_model, separators=(",", ":"), default=to_json_value)
+    text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=to_json_value)
     return text.encode()
 
 
@@ -52,7 +51,7 @@ def to_json_value(value: object) -> Any:
 
     Dates, times and durations become ISO 8601 strings, and UUIDs and decimals their usual text. They carry no type
     marker, so programs in other languages can read them, and stored data never chooses a class. A pydantic model
-    becomes the JSON that validates to an equal model, which includes its secrets and excluded fields.
+    becomes the JSON that validates to an equal model, which includes its secrets.
 
     Raises:
         TypeError: The type is not supported.
@@ -72,10 +71,10 @@ def to_json_value(value: object) -> Any:
             if isinstance(value, date | time):
                 return value.isoformat()
             raise
-    from quorate.objects.model import pydantic_json
+    from quorate.common.serialization import pydantic_json
 
     if pydantic_json.needs_pydantic(type(value)):
-        return json.loads(bytes(pydantic_json.encode_input(value, is_argument=False)))
+        return pydantic_json.encode_stored(value)
     raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
 
 
@@ -83,7 +82,7 @@ def from_json_value(value: Any, as_type: Any) -> Any:
     """Convert a decoded JSON value to `as_type`. Raises `ValueError` if it does not match the type."""
     import msgspec
 
-    from quorate.objects.model import pydantic_json
+    from quorate.common.serialization import pydantic_json
 
     def validate(hint: Any, item: Any) -> Any:
         if not pydantic_json.needs_pydantic(hint):

@@ -8,7 +8,8 @@ Start with `codec`, which encodes the state of a class and the arguments of a ca
 - `models` recognizes pydantic's types.
 - `object_codecs` adds sets, JSON values and the datetimes of `zoned_times`, which only objects may store.
 - `declared_types` pairs the parts of a value with their annotations, and `constraints` checks them.
-- `json_members` and `pydantic_schemas` make msgspec and pydantic decode JSON without dropping any of it.
+- `accepted_types` refuses the types whose values could not pass between clients and objects unchanged.
+- `json_members` and `pydantic_json` make msgspec and pydantic decode JSON without dropping any of it.
 - `plain_values` presents encoded state as plain values, for migrations.
 - `layout` describes encoded values as data and compares two descriptions, which `layout_builder` derives.
 

@@ -7,25 +7,39 @@ import enum
 import typing
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import date, time, timedelta
 from decimal import Decimal
 from functools import cached_property, lru_cache
 from itertools import chain, count, repeat
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NotRequired, Required, TypeVar, Union, get_args, get_origin
+from uuid import UUID
 
 import msgspec
 
-from quorate.common.serialization.models import Delegated, annotate, derives_from, is_json_alias, is_model, stored_type
+from quorate.common.serialization.models import (
+    Delegated,
+    annotate,
+    config_of,
+    derives_from,
+    is_json_alias,
+    is_model,
+    is_pydantic_class,
+    is_root_model,
+    stored_type,
+)
 from quorate.common.serialization.schema import field_hints
-from quorate.common.serialization.type_codecs import declared_subclasses
 
 SECRETS: Final = ("Secret", "SecretStr", "SecretBytes")
+SECRET_MASK: Final = "**********"
 
 
 class DeclaredType:
     """An annotation without its aliases and qualifiers. Its parts are resolved on first use, so it may be recursive."""
 
-    def __init__(self, hint: Any) -> None:
+    def __init__(self, hint: Any, owner: Any = None) -> None:
+        self.owner = owner
+        """The innermost pydantic class that contains this type, if any."""
         self.metadata: list[Any] = []
         """The items of `Annotated`."""
         while True:
@@ -44,28 +58,32 @@ class DeclaredType:
                 break
         self.hint: Any = NoneType if hint is None else hint
         self.is_union = get_origin(hint) in (Union, UnionType)
+        self.is_literal = get_origin(hint) is Literal
         origin = get_origin(hint) or stored_type(self.hint)
         self.cls: Any = origin if isinstance(origin, type) and not self.is_union else object
         """The class of the values, `Any` for a JSON value, or `object` if the annotation names no single class."""
         self.is_record = is_record(self.cls)
+        self.is_root_model = is_root_model(self.cls)
         self.is_typed_dict = hasattr(self.cls, "__required_keys__")
         self._members: dict[type, DeclaredType] = {}
 
     @cached_property
     def args(self) -> list[DeclaredType]:
         """The members of a union, or the item types of a container."""
-        args = () if get_origin(self.hint) is Literal else get_args(self.hint)
-        return [DeclaredType(arg) for arg in (*args, *([int] if self.cls is Counter else [])) if arg is not ...]
+        args = () if self.is_literal else get_args(self.hint)
+        return [
+            DeclaredType(arg, self.owner) for arg in (*args, *([int] if self.cls is Counter else [])) if arg is not ...
+        ]
 
     @cached_property
     def fields(self) -> Mapping[str, DeclaredType]:
         """The fields of a record, a named tuple or a `TypedDict`."""
         has_fields = self.is_record or self.is_typed_dict or hasattr(self.cls, "_fields")
-        return _declared_fields(self.hint) if has_fields else {}
+        return _declared_fields(self.hint, self.owner) if has_fields else {}
 
     def fields_for(self, cls: Any) -> Mapping[str, DeclaredType]:
         """Return the fields of a record whose class may differ from the declared one."""
-        return self.fields if cls is self.cls else _declared_fields(cls)
+        return self.fields if cls is self.cls else _declared_fields(cls, self.owner)
 
     def member_for(self, value: Any) -> DeclaredType:
         """Return the member of this union that declares a value, or `UNDECLARED` if its class does not tell."""
@@ -84,6 +102,71 @@ class DeclaredType:
 
     def resolve(self, value: Any) -> DeclaredType:
         return self.member_for(value).resolve(value) if self.is_union else self
+
+    @cached_property
+    def members(self) -> list[DeclaredType]:
+        """The members of a union and of the unions in it, with the constants first. Any other type is its own."""
+        members = [member for arg in self.args for member in arg.members] if self.is_union else [self]
+        return sorted(members, key=lambda member: not member.constants)
+
+    def member_for_json(self, plain: Any) -> DeclaredType | None:
+        """Return the member of this union whose values have JSON like `plain`, or None if that is not certain."""
+        members = [member for member in self.members if type(plain) in member.json_types]
+        if len(members) > 1:
+            members = [member for member in members if member._has_constants_of(plain)]
+        return members[0] if members else None
+
+    def _has_constants_of(self, plain: Any) -> bool:
+        if self.constants:
+            return msgspec.json.encode(plain) in self.constants
+        parts = dict(enumerate(plain[:1])) if isinstance(plain, list) else plain
+        present = [key for key in self.tags if key in parts]
+        return not self.tags or (
+            bool(present) and all(msgspec.json.encode(parts[key]) in self.tags[key] for key in present)
+        )
+
+    @cached_property
+    def json_types(self) -> set[type]:
+        """The classes that the parsed JSON of a value can have."""
+        cls = self.cls
+        if self.is_union or self.is_root_model:
+            return {kind for part in self.args or self.fields.values() for kind in part.json_types}
+        if self.constants or cls is msgspec.UnsetType:
+            return {type(msgspec.json.decode(text)) for text in self.constants}
+        if cls in (NoneType, bool, int, float):
+            return {cls}
+        if issubclass(cls, str | bytes | Decimal | UUID | date | time | timedelta) or is_wrapper(cls):
+            return {str}
+        if self.is_record:
+            return {list if issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like else dict}
+        return {list if issubclass(cls, Collection) and not issubclass(cls, Mapping) else dict}
+
+    @cached_property
+    def constants(self) -> dict[bytes, Any]:
+        """The values of a `Literal` or the members of an enum, by their JSON."""
+        is_enum = issubclass(self.cls, enum.Enum) and self.cls is not msgspec.UnsetType
+        values = get_args(self.hint) if self.is_literal else self.cls if is_enum else ()
+        return {msgspec.json.encode(value): value for value in values}
+
+    @cached_property
+    def tags(self) -> dict[Any, set[bytes]]:
+        """The JSON that identifies a record in a union, by the key of the Struct's tag or of a `Literal` field."""
+        if issubclass(self.cls, msgspec.Struct):
+            config = self.cls.__struct_config__
+            key = 0 if config.array_like else config.tag_field
+            return {} if config.tag is None else {key: {msgspec.json.encode(config.tag)}}
+        fields = self.fields if self.is_record and not self.is_root_model else {}
+        return {json_names(self.cls)[name]: {*field.constants} for name, field in fields.items() if field.is_literal}
+
+    @cached_property
+    def config(self) -> Mapping[str, Any]:
+        """The pydantic settings that apply to a value."""
+        return config_of(self.owner)
+
+    @cached_property
+    def has_text_bytes(self) -> bool:
+        """Whether bytes are UTF-8 text in JSON, which is pydantic's default. Elsewhere they are base64."""
+        return bool(self.owner or is_pydantic_class(self.cls)) and self.config.get("val_json_bytes") != "base64"
 
     def item_types(self) -> Iterable[DeclaredType]:
         """Return an endless sequence with the type of each item of a list, set or tuple."""
@@ -121,11 +204,11 @@ class DeclaredType:
         stack, expanded = [self], []
         while stack:
             yield (declared := stack.pop())
-            if declared.hint not in expanded and (into_models or not hasattr(declared.cls, "__pydantic_validator__")):
-                expanded.append(declared.hint)
+            if (declared.hint, declared.owner) not in expanded and (into_models or not is_pydantic_class(declared.cls)):
+                expanded.append((declared.hint, declared.owner))
                 stack += [*declared.args, *declared.fields.values()]
                 if into_subclasses and declared.is_record:
-                    stack += map(DeclaredType, declared_subclasses(declared.cls))
+                    stack += map(DeclaredType, declared.cls.__subclasses__())
 
     @cached_property
     def is_excluded(self) -> bool:
@@ -134,9 +217,8 @@ class DeclaredType:
         return any(info.exclude or info.exclude_if for info in infos)
 
     @cached_property
-    def has_hidden_parts(self) -> bool:
-        """Whether a value may contain a secret or an excluded field."""
-        return any(part.is_excluded or derives_from(part.cls, *SECRETS) for part in self.walk())
+    def has_secrets(self) -> bool:
+        return any(derives_from(part.cls, *SECRETS) for part in self.walk())
 
     @cached_property
     def options(self) -> list[Any]:
@@ -152,6 +234,22 @@ def is_record(cls: Any) -> bool:
     return has_fields and not issubclass(cls, enum.Enum)
 
 
+@lru_cache(maxsize=4096)
+def is_wrapper(cls: Any) -> bool:
+    """Return whether a class is one of pydantic's secrets or URLs, which wrap a string or bytes."""
+    return derives_from(cls, *SECRETS, "AnyUrl")
+
+
+@lru_cache(maxsize=4096)
+def json_names(cls: Any) -> Mapping[str, str]:
+    """Return the key that each field of a record or a `TypedDict` has in JSON."""
+    if is_model(cls):
+        return {name: cls.model_fields[name].serialization_alias or name for name in _declared_fields(cls, None)}
+    if issubclass(cls, msgspec.Struct):
+        return {field.name: field.encode_name for field in msgspec.structs.fields(cls)}
+    return {name: name for name in _declared_fields(cls, None)}
+
+
 def has_non_finite_decimal(value: Any) -> bool:
     if isinstance(value, Decimal):
         return not value.is_finite()
@@ -161,7 +259,7 @@ def has_non_finite_decimal(value: Any) -> bool:
 
 
 def has_subclasses(cls: type) -> bool:
-    return bool(declared_subclasses(cls))
+    return bool(cls.__subclasses__())
 
 
 def changed_class_error(sent: type, received: type) -> ValueError:
@@ -177,14 +275,14 @@ def generic_origin(cls: Any) -> Any:
 
 
 @lru_cache(maxsize=4096)
-def _declared_fields(hint: Any) -> Mapping[str, DeclaredType]:
+def _declared_fields(hint: Any, owner: Any) -> Mapping[str, DeclaredType]:
     cls: Any = get_origin(hint) or hint
     try:
         hints = field_hints(hint)
     except TypeError:  # pydantic resolves local names, and a result without an annotation needs no types
         hints = {}
-    if hasattr(cls, "__pydantic_fields__") and (is_model(cls) or "__pydantic_fields__" in vars(cls)):
-        hints = {name: annotate(info.annotation, [info]) for name, info in cls.__pydantic_fields__.items()}
+    if is_model(cls):
+        hints = {name: annotate(info.annotation, [info]) for name, info in cls.model_fields.items()}
     elif is_record(cls):
         defaults = (
             {field.name: field.default for field in dataclasses.fields(cls)} if dataclasses.is_dataclass(cls) else {}
@@ -192,7 +290,7 @@ def _declared_fields(hint: Any) -> Mapping[str, DeclaredType]:
         infos = {name: [default] for name, default in defaults.items() if derives_from(type(default), "FieldInfo")}
         names = getattr(cls, "__struct_fields__", defaults)
         hints = {name: annotate(hints.get(name, _Unknown), infos.get(name, [])) for name in names}
-    return {name: DeclaredType(field) for name, field in hints.items()}
+    return {name: DeclaredType(field, cls if is_pydantic_class(cls) else owner) for name, field in hints.items()}
 
 
 _Unknown = TypeVar("_Unknown")

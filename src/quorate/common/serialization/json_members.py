@@ -1,11 +1,10 @@
-"""Handles the JSON that msgspec would drop or refuse: repeated or unknown members, zones and dataclass defaults."""
+"""Handles the JSON that msgspec would drop or refuse: repeated or unknown members, and time zones."""
 
 from __future__ import annotations
 
-import dataclasses
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import cached_property
 from typing import Any, Final
 
@@ -14,8 +13,6 @@ from msgspec import inspect
 
 from quorate.common.serialization.zoned_times import parse_zoned
 
-_SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
-_COLLECTION_TYPES: Final = (list, tuple, set, frozenset)
 _RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.TypedDictType)
 
 
@@ -163,39 +160,3 @@ def _children(value: Any, info: inspect.Type, path: str) -> Iterator[tuple[str |
                 elif name != tag_field:
                     problem = f"Object contains unknown field `{name[:100]}` (it takes {', '.join(known) or 'none'})"
                     raise msgspec.ValidationError(f"{problem} - at `{path}`")
-
-
-def assign_defaults(value: Any) -> bool:
-    """Give each dataclass in an acyclic value the defaults that it only inherits from its class.
-
-    msgspec encodes only the attributes of the instance, and neither its decoder nor `field(init=False)` assigns a plain
-    default. Return whether a dataclass was changed.
-    """
-    has_changed = False
-    stack = [value]
-    items: Iterable[Any]
-    while stack:
-        value = stack.pop()
-        if isinstance(value, dict):
-            items = value.values()
-        elif isinstance(value, _COLLECTION_TYPES):
-            items = value
-        elif isinstance(value, msgspec.Struct):
-            items = msgspec.structs.astuple(value)
-        elif (fields := getattr(type(value), "__dataclass_fields__", None)) is not None:
-            attributes = getattr(value, "__dict__", fields)
-            if not attributes.keys() >= fields.keys():
-                for field in dataclasses.fields(value):
-                    if field.name not in attributes and hasattr(value, field.name):
-                        object.__setattr__(value, field.name, getattr(value, field.name))
-                        has_changed = True
-            items = (
-                [getattr(value, field.name, None) for field in dataclasses.fields(value)]
-                if attributes is fields
-                else attributes.values()
-            )
-        else:
-            continue
-        if not _SCALAR_TYPES.issuperset(map(type, items)):
-            stack += items
-    return has_changed

@@ -31,17 +31,18 @@ from quorate.common.serialization.layout import (
 )
 from quorate.common.serialization.models import (
     annotate,
+    config_of,
     derives_from,
-    input_path,
     is_from_pydantic,
     is_json_alias,
     is_model,
+    is_root_model,
     stored_type,
 )
 from quorate.common.serialization.object_codecs import ObjectCodecBuilder
-from quorate.common.serialization.schema import CONSTRAINT_NAMES, field_hints
+from quorate.common.serialization.schema import CONSTRAINT_NAMES, field_hints, required_keys
 from quorate.common.serialization.struct_codecs import RecordCodec, fields_of
-from quorate.common.serialization.type_codecs import declared_subclasses, literal_value
+from quorate.common.serialization.type_codecs import literal_value
 
 _VARYING_FACTORIES: Final = (
     date.today,
@@ -182,16 +183,16 @@ class LayoutBuilder:
         self._records[name] = self._records.pop(name)  # follows the records that it uses
         return name
 
-    def _describe_subclasses(self, cls: type) -> tuple[str, ...]:
+    def _describe_subclasses(self, cls: Any) -> tuple[str, ...]:
         """Describe the subclasses that a field of this type can store."""
         # `dataclass(slots=True)` and module reloads leave older classes with the same name behind.
-        subclasses = {stored_name(subclass): subclass for subclass in declared_subclasses(cls)}
+        subclasses = {stored_name(subclass): subclass for subclass in cls.__subclasses__()}
         names = []
         for name, subclass in sorted(subclasses.items()):
             if "[" in name:  # created by pydantic for a generic model
                 continue
             try:
-                self._codecs.codec_for(subclass)
+                self._codecs.subclass_codec(subclass)
             except TypeError:
                 continue
             names.append(self._describe(subclass).name)
@@ -236,13 +237,13 @@ class JsonLayoutBuilder(LayoutBuilder):
 
     def _describe(self, hint: Any) -> Type:
         hint = Any if is_json_alias(hint) else hint
-        is_root_model = is_model(hint) and hint.__pydantic_root_model__
-        if hint in self._unwrapping or not (is_root_model or type(hint).__name__ == "TypeAliasType"):
+        is_root = is_root_model(hint)
+        if hint in self._unwrapping or not (is_root or type(hint).__name__ == "TypeAliasType"):
             if isinstance(hint, type) and (plain := stored_type(hint)) is not hint:  # such as `EmailStr`
                 return _constrain(self._describe(plain), [hint.__name__])
             return self._describe_as_declared(hint)
         self._unwrapping.append(hint)  # the inner type may be recursive
-        described = self._describe(hint.model_fields["root"].rebuild_annotation() if is_root_model else hint.__value__)
+        described = self._describe(hint.model_fields["root"].rebuild_annotation() if is_root else hint.__value__)
         self._unwrapping.pop()
         return described
 
@@ -253,7 +254,7 @@ class JsonLayoutBuilder(LayoutBuilder):
         return _constraints(lambda name: getattr(item, name, None), _JSON_CONSTRAINT_NAMES) if is_known else []
 
     def _describe_config(self, cls: type, hint: Any, record: Record) -> Record:
-        config = getattr(cls, "model_config" if is_model(cls) else "__pydantic_config__", {})
+        config = config_of(cls)
         constraints = tuple(_constraints(config.get, _JSON_CONSTRAINT_NAMES))
         return replace(record, constraints=constraints, allows_extra=config.get("extra") == "allow")
 
@@ -261,14 +262,14 @@ class JsonLayoutBuilder(LayoutBuilder):
         return ()  # JSON is always decoded as the declared class
 
     def _declared_fields(self, cls: type, hint: Any) -> list[DeclaredField] | None:
-        required: frozenset[str] | None = getattr(cls, "__required_keys__", None)
-        if required is not None:  # a TypedDict
+        if hasattr(cls, "__required_keys__"):  # a TypedDict
+            required = required_keys(hint)
             return [
                 DeclaredField(
                     name,
                     inner,
                     name,
-                    Presence.REQUIRED if _is_required(name, inner, required) else Presence.CONSTANT_DEFAULT,
+                    Presence.REQUIRED if name in required else Presence.CONSTANT_DEFAULT,
                 )
                 for name, inner in field_hints(hint).items()
             ]
@@ -279,11 +280,8 @@ class JsonLayoutBuilder(LayoutBuilder):
 def _as_input_field(cls: Any, field: DeclaredField) -> DeclaredField:
     """Give a field the alias and the constraints that pydantic's `Field()` declares."""
     if is_model(cls):
-        key = ".".join(map(str, input_path(cls, field.name)))
+        key = cls.model_fields[field.name].serialization_alias or field.name
         return dataclasses.replace(field, key=key, hint=cls.model_fields[field.name].rebuild_annotation())
-    alias = getattr(getattr(cls, "__pydantic_fields__", {}).get(field.name), "validation_alias", None)
-    if isinstance(alias, str):
-        field = dataclasses.replace(field, key=alias)
     default = cls.__dataclass_fields__[field.name].default if dataclasses.is_dataclass(cls) else None
     is_field_info = derives_from(type(default), "FieldInfo")
     return dataclasses.replace(field, hint=annotate(field.hint, [default])) if is_field_info else field
@@ -307,11 +305,6 @@ def _constrain(type_: Type, constraints: list[str]) -> Type:
     return (
         type_ if type_.name == "None" else replace(type_, constraints=tuple(sorted({*type_.constraints, *constraints})))
     )
-
-
-def _is_required(name: str, hint: Any, required_keys: frozenset[str]) -> bool:
-    # `__required_keys__` ignores the two qualifiers in annotations that are strings.
-    return get_origin(hint) is Required or (name in required_keys and get_origin(hint) is not NotRequired)
 
 
 def _union_order(member: Type) -> tuple[int, str]:

@@ -1,8 +1,8 @@
 """Recognizes pydantic's types, and describes how they are stored, without importing pydantic.
 
-A model is stored field by field under its attribute names, like a dataclass. Aliases, serializers and `exclude` shape
-only its JSON, so they cannot lose stored data. Validators do not run when a model is decoded: one that is stricter
-than before would lock away old objects, and one that transforms its input would change them on every load.
+A model is stored field by field under its attribute names, like a dataclass. Validators do not run when a stored model
+is decoded: one that is stricter than before would lock away old objects, and one that transforms its input would change
+them on every load.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ from __future__ import annotations
 import dataclasses
 import enum
 import operator
-from collections.abc import Callable, Collection, Mapping
+import sys
+from collections.abc import Callable, Mapping
 from datetime import date, datetime
-from functools import partial, reduce
+from functools import lru_cache, partial, reduce
 from types import MappingProxyType, UnionType
 from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
 
@@ -64,7 +65,23 @@ def derives_from(cls: Any, *names: str) -> bool:
 
 
 def is_model(cls: Any) -> bool:
-    return hasattr(cls, "__pydantic_validator__") and derives_from(cls, "BaseModel")
+    return hasattr(cls, "model_config") and derives_from(cls, "BaseModel")
+
+
+def is_root_model(cls: Any) -> bool:
+    return hasattr(cls, "model_config") and derives_from(cls, "RootModel")
+
+
+@lru_cache(maxsize=4096)
+def is_pydantic_class(cls: Any) -> bool:
+    """Return whether a class derives from one of pydantic's, or is a pydantic dataclass."""
+    module = sys.modules.get("pydantic.dataclasses")
+    return is_from_pydantic(cls) or (module is not None and module.is_pydantic_dataclass(cls))
+
+
+def config_of(cls: Any) -> Mapping[str, Any]:
+    """Return the pydantic settings that a model, a dataclass or a `TypedDict` declares."""
+    return cls.model_config if is_model(cls) else getattr(cls, "__pydantic_config__", {})
 
 
 def is_json_alias(hint: Any) -> bool:
@@ -116,7 +133,7 @@ def stored_type(hint: Any) -> Any:
 
 def model_fields(model: Any) -> list[ModelField]:
     """Return the stored fields of a model. Raises `TypeError` if an annotation cannot be resolved."""
-    if not model.__pydantic_complete__ and not model.model_rebuild(raise_errors=False):
+    if model.model_rebuild(raise_errors=False) is False:
         raise TypeError(f"{model.__qualname__}: an annotation uses a name that is not defined in its module")
     fields = []
     for name, info in model.model_fields.items():
@@ -125,13 +142,6 @@ def model_fields(model: Any) -> list[ModelField]:
             hint = _allow_enum_values(hint)
         fields.append(_describe_field(name, hint, info))
     return fields
-
-
-def input_path(model: Any, name: str) -> list[str | int]:
-    """Return the keys under which a model's JSON input has this field."""
-    alias = model.model_fields[name].validation_alias if model.model_config.get("validate_by_alias", True) else None
-    alias = getattr(alias, "choices", [alias])[0] or name
-    return [*getattr(alias, "path", [alias])]
 
 
 def add_defaulted(members: dict[str, Any], name: str) -> None:
@@ -161,26 +171,3 @@ def _allow_enum_values(hint: Any) -> Any:
         # The member itself remains possible, because pydantic converts neither defaults nor assigned values.
         return reduce(operator.or_, [type(member.value) for member in hint], hint)
     return map_arguments(hint, _allow_enum_values)
-
-
-def check_storable(model: Any) -> None:
-    """Raise `TypeError` if an instance of the model can hold data outside its fields."""
-    if model.__private_attributes__:
-        raise TypeError(
-            f"{model.__qualname__}.{min(model.__private_attributes__)} is a private attribute, so it would be lost: "
-            "make it a field with Field(exclude=True)"
-        )
-    if model.model_config.get("extra") == "allow":
-        raise TypeError(
-            f'{model.__qualname__} has extra="allow", and undeclared fields would be lost: keep them in a dict field'
-        )
-
-
-def blank_model(model: Any, unset: Collection[str] = ()) -> Any:
-    """Return an instance without field values. None of the model's code runs."""
-    instance = object.__new__(model)
-    object.__setattr__(instance, "__pydantic_fields_set__", model.__pydantic_fields__.keys() - unset)
-    if not model.__pydantic_root_model__:
-        object.__setattr__(instance, "__pydantic_extra__", None)
-        object.__setattr__(instance, "__pydantic_private__", None)
-    return instance

@@ -16,6 +16,7 @@ from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
+from quorate.common.serialization.accepted_types import Use, check_type
 from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, is_record
 from quorate.common.serialization.models import stored_type
 from quorate.common.serialization.schema import CodecBuilder
@@ -52,7 +53,7 @@ class ObjectCodecBuilder(CodecBuilder):
         if cls is Any:
             return JsonValueCodec()
         if cls is datetime:
-            return ZonedDatetimeCodec(cls, self._subclass_codec)
+            return ZonedDatetimeCodec(cls, self.subclass_codec)
         if cls is Decimal:
             return FiniteDecimalCodec(cls, self.codec_for)
         is_set = cls in (set, frozenset, abc.Set, abc.MutableSet)
@@ -64,26 +65,23 @@ class ObjectCodecBuilder(CodecBuilder):
         if cls is abc.Set:
             return self._union_codec((set[type_args[0]], frozenset[type_args[0]]))  # type: ignore[valid-type]
         if is_set:
-            return SetCodec(frozenset if cls is frozenset else set, self.codec_for(type_args[0]), self._subclass_codec)
+            return SetCodec(frozenset if cls is frozenset else set, self.codec_for(type_args[0]), self.subclass_codec)
         return super().codec_for(annotation)
 
     def _scalar_codec(self, declared_types: Sequence[Any]) -> TypeCodec:
         accepted = super()._scalar_codec(declared_types).classes
         classes = tuple(cls for cls in accepted if cls is not bool or bool in declared_types)
         codec_class = FloatCodec if float in declared_types and int not in declared_types else ScalarCodec
-        return codec_class(classes, self._subclass_codec)
+        return codec_class(classes, self.subclass_codec)
 
-    def _subclass_codec(self, subclass: type) -> TypeCodec:
+    def subclass_codec(self, subclass: type) -> TypeCodec:
         if subclass is bool or subclass is datetime:  # Clients could not read their JSON as a number or a date.
             raise TypeError(f"convert it with {'int()' if subclass is bool else '.date()'}")
+        check_type(subclass, subclass.__name__, Use.STATE)
         return self.codec_for(subclass)
 
     def _union_codec(self, type_args: Sequence[Any]) -> TypeCodec:
-        if Any not in type_args:
-            return super()._union_codec(type_args)
-        if any(type_arg not in (Any, *_JSON_SCALARS) for type_arg in type_args):
-            raise TypeError("clients could not tell a JSON value from the other members of a union: use two fields")
-        return JsonValueCodec()
+        return JsonValueCodec() if Any in type_args else super()._union_codec(type_args)
 
     def _annotated_codec(self, annotation: Any, extras: Sequence[Any]) -> TypeCodec:
         return self.codec_for(annotation)

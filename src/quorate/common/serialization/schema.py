@@ -169,9 +169,9 @@ class CodecBuilder:
 
     def _scalar_codec(self, declared_types: Sequence[Any]) -> TypeCodec:
         classes = [cls for declared_type in declared_types for cls in _SCALAR_TYPES[declared_type]]
-        return type_codecs.ScalarCodec(tuple(dict.fromkeys(classes)), self._subclass_codec)
+        return type_codecs.ScalarCodec(tuple(dict.fromkeys(classes)), self.subclass_codec)
 
-    def _subclass_codec(self, subclass: type) -> TypeCodec:
+    def subclass_codec(self, subclass: type) -> TypeCodec:
         """Return the codec for the values of a subclass of the declared class, or raise `TypeError`."""
         return self.codec_for(subclass)
 
@@ -179,24 +179,24 @@ class CodecBuilder:
         if declared_type in _SCALAR_TYPES:
             return self._scalar_codec([declared_type])
         if (declared_type.__module__, declared_type.__qualname__) in _TEXT_TYPES:
-            return type_codecs.TextCodec(declared_type, self._subclass_codec)
+            return type_codecs.TextCodec(declared_type, self.subclass_codec)
         if issubclass(declared_type, enum.Enum):
             added = () if self._additions is None else self._additions.members.get(declared_type, ())
-            return type_codecs.EnumCodec(declared_type, self._subclass_codec, added)
+            return type_codecs.EnumCodec(declared_type, self.subclass_codec, added)
         if declared_type in (list, abc.MutableSequence):
             self.has_mutable_types = True
-            return type_codecs.ListCodec(self.codec_for(type_args[0]), self._subclass_codec)
+            return type_codecs.ListCodec(self.codec_for(type_args[0]), self.subclass_codec)
         if declared_type in _SEQUENCE_TYPES:
             return self._union_codec((list[type_args[0]], tuple[type_args[0], ...]))  # type: ignore[valid-type]
         if declared_type is tuple:
             if type_args[1:] == (Ellipsis,):
-                return type_codecs.VariadicTupleCodec(self.codec_for(type_args[0]), self._subclass_codec)
-            return type_codecs.FixedTupleCodec([*map(self.codec_for, type_args)], self._subclass_codec)
+                return type_codecs.VariadicTupleCodec(self.codec_for(type_args[0]), self.subclass_codec)
+            return type_codecs.FixedTupleCodec([*map(self.codec_for, type_args)], self.subclass_codec)
         if declared_type in _DICT_TYPES:
             self.has_mutable_types = True
             key, item = (type_args[0], int) if declared_type is collections.Counter else type_args
             return type_codecs.DictCodec(
-                self.codec_for(key), self.codec_for(item), _DICT_TYPES[declared_type], self._subclass_codec
+                self.codec_for(key), self.codec_for(item), _DICT_TYPES[declared_type], self.subclass_codec
             )
         if issubclass(declared_type, tuple) and hasattr(declared_type, "_fields"):
             hints = field_hints(annotation)
@@ -207,7 +207,7 @@ class CodecBuilder:
                     "typing.NamedTuple"
                 )
             return type_codecs.FixedTupleCodec(
-                [self.codec_for(hints[name]) for name in declared_type._fields], self._subclass_codec, declared_type
+                [self.codec_for(hints[name]) for name in declared_type._fields], self.subclass_codec, declared_type
             )
         if issubclass(declared_type, msgspec.Struct) or (
             dataclasses.is_dataclass(declared_type) and not issubclass(declared_type, _UNSUPPORTED_BASES)
@@ -218,20 +218,16 @@ class CodecBuilder:
         if derives_from(declared_type, "SecretStr", "SecretBytes"):
             plain_type = str if derives_from(declared_type, "SecretStr") else bytes
             return type_codecs.WrapperCodec(
-                declared_type, plain_type, methodcaller("get_secret_value"), self._subclass_codec
-            )
-        if derives_from(declared_type, "Secret"):
-            raise TypeError(
-                "pydantic.Secret cannot be stored; use SecretStr, SecretBytes, or Field(exclude=True) in a model"
+                declared_type, plain_type, methodcaller("get_secret_value"), self.subclass_codec
             )
         if derives_from(declared_type, "AnyUrl"):
-            return type_codecs.WrapperCodec(declared_type, str, str, self._subclass_codec)
+            return type_codecs.WrapperCodec(declared_type, str, str, self.subclass_codec)
         raise TypeError(f"{declared_type.__qualname__} cannot be serialized; use a dataclass")
 
     def _record_codec(self, declared_type: type, annotation: Any) -> TypeCodec:
         if annotation not in self._record_codecs:
             record = self._record_codecs[annotation] = RecordCodec(
-                declared_type, self._subclass_codec, self._ignores_unknown_fields
+                declared_type, self.subclass_codec, self._ignores_unknown_fields
             )
             self.has_mutable_types |= not record.has_value_semantics
             try:
@@ -251,14 +247,14 @@ class CodecBuilder:
             raise TypeError(
                 "a Literal may contain only None, booleans, integers, strings and bytes, or StrEnum and IntEnum members"
             )
-        return type_codecs.LiteralCodec(values, self._subclass_codec)
+        return type_codecs.LiteralCodec(values, self.subclass_codec)
 
     def _union_codec(self, type_args: Sequence[Any]) -> TypeCodec:
         scalars = [type_arg for type_arg in type_args if type_arg in _SCALAR_TYPES]
         members = [self.codec_for(type_arg) for type_arg in type_args if type_arg not in _SCALAR_TYPES]
         if scalars:
             members.insert(0, self._scalar_codec(scalars))
-        return members[0] if len(members) == 1 else type_codecs.UnionCodec(members, self._subclass_codec)
+        return members[0] if len(members) == 1 else type_codecs.UnionCodec(members, self.subclass_codec)
 
     def _annotated_codec(self, annotation: Any, extras: Sequence[Any]) -> TypeCodec:
         codec = self.codec_for(annotation)
@@ -271,7 +267,7 @@ class CodecBuilder:
             return codec
         # Omit the item types, because the items are checked by their own codecs.
         outer = get_origin(annotation) if get_origin(annotation) in (list, tuple, dict) else annotation
-        return type_codecs.ConstrainedCodec(codec, Annotated[(outer, *constraints)], self._subclass_codec)
+        return type_codecs.ConstrainedCodec(codec, Annotated[(outer, *constraints)], self.subclass_codec)
 
 
 def field_hints(annotation: Any) -> dict[str, Any]:
@@ -285,6 +281,16 @@ def field_hints(annotation: Any) -> dict[str, Any]:
         for name in inspect.get_annotations(base):
             hints[name] = _substitute(base_hints[name], bindings)
     return hints
+
+
+def required_keys(typed_dict: Any) -> set[str]:
+    """Return the required keys of a `TypedDict`. `__required_keys__` ignores the qualifiers in string annotations."""
+    declared = (get_origin(typed_dict) or typed_dict).__required_keys__
+    return {
+        name
+        for name, hint in field_hints(typed_dict).items()
+        if get_origin(hint) is typing.Required or (name in declared and get_origin(hint) is not typing.NotRequired)
+    }
 
 
 def _bases_with_bindings(declared_type: type, type_args: Sequence[Any]) -> Iterator[tuple[type, Mapping[Any, Any]]]:

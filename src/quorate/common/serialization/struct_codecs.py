@@ -8,11 +8,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import cached_property, partial
 from itertools import repeat
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
-from quorate.common.serialization.models import blank_model, check_storable, dataclass_fields, is_model, model_fields
+from quorate.common.serialization.models import config_of, dataclass_fields, is_model, model_fields
 from quorate.common.serialization.type_codecs import (
     DecodedObjects,
     NotInLayout,
@@ -24,9 +24,6 @@ from quorate.common.serialization.type_codecs import (
     back_reference,
     register_if_all_new,
 )
-
-_set_class: Final = vars(object)["__class__"].__set__
-"""Sets `__class__`, even on a frozen object."""
 
 
 class AddedField:
@@ -185,6 +182,7 @@ class RecordCodec(TypeCodec):
         self._ignores_unknown = ignores_unknown
         self._is_added = False
         self._record_type = record_type
+        self._new_instance = blank_factory(record_type)
         self._is_array_like = False
         self._tag: tuple[str, Any] | None = None
         if issubclass(record_type, msgspec.Struct):
@@ -192,7 +190,6 @@ class RecordCodec(TypeCodec):
             self._is_array_like = config.array_like
             if config.tag is not None:
                 self._tag = (config.tag_field or "", config.tag)
-            self._new_instance: Callable[[], Any] = blank_struct(record_type).__copy__
             self._set_field: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
             has_value_semantics = config.frozen and config.eq
             self._to_dicts: Callable[[Iterable[Any]], Iterable[dict[str, Any]]] | None = partial(
@@ -204,13 +201,12 @@ class RecordCodec(TypeCodec):
             if self._is_array_like or self._tag or _has_dict(record_type):
                 self._to_dicts = None
         elif is_model(record_type):
-            check_storable(record_type)
-            self._new_instance = partial(blank_model, record_type)
+            if config_of(record_type).get("extra") == "allow":
+                raise TypeError(f'{record_type.__name__} has extra="allow", and undeclared fields would be lost')
             self._set_field = object.__setattr__
             has_value_semantics = False
             self._to_dicts = _copy_attributes
         else:
-            self._new_instance = partial(object.__new__, record_type)
             self._set_field = object.__setattr__
             frozen = record_type.__dataclass_params__.frozen  # type: ignore[attr-defined]
             has_value_semantics = frozen and record_type.__hash__ is not object.__hash__
@@ -235,7 +231,7 @@ class RecordCodec(TypeCodec):
         self._fields = FieldCodecs(codecs, encoded_names, additions, annotation)
         if self._fields.omitted and is_model(self._record_type):
             # A task that carries the model can then keep to the earlier layout too.
-            self._new_instance = partial(blank_model, self._record_type, tuple(self._fields.omitted))
+            self._new_instance = blank_factory(self._record_type, self._fields.omitted)
         self._is_added = additions is not None and annotation in additions.classes
         if (
             self._is_added
@@ -349,10 +345,28 @@ def _copy_attributes(values: Iterable[Any]) -> Iterable[dict[str, Any]]:
     return (vars(value).copy() for value in values)
 
 
-def blank_struct(record_type: type[msgspec.Struct]) -> Any:
-    """Return an instance to copy from. `__post_init__` runs neither for it nor for its copies."""
-    namespace = {"__post_init__": lambda self: None}
-    blank_type = msgspec.defstruct("_Blank", [], bases=(record_type,), namespace=namespace)
-    instance = blank_type(**dict.fromkeys(record_type.__struct_fields__))
-    _set_class(instance, record_type)
-    return instance
+def construction_problem(cls: Any) -> str:
+    """Return the reason why a record cannot be created without running its code, or an empty string."""
+    if issubclass(cls, msgspec.Struct) and hasattr(cls, "__post_init__"):
+        return f"{cls.__name__}.__post_init__ would run again on every read: make the Struct a dataclass"
+    # pydantic also defines this hook for a model with private attributes.
+    if is_model(cls) and sum("model_post_init" in vars(base) for base in cls.__mro__) > 1:
+        return (
+            f"{cls.__name__} has a private attribute, which would be lost, or `model_post_init`, which would run "
+            'again on every read: use a field, a @property or @model_validator(mode="after")'
+        )
+    return ""
+
+
+def blank_factory(cls: Any, unset: Collection[str] = ()) -> Callable[[], Any]:
+    """Return a function that creates a record whose fields must still be assigned. Raises `TypeError`.
+
+    `unset` are the fields that a model leaves out of its `model_fields_set`.
+    """
+    if problem := construction_problem(cls):
+        raise TypeError(problem)
+    if dataclasses.is_dataclass(cls):
+        return partial(object.__new__, cls)  # type: ignore[arg-type]
+    fields = dict.fromkeys(field.name for field in fields_of(cls))
+    blank = cls.model_construct(_fields_set=fields.keys() - unset, **fields) if is_model(cls) else cls(**fields)
+    return blank.__copy__  # type: ignore[no-any-return]

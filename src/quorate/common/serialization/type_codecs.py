@@ -63,7 +63,6 @@ class NotInLayout(Exception):
     """Raised when a value is encoded for an earlier layout, but uses a field, member or class that was added later."""
 
 
-DECLARED_CLASS_ATTR: Final = "__quorate_declared_class__"
 REFERENCE_MARKER: Final = "same"
 ENCODED_REFERENCE_MARKER: Final = msgspec.msgpack.encode(REFERENCE_MARKER)
 """Encoded data that does not contain these bytes has no shared objects."""
@@ -267,27 +266,16 @@ def find_subclass(classes: Sequence[type], name: str) -> type | None:
     """
     newest: type | None = None
     for value_type in classes:
-        for subclass in _walk_subclasses(value_type):
+        for subclass in walk_subclasses(value_type):
             if stored_name(subclass) == name:
                 newest = subclass
     return newest
 
 
-def declared_class(cls: type) -> type:
-    """Return the base of a subclass that `copies` has generated, and any other class unchanged."""
-    return getattr(cls, DECLARED_CLASS_ATTR, cls)
-
-
-def declared_subclasses(cls: type) -> list[type]:
-    """Return the direct subclasses of a class, without those that `copies` or `struct_codecs` has generated."""
-    subclasses: list[type] = cls.__subclasses__()
-    return [each for each in subclasses if each.__name__ != "_Blank" and declared_class(each) is each]
-
-
-def _walk_subclasses(value_type: type) -> Iterator[type]:
+def walk_subclasses(value_type: Any) -> Iterator[type]:
     yield value_type
-    for subclass in declared_subclasses(value_type):
-        yield from _walk_subclasses(subclass)
+    for subclass in value_type.__subclasses__():
+        yield from walk_subclasses(subclass)
 
 
 class ScalarCodec(TypeCodec):

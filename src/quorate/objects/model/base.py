@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -154,6 +154,12 @@ class ObjectBase:
     _quorate_indexes: ClassVar[tuple[str, ...]] = ()
     _quorate_disabled: ClassVar[frozenset[str]] = frozenset({"delete"})
     """The built-in operations that callers may not use. See `Catalogue.disabled`."""
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yield the key and the fields as pairs, for `dict(order)`. FastAPI encodes a returned object that way."""
+        yield "$key" if "key" in vars(self) else "key", self._quorate_key
+        for name, value in vars(self).items():
+            yield name, value.to_plain() if self._quorate_is_eventual else value
 
 
 if TYPE_CHECKING:

@@ -21,6 +21,7 @@ from quorate.common.serialization.declared_types import DeclaredType
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import (
     ACTIVITY_NAME_ATTR,
+    IN_OBJECT_CODE,
     OWNER_ATTR,
     InvalidSchedule,
     ObjectBase,
@@ -32,12 +33,9 @@ from quorate.objects.model.base import (
     reject_wrapped_activity,
     to_url_name,
 )
+from quorate.objects.model.json_values.encoder import has_hidden_values
 from quorate.objects.model.outbound import Secret, encode_headers, host_of
-from quorate.objects.model.pydantic_json import (
-    encode_outbound,
-    may_mask_values,
-)
-from quorate.objects.model.reflection import RemoteFunction, function_type_hints, object_type_of
+from quorate.objects.model.reflection import RemoteFunction, encode_outbound, function_type_hints, object_type_of
 from quorate.objects.protocol.messages import ACTIVITY_SCHEME, HIDDEN_ARGUMENTS, Callback, TaskSpec
 from quorate.objects.protocol.task_info import TaskFailure
 
@@ -94,8 +92,8 @@ def encode_call(method: Callable[..., Any], key: str, args: Any, kwargs: Any) ->
     if name.startswith("_"):
         try:
             object_type_of(owner).private_method(name)
-        except TypeError as error:
-            raise InvalidCommand(str(error)) from error
+        except TypeError as error:  # Loading the code could not tell this method from a helper.
+            raise (UnsupportedOperation if IN_OBJECT_CODE.get(False) else InvalidCommand)(str(error)) from error
     return build_path(object_type_of(owner).name, validate_key(owner, key), name), encode_arguments(
         method, args, kwargs
     )
@@ -137,8 +135,11 @@ def result_classes(function: Callable[..., Any]) -> Mapping[str, type[ObjectBase
 
 def check_task_arguments(function: Callable[..., Any], body: bytes) -> None:
     """Raise `UnsupportedOperation` for invalid arguments, with which a task could only become a dead letter."""
+    remote = _cached_remote_function(function, function.__name__)
+    if remote.task_problem:
+        raise UnsupportedOperation(remote.task_problem)
     try:
-        _cached_remote_function(function, function.__name__).decode_arguments(body)
+        remote.decode_arguments(body)
     except msgspec.DecodeError as error:  # Its message may contain values, which callers must not see.
         raise UnsupportedOperation(f"the task for {function.__qualname__} has invalid arguments") from error
 
@@ -170,14 +171,14 @@ def _call_headers(function: Callable[..., Any], args: Any, kwargs: Any) -> tuple
     if "pydantic" not in sys.modules:
         return ()
     is_hidden = _cached_remote_function(function, function.__name__).has_hidden_parameters
-    return (HIDDEN_ARGUMENTS,) if is_hidden or may_mask_values((args, kwargs)) else ()
+    return (HIDDEN_ARGUMENTS,) if is_hidden or has_hidden_values((args, kwargs)) else ()
 
 
 def _may_return_hidden_values(source: Any) -> bool:
     """Return whether the result of a task may contain secrets. Activities and requests report that with each result."""
     if source is None or source is TaskFailure or is_activity(source):
         return False
-    return _cached_remote_function(source, source.__name__).has_hidden_result
+    return _cached_remote_function(source, source.__name__).return_type is Any  # A declared result has none.
 
 
 @stored_as("TaskBuilder")
@@ -528,6 +529,8 @@ def _callback_parameter(cls: Any, name: str, source: Any, extra_count: int, extr
         method = object_type.methods.get(name) or object_type.private_method(name)
     except TypeError as error:
         raise UnsupportedOperation(f"the callback {error}") from None
+    if method.task_problem:
+        raise UnsupportedOperation(f"the callback {method.task_problem}")
     parameters = msgspec.structs.fields(method.arguments_struct)
     expected = "a quorate.TaskFailure" if source is TaskFailure else "the task's result"
     parameter = parameters[0].name if parameters and parameters[0].name not in extra_names else ""

@@ -18,7 +18,8 @@ from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.debugging import KEEPS_EXCEPTIONS, keep_exception
 from quorate.objects.model.base import TASK_LABEL, InvalidSchedule, UnsupportedOperation
 from quorate.objects.model.deferred_calls import result_classes
-from quorate.objects.model.pydantic_json import has_hidden_values
+from quorate.objects.model.json_values.encoder import has_hidden_values
+from quorate.objects.model.json_values.undeclared import describe_classes
 from quorate.objects.model.reflection import (
     NewerSchema,
     ObjectType,
@@ -131,7 +132,7 @@ def _safe_str(value: object) -> str:
     try:
         shown = value.args if isinstance(value, ObjectError) and type(value).__str__ is ObjectError.__str__ else value
         if has_hidden_values(shown):  # The text of a model has its excluded fields.
-            return encode_output(shown).decode()
+            return "the message is hidden, because it contains a secret or an excluded field"
         return str(value).encode(errors="replace").decode()
     except Exception as error:
         return f"the message is unavailable because str() raised {type(error).__name__}"
@@ -142,12 +143,17 @@ def _encode_details(error: ObjectError) -> bytes:
     docstring = "" if type(error) is ObjectError else vars(type(error)).get("__doc__") or ""
     title = docstring.strip().partition("\n")[0]
     details: dict[str, Any] = {"title": title} if title else {}
+    values: dict[str, Any] = {}
     try:
         details["arguments"] = msgspec.Raw(encode_output(error.args))
+        values["args"] = error.args
     except _JSON_ENCODE_ERRORS:
         details["arguments"] = [_safe_str(argument) for argument in error.args]
     if attributes := _encode_attributes(error):
         details["attributes"] = attributes
+        values |= {name: getattr(error, name, None) for name in attributes}
+    if classes := {name: described for name, value in values.items() if (described := describe_classes(value))}:
+        details["classes"] = classes
     return msgspec.json.encode(details)
 
 

@@ -14,7 +14,6 @@ import msgspec
 
 from quorate._stored_names import stored_as
 from quorate.common.serialization.constraints import pydantic_constraints
-from quorate.common.serialization.copies import move_marks_to_classes
 from quorate.crdt.datatypes import Declaration, is_same_view, local_store
 from quorate.crdt.entry_store import EntryStore
 from quorate.objects.model.base import CALLER, NO_DEFAULT, ObjectBase, UnsupportedOperation, public_base
@@ -65,8 +64,6 @@ class EventualType(ObjectType["EventualObject"]):
 
     def _instantiate(self, key: str, revision: int, fields: dict[str, Any]) -> EventualObject:
         present = {name: plain for name, plain in fields.items() if plain is not msgspec.UNSET}
-        if self.has_records:
-            move_marks_to_classes(present)  # A CRDT holds only the encoded values.
         return self.fill(self.cls.__new__(self.cls), key, present)
 
     @cached_property

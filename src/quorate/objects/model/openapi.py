@@ -16,12 +16,12 @@ from typing import Annotated, Any, Final, get_args
 import msgspec
 
 from quorate._stored_names import error_name
+from quorate.common.serialization.pydantic_json import json_schemas, needs_pydantic
 from quorate.crdt.datatypes import is_crdt
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.model.json_values.encoder import KEY_MEMBER, VERSION_MEMBER
-from quorate.objects.model.pydantic_json import json_schemas, needs_pydantic
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction, walk_types
 from quorate.objects.protocol.indexes import COUNT_PATH, OPERATORS, PAGING_PARAMETERS, Index
 from quorate.objects.protocol.request_id import MAX_GENERATION

@@ -15,7 +15,7 @@ import re
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime
 from decimal import Decimal
 from functools import cached_property, lru_cache, partial
 from math import inf
@@ -26,18 +26,15 @@ from uuid import UUID
 import msgspec
 
 from quorate._stored_names import stored_as
+from quorate.common.serialization.accepted_types import Use, check_type, decorator_problems
 from quorate.common.serialization.codec import AttributesCodec
 from quorate.common.serialization.constraints import (
     Constraints,
-    check_enforceable,
-    msgspec_constraints,
     transforms_text,
 )
-from quorate.common.serialization.copies import mark_other_release
 from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, has_subclasses
 from quorate.common.serialization.models import (
     aliased_type,
-    annotate,
     derives_from,
     is_json_alias,
     is_model,
@@ -46,16 +43,16 @@ from quorate.common.serialization.models import (
 )
 from quorate.common.serialization.object_codecs import ObjectCodecBuilder, convert_integers
 from quorate.common.serialization.plain_values import PlainState
-from quorate.common.serialization.pydantic_schemas import has_custom_serializers, has_serializer
+from quorate.common.serialization.pydantic_json import decode_argument, json_type, needs_pydantic
 from quorate.common.serialization.schema import resolve_hints
 from quorate.common.serialization.type_codecs import NotInLayout, SerializationError, decode_marker
 from quorate.crdt.datatypes import is_crdt
-from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import (
     NO_DEFAULT,
     OWNER_ATTR,
     ObjectBase,
     init_metadata,
+    is_activity,
     public_base,
     receiver_count,
     to_url_name,
@@ -67,7 +64,6 @@ from quorate.objects.model.json_values.encoder import (
     JsonEncoder,
     check_unchanged,
 )
-from quorate.objects.model.pydantic_json import Mode, json_type, needs_pydantic
 from quorate.objects.model.read_only import make_read_only
 from quorate.objects.protocol.indexes import MAX_INDEXES, Index, ValueKind, with_entries
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
@@ -75,6 +71,9 @@ from quorate.objects.protocol.schema_parts import NO_SCHEMA
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 Upgrade = Callable[[PlainState], PlainState]
 """Runs a class's migration on a state, and returns that state. Raises `SchemaMismatchError`."""
+
+Mode = Literal["input", "task", "output", "check"]
+"""Who decodes JSON: a node for a call or for a stored task, a client, or a node that checks its own result."""
 
 MAX_STATE_BYTES: Final = 1 << 20
 PLAIN_TYPES: Final = (int, float, str, bytes, list, dict, set, tuple)
@@ -162,6 +161,7 @@ class RemoteFunction:
         """Inspect the signature. If it is unsupported, raise a `TypeError` whose message begins with `label`."""
         self.run = function
         hints = function_type_hints(function, label)
+        argument_use = Use.TASK_ARGUMENT if is_activity(function) else Use.ARGUMENT
         fields: list[Any] = []
         self._positional_count = 0
         parameters = [*inspect.signature(function).parameters.values()]
@@ -177,12 +177,14 @@ class RemoteFunction:
                 raise TypeError(
                     f"{label}: the parameter `{parameter.name}` has no type annotation; write `{parameter.name}: ...`"
                 )
+            check_type(hints[parameter.name], label, argument_use, _object_fields)
             default, hint = parameter.default, _parameter_type(hints[parameter.name], parameter, label)
             if default is parameter.empty:
                 fields.append((parameter.name, hint))
             else:
                 fields.append((parameter.name, hint, _struct_default(default)))
             self._positional_count += parameter.kind is not parameter.KEYWORD_ONLY
+        check_type(hints.get("return"), label, argument_use if is_activity(function) else Use.RESULT, _object_fields)
         self.return_type = result_type(hints)
         name = "".join(part.capitalize() for part in label.replace(".", "_").split("_"))
         self.arguments_struct = msgspec.defstruct(f"{name}Arguments", fields, kw_only=True, forbid_unknown_fields=True)
@@ -192,9 +194,7 @@ class RemoteFunction:
         self._parameter_types = {field[0]: DeclaredType(field[1]) for field in fields}
         # A result without a type may be anything that has a JSON form, and callers receive that form.
         self._declared_result = UNDECLARED if self.return_type is Any else DeclaredType(self.return_type)
-        _check_not_excluded(hints.get("return"), label)
         result = DeclaredType(hints.get("return"))
-        _check_hooks_run(result, label)
         options = [item for part in result.walk(into_models=False) for item in part.options]
         has_validator = any(derives_from(type(item), "AfterValidator") or transforms_text(item) for item in options)
         self._result_constraints = Constraints({"result": result}) if has_validator else None
@@ -205,13 +205,18 @@ class RemoteFunction:
 
     @cached_property
     def has_hidden_parameters(self) -> bool:
-        """Whether the arguments may contain a secret or an excluded field."""
-        return any(may_hide_values(each, into_subclasses=False) for each in self._parameter_types.values())
+        """Whether the arguments may contain a secret."""
+        return any(map(may_have_secrets, self._parameter_types.values()))
 
     @cached_property
-    def has_hidden_result(self) -> bool:
-        """Whether the result may contain a secret or an excluded field."""
-        return self.return_type is Any or may_hide_values(self._declared_result, into_subclasses=False)
+    def task_problem(self) -> str:
+        """The reason why a task cannot carry the arguments, or an empty string."""
+        try:
+            for declared in self._parameter_types.values():
+                check_type(declared.hint, self.run.__name__, Use.TASK_ARGUMENT, _object_fields)
+        except TypeError as error:
+            return str(error)
+        return ""
 
     def encode_arguments(self, by_name: Mapping[str, Any]) -> bytes:
         """Encode arguments as a JSON object. Raises `TypeError` or `ValueError` if one would arrive changed."""
@@ -230,7 +235,7 @@ class RemoteFunction:
         return InputDecoder(self.arguments_struct, partial(decode_custom_type, mode="task"))
 
     def decode_arguments(self, arguments: bytes, is_task: bool = False) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Decode a JSON object into positional and keyword arguments. Those of a stored task cannot expire.
+        """Decode a JSON object into positional and keyword arguments.
 
         Raises:
             msgspec.DecodeError: The JSON is malformed or does not match the parameters. The message gives the location.
@@ -244,10 +249,10 @@ class RemoteFunction:
 
     @cached_property
     def _result_checker(self) -> OutputDecoder:
-        return OutputDecoder(self.return_type, partial(decode_custom_type, mode="check"))
+        return OutputDecoder(self.return_type, partial(decode_custom_type, mode="check"), refuses_unknown=True)
 
     def encode_result(self, value: Any, for_callback: bool = False) -> bytes:
-        """Encode a return value as JSON. For a callback, it is encoded as an argument, with its hidden values.
+        """Encode a return value as JSON. For a callback, it is encoded as an argument, with its secrets.
 
         Raises:
             TypeError: Decoding it as the declared type would fail, or give another value.
@@ -287,21 +292,15 @@ class ObjectType(Generic[O]):
         if "__init__" in vars(cls):
             raise TypeError(f"{cls.__name__} has an `__init__` that would never be called: remove @dataclass")
         hints = resolve_hints(cls, cls.__name__)
-        user_names = hints.keys() - inspect.get_annotations(ObjectBase).keys()
-        self.hints = {
-            name: stored_type(hint)
-            for name, hint in hints.items()
-            if name in user_names and not _is_constant(cls, name, hint)
-        }
+        self.hints = {name: stored_type(hint) for name, hint in (_object_fields(cls) or {}).items()}
         """The type of each state field."""
-        _check_no_decorators(cls)
         _check_attributes(cls, hints)
+        use = Use.PRIVATE_STATE if "read" in self.disabled else Use.STATE
+        for name in self.hints:
+            check_type(hints[name], f"{cls.__name__}.{name}", use, _object_fields)
         self._inspect_fields()
         classes = [get_origin(hint) or hint for hint in walk_types(self.hints.values())]
         self.has_records = any(isinstance(item, type) and _has_fields(item) for item in classes)
-        for name in self.hints:
-            _check_not_excluded(hints[name], f"{cls.__name__}.{name}")
-            _check_hooks_run(DeclaredType(hints[name]), f"{cls.__name__}.{name}")
         self.field_types = {name: DeclaredType(hints[name]) for name in self.hints}
         self._check_constraints_apply()
         self.indexes = {name: self._define_index(name) for name in cls._quorate_indexes}
@@ -348,8 +347,6 @@ class ObjectType(Generic[O]):
 
     def _check_constraints_apply(self) -> None:
         """Raise `TypeError` if the defaults violate a constraint. pydantic's constraints exempt their defaults."""
-        for name, declared in self.field_types.items():
-            check_enforceable(declared, f"{self.cls.__name__}.{name}")
         try:
             Constraints({name: DeclaredType(self.hints[name]) for name in self.defaults}).check(self.defaults, dict)
         except SerializationError as error:
@@ -579,9 +576,6 @@ class ObjectType(Generic[O]):
     def from_json(self, key: str, data: bytes | msgspec.Raw, revision: int = 0) -> O:
         """Decode an instance from JSON. Raises `msgspec.DecodeError` if the JSON does not match the fields."""
         fields = _decode_as(self.state_struct, bytes(data), "output")
-        # Encoding plain records again is much faster than comparing their fields.
-        if self.has_records and (self._plain_records is None or msgspec.json.encode(fields) != bytes(data)):
-            mark_other_release(fields, msgspec.json.decode(data))
         return self._instantiate(key, revision, msgspec.structs.asdict(fields))
 
     def from_plain(self, value: Any, mode: Mode) -> O:
@@ -593,8 +587,6 @@ class ObjectType(Generic[O]):
         key = msgspec.convert(members.pop(KEY_MEMBER, ""), str)
         self.check_version(members.pop(VERSION_MEMBER, 1))
         fields = _decode_as(self.state_struct, msgspec.json.encode(members), mode)
-        if mode == "output":
-            mark_other_release(fields, members)
         return self._instantiate(key, 0, msgspec.structs.asdict(fields))
 
 
@@ -644,8 +636,6 @@ def _parameter_type(hint: Any, parameter: inspect.Parameter, label: str) -> Any:
     if derives_from(type(parameter.default), "FieldInfo"):
         raise TypeError(f"{label}: Field() is not a default value; write `{parameter.name}: Annotated[..., Field()]`")
     decoded_type = json_type(hint)
-    _check_hooks_run(DeclaredType(hint), label, is_parameter=True)
-    check_enforceable(DeclaredType(hint), label)
     _check_json_form(hint, label)
     for part in walk_types([decoded_type], into_models=False):
         defaults = [field.default for field in dataclasses.fields(part)] if dataclasses.is_dataclass(part) else []
@@ -660,22 +650,15 @@ def _parameter_type(hint: Any, parameter: inspect.Parameter, label: str) -> Any:
                 f"{label}: pydantic cannot validate {part} inside a dataclass or Struct, a TypedDict or a type alias; "
                 "make that class a BaseModel"
             )
-    for outer in [part for part in DeclaredType(hint).walk() if needs_pydantic(annotate(part.hint, part.metadata))]:
-        if any(map(msgspec_constraints, outer.walk())):
-            raise TypeError(f"{label}: pydantic would ignore the msgspec.Meta in {outer.hint}; use pydantic's Field()")
-    for cls in [part.cls for part in DeclaredType(hint).walk() if is_model(part.cls)]:
-        if cls.__pydantic_custom_init__ and not cls.model_config.get("extra"):
-            raise TypeError(
-                f"{label}: {cls.__name__}.__init__ would ignore unknown fields; replace it with a model validator, or "
-                'set `extra="forbid"` on the model and on those that it contains'
-            )
     return decoded_type
 
 
 def decode_custom_type(hint: Any, value: Any, mode: Mode = "output") -> Any:
     """A msgspec `dec_hook` that decodes objects, pydantic's types and the dicts from `collections`."""
     if needs_pydantic(hint):
-        return pydantic_json.decode(hint, value, mode)
+        if mode in ("input", "task"):
+            return decode_argument(hint, value, mode == "task")
+        raise msgspec.ValidationError(f"Expected `{hint.__name__}`")  # `OutputDecoder` converts the valid values.
     origin, type_args = get_origin(hint) or hint, get_args(hint)
     if origin in DICT_SUBCLASSES:
         if type_args:
@@ -709,7 +692,7 @@ def _output_decoder(hint: Any, mode: Mode) -> OutputDecoder:
 
 def result_decoder(hint: Any) -> OutputDecoder:
     """Return a client's decoder for results of this type. Unlike a state, a result has no class version."""
-    return OutputDecoder(hint, decode_custom_type, detects_renames=True)
+    return OutputDecoder(hint, decode_custom_type, refuses_missing=True)
 
 
 def _field_types(cls: type[ObjectBase]) -> Mapping[str, DeclaredType]:
@@ -718,19 +701,22 @@ def _field_types(cls: type[ObjectBase]) -> Mapping[str, DeclaredType]:
 
 encode_input: Final = JsonEncoder("input", _field_types).encode
 encode_output: Final = JsonEncoder("result", _field_types).encode
+encode_outbound: Final = JsonEncoder("outbound", _field_types).encode
 _STATE_ENCODER: Final = JsonEncoder("state", _field_types)
 
 
-@lru_cache(maxsize=1024)
-def may_hide_values(declared: DeclaredType, *, into_subclasses: bool = True) -> bool:
-    """Return whether a type has a secret, an excluded field, or a serializer that may mask a value."""
+def _object_fields(cls: type) -> Mapping[str, Any] | None:
+    """Return the annotations of the state for `check_type`. The class's `ObjectType` may not be complete yet."""
+    if not issubclass(cls, ObjectBase):
+        return {} if is_crdt(cls) else None
+    hints, built_in = resolve_hints(cls, cls.__name__), inspect.get_annotations(ObjectBase)
+    return {name: hint for name, hint in hints.items() if name not in built_in and not _is_constant(cls, name, hint)}
+
+
+def may_have_secrets(declared: DeclaredType) -> bool:
+    """Return whether a type contains a secret, also in the state of an object."""
     classes = [part.cls for part in declared.walk() if issubclass(part.cls, ObjectBase)]
-    fields = [field for cls in classes for field in _field_types(cls).values()]
-    return any(
-        part.has_hidden_parts or has_custom_serializers(part.cls) or any(map(has_serializer, part.options))
-        for outer in (declared, *fields)
-        for part in outer.walk(into_subclasses=into_subclasses)
-    )
+    return declared.has_secrets or any(field.has_secrets for cls in classes for field in _field_types(cls).values())
 
 
 def class_attribute(cls: type, name: str) -> Any:
@@ -826,6 +812,8 @@ def _is_constant(cls: type, name: str, hint: Any) -> bool:
 
 def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
     """Raise `TypeError` for class attributes that Python accepts, but that would cause lost or stale state."""
+    for problem in decorator_problems(cls):
+        raise TypeError(problem)
     for name in [name for name in dir(cls) if not name.startswith("_")]:
         attribute, label = inspect.getattr_static(cls, name), f"{cls.__name__}.{name}"
         if _is_ignored_option(cls, name, attribute) and (name not in hints or _is_constant(cls, name, hints[name])):
@@ -857,87 +845,8 @@ def _is_ignored_option(cls: type[ObjectBase], name: str, value: object) -> bool:
 
 def _check_json_form(hint: Any, label: str) -> None:
     """Raise `TypeError` for a type whose values could not be read back from JSON."""
-    for part in DeclaredType(hint).walk():
-        if (
-            issubclass(part.cls, Mapping)
-            and part.key_type.is_union
-            and any(arg.cls is str for arg in part.key_type.args)
-        ):
-            raise TypeError(f"{label}: all keys of {part.hint} would become strings in JSON; give them a single type")
     if any(map(is_json_alias, walk_types([json_type(stored_type(hint))], into_models=False))):
         raise TypeError(f"{label}: a dataclass or Struct cannot contain pydantic.JsonValue; use quorate.JsonValue")
-
-
-def _check_hooks_run(declared: DeclaredType, label: str, *, is_parameter: bool = False) -> None:
-    """Raise `TypeError` for a serializer, validator or computed field of pydantic that would not take effect."""
-    parsers = () if is_parameter else ("BeforeValidator", "WrapValidator", "PlainValidator")
-    for part in declared.walk(into_models=False):
-        for item in part.options:
-            if derives_from(type(item), "PlainSerializer", "WrapSerializer", *parsers):
-                raise TypeError(
-                    f"{label}: the {type(item).__name__} would be ignored here: move the value into a pydantic "
-                    "BaseModel, or declare its plain type"
-                )
-        if (
-            get_origin(part.hint) is Literal
-            and not is_parameter
-            and any(isinstance(arg, enum.Enum) for arg in get_args(part.hint))
-        ):
-            raise TypeError(f"{label}: a Literal may contain enum members only in a pydantic model: declare the enum")
-        if part.is_record and not needs_pydantic(part.cls):
-            _check_no_decorators(part.cls)
-    for part in () if is_parameter else declared.walk():
-        _check_output_is_readable(part, label)
-        decorators = getattr(part.cls, "__pydantic_decorators__", None)
-        if decorators and decorators.computed_fields and part.has_hidden_parts and not is_model(part.cls):
-            raise TypeError(
-                f"{label}: clients would compute the fields of {part.cls.__name__} without its hidden values: make it "
-                "a pydantic BaseModel"
-            )
-
-
-def _check_output_is_readable(declared: DeclaredType, label: str) -> None:
-    """Raise `TypeError` if clients would read pydantic's output for a type as another value."""
-    cls = declared.cls
-    has_keys = issubclass(cls, Set | Mapping) and declared.args and not declared.is_typed_dict
-    if has_keys and declared.args[0].has_hidden_parts and not declared.is_excluded:
-        raise TypeError(f"{label}: hiding values would merge the items of {declared.hint} for clients: use a list")
-    config = cls.model_config if is_model(cls) else getattr(cls, "__pydantic_config__", {})
-    visible = [field for field in declared.fields.values() if config and not field.is_excluded]
-    classes = {part.cls for field in visible for part in field.walk(into_models=False)}
-    encoding, unit = config.get("ser_json_bytes", "utf8"), config.get("ser_json_temporal", "iso8601")
-    if bytes in classes and encoding != config.get("val_json_bytes", "utf8"):
-        raise TypeError(
-            f"{label}: clients would misread the bytes of {cls.__name__}: give `ser_json_bytes` and `val_json_bytes` "
-            "the same value"
-        )
-    if (unit != "iso8601" and classes & {datetime, date, time}) or (unit == "milliseconds" and timedelta in classes):
-        raise TypeError(
-            f"{label}: clients would misread the times of {cls.__name__}, because a number has no unit or zone: remove "
-            "`ser_json_temporal`, and provide the number in a @computed_field"
-        )
-
-
-def _check_no_decorators(cls: type) -> None:
-    for name, attribute in [item for base in cls.__mro__ for item in vars(base).items()]:
-        inner = attribute.__func__ if isinstance(attribute, classmethod | staticmethod) else attribute
-        if derives_from(type(inner), "PydanticDescriptorProxy"):
-            raise TypeError(
-                f"{cls.__name__}.{name}: pydantic's decorator would be ignored here: move it and its fields into a "
-                "pydantic BaseModel"
-            )
-
-
-def _check_not_excluded(hint: Any, label: str) -> None:
-    """Raise `TypeError` for pydantic's `Field(exclude=True)` outside a model, where reads would ignore it."""
-    parts = [*walk_types([hint], into_models=False)]
-    parts += [field.default for part in parts if dataclasses.is_dataclass(part) for field in dataclasses.fields(part)]
-    for part in parts:
-        if derives_from(type(part), "FieldInfo") and (part.exclude or getattr(part, "exclude_if", None)):
-            raise TypeError(
-                f"{label}: Field(exclude=...) hides a value only in a pydantic BaseModel: move the field into one, or "
-                "remove `exclude` and declare the class with `allow_read=False, allow_list=False`"
-            )
 
 
 def _struct_default(value: Any) -> Any:

@@ -36,7 +36,7 @@ from quorate.common.serialization.layout_builder import (
 )
 from quorate.objects.model.base import ObjectBase, public_base, receiver_count
 from quorate.objects.model.deferred_calls import build_path
-from quorate.objects.model.pydantic_json import has_hidden_values
+from quorate.objects.model.json_values.encoder import has_hidden_values
 from quorate.objects.model.reflection import (
     ObjectType,
     RemoteFunction,

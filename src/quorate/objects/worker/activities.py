@@ -23,8 +23,8 @@ from quorate.common.serialization.models import DEFAULTED_MEMBER
 from quorate.errors import ObjectError
 from quorate.objects.model.activity import CURRENT_ACTIVITY, ActivityInfo
 from quorate.objects.model.errors import SEE_LOG, describe_cause, problem_from_exception
+from quorate.objects.model.json_values.encoder import has_hidden_values
 from quorate.objects.model.outbound import Secret, decode_headers
-from quorate.objects.model.pydantic_json import may_mask_values
 from quorate.objects.model.reflection import RemoteFunction
 from quorate.objects.protocol.messages import (
     MAX_RESULT_BYTES,
@@ -139,7 +139,7 @@ class ActivityAttempt:
             return ActivityResult(request.work_id)
         try:
             encoded = self._activity.encode_result(value, for_callback=True)
-            is_secret = "pydantic" in sys.modules and may_mask_values(value)
+            is_secret = "pydantic" in sys.modules and has_hidden_values(value)
         except BaseException as error:  # encoding runs user code
             _log.error("%s returned an invalid result", request.task_label, exc_info=error)
             message = f"the result of {request.activity} is not JSON of its declared type; {SEE_LOG}"

@@ -107,9 +107,10 @@ def test_verification_detects_a_value_that_decodes_differently() -> None:
 
 
 def test_decoding_runs_no_user_code() -> None:
-    job, item = Job("wash"), Item(3)
-    assert (job.due, item.unit_price) == (1, 4)
-    assert round_trip(tuple[Job, Item], (job, item)) == (job, item)
+    assert round_trip(Job, Job("wash")).due == 1
+    struct = msgspec.defstruct("Item", [], namespace={"__post_init__": lambda self: None})
+    with pytest.raises(TypeError, match="make the Struct a dataclass"):
+        round_trip(struct, struct())
 
 
 def test_shared_references_are_preserved() -> None:

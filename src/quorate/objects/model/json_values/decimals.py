@@ -11,15 +11,13 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.serialization.declared_types import DeclaredType
-from quorate.common.serialization.models import derives_from
+from quorate.common.serialization.declared_types import DeclaredType, json_names
 from quorate.objects.model.base import ObjectBase
-from quorate.objects.model.json_values.encoder import encoded_names
 
 _FLOAT_PATTERN: Final = re.compile(rb"(?:^|[:,\[])\s*-?\d+[.eE]")
 _PARSER: Final = msgspec.json.Decoder(float_hook=msgspec.Raw)
 _UNKNOWN: Final = DeclaredType(Decimal | float)
-"""The type of a member that a model's validator or alias may move into any field."""
+"""The type of a member that a model's validator may move into any field."""
 
 
 @lru_cache(maxsize=4096)
@@ -60,9 +58,9 @@ def _digits(number: str) -> str:
 
 
 def _members(declared: DeclaredType) -> list[DeclaredType]:
-    if getattr(declared.cls, "__pydantic_root_model__", False):
+    if declared.is_root_model:
         return _members(declared.fields["root"])
-    if declared.is_union or derives_from(declared.cls, "Secret"):
+    if declared.is_union:
         return [member for arg in declared.args for member in _members(arg)]
     return [declared]
 
@@ -85,8 +83,6 @@ def _types_at(declared: DeclaredType, key: str | int) -> Iterator[DeclaredType]:
 
 @lru_cache(maxsize=4096)
 def _keys_of(cls: Any, name: str) -> list[Any]:
-    if (info := getattr(cls, "__pydantic_fields__", {}).get(name)) is not None:
-        return [name, info.serialization_alias, *getattr(info.validation_alias, "choices", [info.validation_alias])]
     if issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like:
         return [cls.__struct_fields__.index(name) + (cls.__struct_config__.tag is not None)]
-    return [encoded_names(cls).get(name, name)]
+    return [name, json_names(cls)[name]]

@@ -4,31 +4,42 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import enum
 import re
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
 from functools import cached_property, lru_cache
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 
+from quorate.common.serialization import pydantic_json
 from quorate.common.serialization.declared_types import (
     DeclaredType,
     has_non_finite_decimal,
+    is_wrapper,
+    json_names,
 )
 from quorate.common.serialization.json_members import MemberChecker, parse_extended
-from quorate.common.serialization.models import Delegated, annotate, is_model, map_arguments, stored_type
+from quorate.common.serialization.models import (
+    annotate,
+    derives_from,
+    is_pydantic_class,
+    map_arguments,
+    stored_type,
+)
 from quorate.common.serialization.plain_values import CLASS_MEMBER
-from quorate.common.serialization.struct_codecs import blank_struct, fields_of
+from quorate.common.serialization.pydantic_json import needs_pydantic
+from quorate.common.serialization.schema import required_keys
+from quorate.common.serialization.struct_codecs import blank_factory, fields_of
 from quorate.common.serialization.type_codecs import find_subclass
 from quorate.common.serialization.zoned_times import may_have_zones, parse_zoned
-from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import ObjectBase
 from quorate.objects.model.json_values.decimals import may_have_decimals, quote_decimals
-from quorate.objects.model.json_values.encoder import EXACT_TYPES, encoded_names
-from quorate.objects.model.pydantic_json import json_type, needs_pydantic
+from quorate.objects.model.json_values.encoder import EXACT_TYPES
 
 _CLASS_MEMBER_JSON: Final = msgspec.json.encode(CLASS_MEMBER)
 _WHOLE_FLOAT_PATTERN: Final = re.compile(rb"\d\.0(?![\deE])")
@@ -86,34 +97,41 @@ class InputDecoder:
 
 
 class OutputDecoder:
-    """Decodes the results or states of one type without applying constraints, which are for new values only."""
+    """Decodes the results or states of one type without constraints or validators, which are for new values only."""
 
-    def __init__(self, hint: Any, dec_hook: Callable[[Any, Any], Any], *, detects_renames: bool = False) -> None:
-        """With `detects_renames`, a record must not both lack a field and have an unknown one.
+    def __init__(
+        self,
+        hint: Any,
+        dec_hook: Callable[[Any, Any], Any] | None,
+        *,
+        refuses_missing: bool = False,
+        refuses_unknown: bool = False,
+    ) -> None:
+        """Prepare the decoder.
 
-        A record that is an array must then have exactly its fields, because nothing tells which one was added.
+        Args:
+            hint: The type of the values.
+            dec_hook: Decodes the replicated objects in a value.
+            refuses_missing: Whether a field must be present even if it has a default. A node sends every field, so a
+                missing one means that its code declares another type.
+            refuses_unknown: Whether the JSON of a pydantic model must have only its fields.
         """
-        self._detects_renames = detects_renames
+        self._refuses_missing, self._refuses_unknown = refuses_missing, refuses_unknown
         self._declared = DeclaredType(hint)
         self._hook = dec_hook
-        self._decoder = msgspec.json.Decoder(json_type(hint), dec_hook=dec_hook)
-        self._needs_conversion = any(
+        needs_conversion = any(
             hasattr(part.cls, "__post_init__")
-            or (dataclasses.is_dataclass(part.cls) and needs_pydantic(part.cls))
-            or (detects_renames and _array_length(part.cls) is not None)
-            or (
-                detects_renames
-                and part.is_record
-                and not is_model(part.cls)
-                and any(map(_has_default, _fields_of(part.cls)))
-            )
+            or is_pydantic_class(part.cls)
+            or (part.constants and part.json_types not in ({str}, {int}))
+            or (refuses_missing and _array_length(part.cls) is not None)
+            or (refuses_missing and part.is_record and any(map(_has_default, _fields_of(part.cls))))
             for part in self._declared.walk()
         )
-        self._leaf_types: dict[DeclaredType, Any] = {}
+        self._decoder = None if needs_conversion else msgspec.json.Decoder(stored_type(hint), dec_hook=dec_hook)
 
     def decode(self, data: bytes) -> Any:
         """Raises `msgspec.DecodeError` if the JSON does not match the type."""
-        if not self._needs_conversion and _CLASS_MEMBER_JSON not in data:
+        if self._decoder is not None and _CLASS_MEMBER_JSON not in data:
             try:
                 return self._decoder.decode(data)
             except msgspec.ValidationError:
@@ -124,7 +142,7 @@ class OutputDecoder:
         cls = declared.cls
         if cls is Any or (type(plain) is cls and cls in EXACT_TYPES):
             return plain
-        if self._detects_renames and isinstance(plain, list) and _array_length(cls) not in (None, len(plain)):
+        if self._refuses_missing and isinstance(plain, list) and _array_length(cls) not in (None, len(plain)):
             raise msgspec.ValidationError(
                 f"Expected {_array_length(cls)} values for {cls.__name__}, got {len(plain)} - at `{path}`"
             )
@@ -133,38 +151,41 @@ class OutputDecoder:
                 raise msgspec.ValidationError(f"{cls.__name__} has no subclass `{plain[CLASS_MEMBER]}` - at `{path}`")
             fields = {name: item for name, item in plain.items() if name != CLASS_MEMBER}
             return self._convert(fields, _declared_class(subclass), path)
-        if not isinstance(self._leaf_type(declared), Delegated):
-            if declared.is_union:
-                return self._convert_union(plain, declared, path)
-            if declared.is_record:
-                return self._convert_record(plain, declared, path)
-            if isinstance(plain, dict) and issubclass(cls, Mapping):
-                return self._convert_dict(plain, declared, path)
-            if isinstance(plain, list) and (declared.args or declared.fields) and not issubclass(cls, Mapping):
-                pairs = enumerate(zip(plain, declared.item_types(), strict=False))
-                plain = [self._convert(item, item_type, f"{path}[{index}]") for index, (item, item_type) in pairs]
-                if declared.fields and len(plain) <= len(declared.fields):
-                    with suppress(TypeError):
-                        return cls(*plain)
+        if declared.is_union:
+            return self._convert_union(plain, declared, path)
+        if declared.is_record:
+            return self._convert_record({"root": plain} if declared.is_root_model else plain, declared, path)
+        if declared.constants:
+            return _convert_constant(plain, declared, path)
+        if issubclass(cls, Mapping):
+            return self._convert_dict(self._convert_leaf(plain, dict, path), declared, path)
+        if declared.args or declared.fields:
+            pairs = enumerate(zip(self._convert_leaf(plain, list, path), declared.item_types(), strict=False))
+            plain = [self._convert(item, item_type, f"{path}[{index}]") for index, (item, item_type) in pairs]
+            if not declared.fields:
                 return self._convert_leaf(plain, map_arguments(declared.hint, _erase), path)
-        return self._convert_leaf(plain, self._leaf_type(declared), path)
-
-    def _leaf_type(self, declared: DeclaredType) -> Any:
-        if declared not in self._leaf_types:
-            self._leaf_types[declared] = json_type(stored_type(declared.hint))
-        return self._leaf_types[declared]
+            try:
+                return cls(*plain)
+            except TypeError as error:
+                raise msgspec.ValidationError(f"{error} - at `{path}`") from error
+        if cls is bytes and declared.has_text_bytes:
+            return self._convert_leaf(plain, str, path).encode()
+        return self._convert_leaf(plain, declared.hint if cls is object else cls, path)
 
     def _convert_leaf(self, plain: Any, hint: Any, path: str) -> Any:
         try:
+            if isinstance(plain, str) and is_wrapper(hint):
+                return hint(plain.encode() if derives_from(hint, "SecretBytes") else plain)
             plain = parse_zoned(plain) if hint is datetime else plain
             return msgspec.convert(plain, hint, str_keys=True, dec_hook=self._hook)
         except ValueError as error:
             raise msgspec.ValidationError(f"{error} - at `{path}`") from error
 
     def _convert_union(self, plain: Any, declared: DeclaredType, path: str) -> Any:
+        if (member := declared.member_for_json(plain)) is not None:
+            return self._convert(plain, member, path)
         errors = []
-        # msgspec allows only unions in which the JSON fits one member, except that an integer also fits a float.
-        for member in sorted(declared.args, key=lambda member: member.cls is not type(plain)):
+        for member in declared.members:  # For example, an integer also fits a float.
             try:
                 return self._convert(plain, member, path)
             except msgspec.ValidationError as error:
@@ -173,40 +194,47 @@ class OutputDecoder:
 
     def _convert_dict(self, plain: dict[str, Any], declared: DeclaredType, path: str) -> Any:
         if declared.is_typed_dict:
-            fields = cast(Any, msgspec.inspect.type_info(declared.hint)).fields
-            if missing := [field.name for field in fields if field.required and field.name not in plain]:
-                raise msgspec.ValidationError(f"Object missing required field `{missing[0]}` - at `{path}`")
-            plain, result = {name: item for name, item in plain.items() if name in declared.fields}, {}
-        else:
-            result = self._convert_leaf({}, self._leaf_type(declared), path)
-        key_type = self._leaf_type(declared.key_type)
+            if missing := _required_keys(declared.hint) - plain.keys():
+                raise msgspec.ValidationError(f"Object missing required field `{min(missing)}` - at `{path}`")
+            plain = {name: item for name, item in plain.items() if name in declared.fields}
+        result = declared.cls() if declared.cls in (Counter, OrderedDict) else {}
+        if declared.cls is defaultdict:
+            result = defaultdict(declared.args[1].cls if declared.args else None)
+        key_type = declared.key_type
         for text, item in plain.items():
-            if key_type is datetime:
-                key = self._convert_leaf(text, key_type, path)
-            else:
-                [key] = self._convert_leaf({text: None}, dict[key_type, None], path)  # type: ignore[valid-type]
-            result[key] = self._convert(item, declared.value_type(text), f"{path}[...]")
+            key = text
+            if str not in key_type.json_types and key_type.json_types & {int, float}:
+                [key] = self._convert_leaf({text: None}, dict[int | float, None], path)
+            result[self._convert(key, key_type, path)] = self._convert(item, declared.value_type(text), f"{path}[...]")
         return result
 
     def _convert_record(self, plain: Any, declared: DeclaredType, path: str) -> Any:
         cls = declared.cls
-        untyped = _untyped_struct(cls)
-        members = msgspec.structs.asdict(self._convert_leaf(plain, untyped, path))
+        is_struct, names = issubclass(cls, msgspec.Struct), json_names(cls)
+        if is_struct:
+            members = msgspec.structs.asdict(self._convert_leaf(plain, _untyped_struct(cls), path))
+        else:
+            plain = self._convert_leaf(plain, dict, path)
+            members = {name: plain.get(key, msgspec.UNSET) for name, key in names.items()}
+        if self._refuses_unknown and is_pydantic_class(cls):
+            computed = [info.alias or name for name, info in getattr(cls, "model_computed_fields", {}).items()]
+            if unknown := plain.keys() - {*names.values(), *computed}:
+                raise msgspec.ValidationError(f"{cls.__name__} has no field `{min(unknown)}` - at `{path}`")
         values = {}
         for field in _fields_of(cls):
-            if (item := members[field.name]) is not msgspec.UNSET:
-                values[field.name] = self._convert(item, declared.fields[field.name], f"{path}.{field.name}")
-                continue
-            name = encoded_names(cls).get(field.name, field.name)
-            if not _has_default(field):
-                raise msgspec.ValidationError(f"Object missing required field `{name}` - at `{path}`")
-            if self._detects_renames and isinstance(plain, dict) and field.default is not msgspec.UNSET:
-                known = {*untyped.__struct_encode_fields__, untyped.__struct_config__.tag_field}
-                pydantic_json.check_not_renamed(name, plain.keys() - known)
-            values[field.name] = field.default if field.default_factory in _NO_DEFAULT else field.default_factory()
-        is_struct = issubclass(cls, msgspec.Struct)
-        instance = copy.copy(_blank_struct(cls)) if is_struct else object.__new__(cls)
-        if not is_struct and hasattr(cls, "__post_init__") and hasattr(instance, "__dict__"):
+            name = field.name
+            if (item := members[name]) is not msgspec.UNSET:
+                values[name] = self._convert(item, declared.fields[name], f"{path}.{name}")
+            elif not _has_default(field):
+                raise msgspec.ValidationError(f"Object missing required field `{names[name]}` - at `{path}`")
+            elif self._refuses_missing and field.default is not msgspec.UNSET:
+                raise msgspec.ValidationError(
+                    f"the field `{path}.{names[name]}` is missing, so it was renamed, removed or not yet added"
+                )
+            else:
+                values[name] = field.default if field.default_factory in _NO_DEFAULT else field.default_factory()
+        instance = _blank_factory(cls, tuple([name for name in members if members[name] is msgspec.UNSET]))()
+        if hasattr(cls, "__post_init__") and hasattr(instance, "__dict__"):
             # It may derive attributes that are not fields. It gets copies, so that it cannot change the fields.
             vars(instance).update(copy.deepcopy(values))
             with suppress(Exception):
@@ -217,9 +245,20 @@ class OutputDecoder:
 
 
 _NO_DEFAULT: Final = (dataclasses.MISSING, msgspec.NODEFAULT)
-_blank_struct: Final = lru_cache(maxsize=1024)(blank_struct)
+_blank_factory: Final = lru_cache(maxsize=1024)(blank_factory)
+_required_keys: Final = lru_cache(maxsize=1024)(required_keys)
 _declared_class: Final = lru_cache(maxsize=1024)(DeclaredType)
 _fields_of: Final = lru_cache(maxsize=1024)(fields_of)
+
+
+def _convert_constant(plain: Any, declared: DeclaredType, path: str) -> Any:
+    value = declared.constants.get(msgspec.json.encode(plain), msgspec.UNSET)
+    if value is msgspec.UNSET and not declared.is_literal:
+        with suppress(ValueError):
+            value = declared.cls(plain)  # a combination of flags, or a member from `_missing_`
+    if value is msgspec.UNSET:
+        raise msgspec.ValidationError(f"Invalid enum value {plain!r} - at `{path}`")
+    return value.value if isinstance(value, enum.Enum) and declared.config.get("use_enum_values") else value
 
 
 def _array_length(cls: Any) -> int | None:
@@ -239,8 +278,8 @@ def _erase(hint: Any) -> Any:
 
 @lru_cache(maxsize=1024)
 def _untyped_struct(cls: Any) -> Any:
-    """Return a Struct that has the JSON names and the tag of a record, and accepts any values."""
-    config = getattr(cls, "__struct_config__", None)
-    options = {name: getattr(config, name) for name in ("tag", "tag_field", "array_like") if config is not None}
+    """Return a Struct that has the JSON names and the tag of another, and accepts any values."""
+    config = cls.__struct_config__
+    options = {name: getattr(config, name) for name in ("tag", "tag_field", "array_like")}
     fields = [(field.name, Any, msgspec.UNSET) for field in fields_of(cls)]
-    return msgspec.defstruct(cls.__name__, fields, rename=encoded_names(cls), **options)
+    return msgspec.defstruct(cls.__name__, fields, rename=json_names(cls), **options)

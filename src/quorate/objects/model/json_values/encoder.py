@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import json
 from collections.abc import Callable, Iterator, Mapping, Set
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -17,26 +16,33 @@ import msgspec
 from msgspec import UNSET
 
 from quorate._stored_names import stored_name
-from quorate.common.serialization.constraints import check_union_member
-from quorate.common.serialization.copies import check_sendable
+from quorate.common.serialization.accepted_types import Use, check_type
+from quorate.common.serialization.constraints import NOT_TEXT
 from quorate.common.serialization.declared_types import (
+    SECRET_MASK,
     SECRETS,
     UNDECLARED,
     DeclaredType,
     changed_class_error,
     generic_origin,
     is_record,
+    is_wrapper,
+    json_names,
 )
-from quorate.common.serialization.models import DEFAULTED_MEMBER, derives_from, is_model
+from quorate.common.serialization.models import (
+    DEFAULTED_MEMBER,
+    add_defaulted,
+    derives_from,
+    is_model,
+    is_pydantic_class,
+    is_root_model,
+)
 from quorate.common.serialization.object_codecs import check_fits_float, check_json_value
 from quorate.common.serialization.plain_values import CLASS_MEMBER
-from quorate.common.serialization.pydantic_schemas import check_pydantic
 from quorate.common.serialization.type_codecs import sorted_items
 from quorate.common.serialization.zoned_times import format_zoned, is_zoned
 from quorate.crdt.datatypes import CRDT
-from quorate.objects.model import pydantic_json
-from quorate.objects.model.base import ObjectBase
-from quorate.objects.model.pydantic_json import is_pydantic_class
+from quorate.objects.model.base import ObjectBase, UnsupportedOperation
 
 if TYPE_CHECKING:
     JsonValue: TypeAlias = "dict[str, JsonValue] | list[JsonValue] | str | int | float | bool | None"
@@ -48,8 +54,17 @@ KEY_MEMBER: Final = "$key"
 VERSION_MEMBER: Final = "$version"
 """These accompany the fields of an object inside an argument or a result. Version 1 is omitted."""
 
-Form: TypeAlias = Literal["input", "result", "state"]
-"""Input has every field, and is validated by its receiver. The others go to clients, and hide secrets."""
+Form: TypeAlias = Literal["input", "result", "state", "outbound"]
+"""Where JSON goes.
+
+- `input` is validated by its receiver. It has the secrets, and tells which fields of a model were set.
+- `result` and `state` have every field, also the computed ones. Only operators see a state with secrets, as masks.
+- `outbound` is a result for another system, whose times have only their offsets.
+"""
+
+_NOT_FINITE: Final = "the value contains infinity or NaN, which JSON cannot represent: use None"
+_SECRET_IN_OUTPUT: Final = "only the mask of a secret would arrive: omit it, or pass its `get_secret_value()`"
+_JSON_VALUE: Final = DeclaredType(Any)
 
 EXACT_TYPES: Final = frozenset({NoneType, bool, int, str})
 _JSON_TYPES: Final = frozenset({*EXACT_TYPES, float, list, dict})
@@ -75,20 +90,18 @@ class JsonEncoder:
 
     def _to_plain(self, value: Any, declared: DeclaredType) -> Any:
         cls: Any = type(value)
-        if declared.has_hidden_parts:
-            self._check_stays_hidden(value, declared)
         if cls in EXACT_TYPES or value is UNSET:
             return value
         declared = declared.resolve(value)
         if isinstance(value, CRDT):
             return self._to_plain(value.to_plain(), UNDECLARED)
         _check_scalar(value, declared)
-        if is_record(cls) or is_pydantic_class(cls):
+        if is_record(cls):
             return self._records_to_plain([value], declared)[0]
         if isinstance(value, dict):
             if self._form == "input" and DEFAULTED_MEMBER in value:  # A task would trust it, if it becomes a model.
                 raise ValueError(f"`{DEFAULTED_MEMBER}` is reserved, and cannot be the key of a dict")
-            keys = [format_zoned(key) if is_zoned(key) else key for key in value]
+            keys = [key if type(key) is str else self._scalar_to_plain(key, declared.key_type) for key in value]
             if declared.fields:
                 items = [self._to_plain(item, declared.value_type(key)) for key, item in value.items()]
             else:
@@ -103,17 +116,35 @@ class JsonEncoder:
         if isinstance(value, ObjectBase):
             if issubclass(declared.cls, ObjectBase) and cls is not declared.cls:
                 raise TypeError(f"{cls.__name__} would arrive as {declared.cls.__name__}: declare its own class")
-            encoder = self if self._form == "input" else JsonEncoder("state", self._field_types)
+            encoder = JsonEncoder("state", self._field_types) if self._form == "result" else self
+            if encoder is not self and any(field.has_secrets for field in self._field_types(cls).values()):
+                raise UnsupportedOperation(_SECRET_IN_OUTPUT)
             version = {} if value._quorate_version == 1 else {VERSION_MEMBER: value._quorate_version}
             return {KEY_MEMBER: value._quorate_key, **version, **encoder.fields_to_plain(value)}
+        return self._scalar_to_plain(value, declared)
+
+    def _scalar_to_plain(self, value: Any, declared: DeclaredType) -> Any:
+        if is_wrapper(value.__class__):
+            if not derives_from(type(value), *SECRETS):
+                return str(value)
+            if self._form == "state":
+                return SECRET_MASK if value.get_secret_value() else ""
+            if self._form != "input":
+                raise UnsupportedOperation(_SECRET_IN_OUTPUT)
+            value = value.get_secret_value()
         if isinstance(value, float) and not isfinite(value):
-            raise TypeError(pydantic_json.NOT_FINITE)
-        return format_zoned(value) if is_zoned(value) else value
+            raise TypeError(_NOT_FINITE)
+        if isinstance(value, bytes) and declared.has_text_bytes:
+            try:
+                return value.decode()
+            except ValueError:
+                raise ValueError(NOT_TEXT) from None
+        return format_zoned(value) if is_zoned(value) and self._form != "outbound" else value
 
     def _column_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
         """Convert values of one declared type. Deciding once for all of them is several times as fast."""
         classes: set[Any] = {*map(type, values)}
-        if classes <= EXACT_TYPES and not declared.has_hidden_parts:
+        if classes <= EXACT_TYPES:
             return values
         if classes == {declared.cls} and declared.is_record:
             return self._records_to_plain(values, declared)
@@ -128,68 +159,77 @@ class JsonEncoder:
     def _records_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
         """Convert one or more records of the same class, field by field."""
         cls: Any = type(values[0])
-        for value in values if self._form == "input" and not is_model(cls) else ():
-            check_sendable(value)
         is_subclass = declared.is_subclass_instance(values[0])
         if is_subclass and self._form != "state":
             raise changed_class_error(cls, declared.cls)
         plain: dict[str, Any] = {CLASS_MEMBER: stored_name(cls)} if is_subclass else {}
-        if is_pydantic_class(cls):
-            encoded = [*map(self._encode_pydantic, values)]
-            return [plain | json.loads(bytes(each)) for each in encoded] if is_subclass else encoded
+        if cls is not declared.cls and self._form != "state" and is_pydantic_class(cls):
+            _check_undeclared(cls)
+        if is_root_model(cls):
+            return self._column_to_plain([value.root for value in values], declared.fields_for(cls)["root"])
         config = getattr(cls, "__struct_config__", None)
         if config is not None and config.tag is not None:
             plain[config.tag_field] = config.tag
-        names, is_array = encoded_names(cls), config is not None and config.array_like
+        names, is_array = json_names(cls), config is not None and config.array_like
         rows = [plain.copy() for _ in values]
         # `omit_defaults` does not apply, because the receiver's release may have other defaults.
         for name, part_type in declared.fields_for(cls).items():
-            if part_type.is_excluded and self._form != "input":
-                raise TypeError(f"{cls.__name__}.{name}: Field(exclude=...) hides a value only in a pydantic BaseModel")
-            key, column = names.get(name, name), [getattr(value, name, UNSET) for value in values]
+            if part_type.is_excluded:  # No annotation has declared this class, so loading the code could not refuse it.
+                _check_undeclared(cls)
+            key, column = names[name], [getattr(value, name, UNSET) for value in values]
+            if self._form == "input" and is_model(cls) and not (part_type.is_literal and len(part_type.constants) == 1):
+                column = [_input_field(value, name, row) for value, row in zip(values, rows, strict=True)]
             for row, part in zip(rows, self._column_to_plain(column, part_type), strict=True):
                 if part is not UNSET or is_array:
                     row[key] = part
+        if is_model(cls):
+            computed = set() if self._form == "input" else {*cls.model_computed_fields}
+            for value, row in zip(values, rows, strict=True):
+                if value.model_extra:
+                    row.update(self._to_plain(value.model_extra, _JSON_VALUE) | row)
+                if computed:
+                    row.update(value.model_dump(mode="json", by_alias=True, include=computed))
         return [[*row.values()] for row in rows] if is_array else rows
 
-    def _encode_pydantic(self, value: Any) -> msgspec.Raw:
-        if self._form == "state":  # It was checked when it was stored.
-            return pydantic_json.encode_output(value)
-        check_pydantic()
-        self._check_parts(value, UNDECLARED)
-        encode = pydantic_json.encode_input if self._form == "input" else pydantic_json.encode_result
-        return msgspec.Raw(pydantic_json.encode_finite(encode(value), None, may_have_dataclasses=False))
 
-    def _check_stays_hidden(self, value: Any, declared: DeclaredType) -> None:
-        """Refuse a result that has a string in place of a secret, or a dict in place of a model with hidden fields."""
-        if self._form == "result" and isinstance(value, str | bytes | dict):
-            cls = declared.resolve(value).cls
-            if not issubclass(cls, str | bytes | Mapping | enum.Enum) and not declared.is_excluded:
-                raise TypeError(f"a plain {type(value).__name__} would not hide its content: use the declared class")
+@lru_cache(maxsize=1024)
+def _check_undeclared(cls: Any) -> None:
+    """Check the class of a record in a result without a type, in an error, or in the body of a request."""
+    try:
+        check_type(cls, cls.__name__, Use.ARGUMENT)
+    except TypeError as error:
+        raise UnsupportedOperation(str(error)) from None
 
-    def _check_parts(self, value: Any, declared: DeclaredType) -> None:
-        """Check the inside of a value that pydantic encodes, which would drop the fields of a subclass."""
-        for _, part, part_type in declared.parts(value):
-            if part_type.has_hidden_parts and not part_type.is_excluded:
-                self._check_stays_hidden(part, part_type)
-            is_exact = type(part) in EXACT_TYPES and not (part_type.is_union and type(part) is str)
-            if not is_exact and (self._form == "input" or not part_type.is_excluded):
-                resolved = part_type.resolve(part)
-                if resolved.is_subclass_instance(part):
-                    check_sendable(part)  # The subclass may be a mark, which has a better explanation.
-                    raise changed_class_error(type(part), resolved.cls)
-                _check_scalar(part, resolved)
-                if part_type.is_union and self._form == "result":
-                    check_union_member(part_type, part)
-                if not isinstance(part, _VERBATIM_TYPES):
-                    self._check_parts(part, resolved)
+
+def _input_field(model: Any, name: str, row: dict[str, Any]) -> Any:
+    """Return the value to send for a field, or `UNSET`. An unset field stays so, which partial updates rely on.
+
+    This does not apply to a constant, which may be the tag that selects the member of a union.
+    """
+    value = getattr(model, name, UNSET)
+    if name not in model.model_fields_set:
+        info = type(model).model_fields[name]
+        if value == (info.default_factory() if info.default_factory in (list, dict, set) else info.default):
+            return UNSET
+        add_defaulted(row, name)  # The receiver's factory could return another value.
+    return value
+
+
+def has_hidden_values(value: Any) -> bool:
+    """Return whether a value contains a secret or an excluded field, which no listing or message may show."""
+    if value is None or isinstance(value, str | int | float):
+        return False
+    if derives_from(type(value), *SECRETS):
+        return True
+    parts = UNDECLARED.parts(vars(value) if isinstance(value, ObjectBase) else value)
+    return any(declared.is_excluded or has_hidden_values(part) for _, part, declared in parts)
 
 
 def _check_scalar(value: Any, declared: DeclaredType) -> None:
     if declared.cls is Any:
         check_json_value(value)
     elif isinstance(value, Decimal) and not value.is_finite():
-        raise TypeError(pydantic_json.NOT_FINITE)
+        raise TypeError(_NOT_FINITE)
     elif isinstance(value, tuple) and declared.fields and hasattr(value, "_fields"):
         if value._fields != tuple(declared.fields):  # JSON has only their positions
             raise changed_class_error(type(value), declared.cls)
@@ -199,29 +239,26 @@ def _check_scalar(value: Any, declared: DeclaredType) -> None:
             raise ValueError("a time zone must be an offset in whole minutes, or the ZoneInfo of a datetime")
 
 
-@lru_cache(maxsize=4096)
-def encoded_names(cls: Any) -> Mapping[str, str]:
-    return dict(zip(getattr(cls, "__struct_fields__", ()), getattr(cls, "__struct_encode_fields__", ()), strict=True))
-
-
 def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
     """Raise `ValueError` unless `received`, which was decoded from the JSON of `sent`, stands for the same value.
 
     A sender may pass a value in its JSON form, such as a dict for a dataclass, or one kind of collection for another.
     A parameter's own validator may change a value, but not that of a record, which has already run once.
     """
-    if received is pydantic_json.UNCHECKED or (not _may_hide_changes(sent) and sent == received):
+    if not _may_hide_changes(sent) and sent == received:
         return
     cls: Any = type(sent)
     if is_record(cls):
         if generic_origin(type(received)) is not generic_origin(cls):
             raise changed_class_error(cls, type(received))
         for name, part, declared in UNDECLARED.parts(sent):
-            if not declared.is_excluded and (not is_model(cls) or name in received.model_fields_set):
+            if not (isinstance(part, enum.Enum) and declared.config.get("use_enum_values")):
                 check_unchanged(part, getattr(received, name, None), True)
         if not is_model(cls):
             _check_extra_attributes(sent, received)
     elif isinstance(sent, dict) and (isinstance(received, dict) or is_record(received.__class__)):
+        if in_record and isinstance(received, dict) and len(received) > len(sent):
+            raise ValueError(_CHANGED_FIELD)
         for pair in _paired_members(sent, received):
             check_unchanged(*pair, in_record)
     elif isinstance(sent, _ARRAY_TYPES) and isinstance(received, _ARRAY_TYPES):
@@ -231,12 +268,12 @@ def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
             sent, received = sorted(sent, key=repr), sorted(received, key=repr)
         for pair in zip(sent, received, strict=False):
             check_unchanged(*pair, in_record)
-    elif isinstance(sent, ObjectBase | CRDT | msgspec.Raw) or (derives_from(cls, *SECRETS) and type(received) is cls):
+    elif isinstance(sent, ObjectBase | CRDT | msgspec.Raw):
         return
     elif cls is int and type(received) is float:
         check_fits_float(sent)
-    elif type(received) is cls or sent is None:
-        if in_record and repr(sent) != repr(received):
+    elif type(received) is cls or sent is None or received is None:
+        if in_record and (repr(sent) != repr(received) or is_wrapper(cls)):
             raise ValueError(_CHANGED_FIELD)
     elif cls not in _JSON_TYPES and not isinstance(sent, dict | tuple):
         raise ValueError(f"a {cls.__name__} would arrive as a {type(received).__name__}: declare its type")
@@ -252,8 +289,8 @@ def _paired_members(sent: dict[Any, Any], received: Any) -> Iterator[tuple[Any, 
             if key not in received and not isinstance(key, str):
                 raise ValueError(f"a dict key of type {type(key).__name__} would arrive as a {type(position).__name__}")
             yield item, received[key if key in received else position]
-    elif not is_pydantic_class(cls):  # `pydantic_json` knows the aliases of those
-        fields = {encoded_names(cls).get(name, name): part for name, part, _ in UNDECLARED.parts(received)}
+    elif not is_pydantic_class(cls):  # Decoding a model has already checked the keys, by its own settings.
+        fields = {json_names(cls)[name]: part for name, part, _ in UNDECLARED.parts(received)}
         for key, item in sent.items():
             if key in fields:
                 yield item, fields[key]

@@ -1,7 +1,7 @@
-"""Applies the JSON that clients see to an object, and keeps the stored values that this JSON hides.
+"""Applies the JSON of `quorate object show` to an object, and keeps the stored secrets that this JSON masks.
 
-The JSON is decoded as a client would decode it, with masks for secrets and without excluded fields. The result is then
-merged with the stored value, part by part. A hidden part without a stored counterpart is refused.
+The JSON is decoded as a client would decode it, and then merged with the stored value, part by part. A mask without a
+stored counterpart is refused.
 """
 
 from __future__ import annotations
@@ -14,17 +14,21 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.serialization.declared_types import SECRETS, UNDECLARED, DeclaredType, generic_origin, is_record
-from quorate.common.serialization.models import derives_from, is_model
-from quorate.common.serialization.pydantic_schemas import has_custom_serializers
+from quorate.common.serialization.declared_types import (
+    SECRET_MASK,
+    SECRETS,
+    UNDECLARED,
+    generic_origin,
+    is_record,
+)
+from quorate.common.serialization.models import derives_from
 from quorate.objects.model.json_values.decimals import quote_decimals
 from quorate.objects.model.json_values.decoder import OutputDecoder
-from quorate.objects.model.pydantic_json import encode_output, json_type
-from quorate.objects.model.reflection import ObjectType, decode_custom_type, may_hide_values
+from quorate.objects.model.reflection import ObjectType, decode_custom_type
 from quorate.objects.repair_messages import RepairRefused
 
 _ABSENT: Final = object()
-_MASKS: Final = ("**********", b"**********")
+_MASKS: Final = (SECRET_MASK, SECRET_MASK.encode())
 
 
 def apply(
@@ -49,13 +53,13 @@ def apply(
     instance = object_type.create(key, fields)
     result = msgspec.json.decode(object_type.to_json(instance))
     for name in changed:
-        _check_members(state[name], result[name], name, needs_all=may_hide_values(object_type.field_types[name]))
+        _check_members(state[name], result[name], name, needs_all=object_type.field_types[name].has_secrets)
     return instance
 
 
 @cache
 def _field_decoder(object_type: ObjectType[Any], name: str) -> OutputDecoder:
-    return OutputDecoder(json_type(object_type.hints[name]), decode_custom_type)
+    return OutputDecoder(object_type.hints[name], decode_custom_type)
 
 
 def match_items(new: Sequence[Hashable], old: Sequence[Hashable], is_stale: bool = False) -> list[int | None]:
@@ -92,7 +96,10 @@ def _merge(new: Any, old: Any, path: str, is_stale: bool) -> Any:
     cls: Any = type(new)
     if derives_from(cls, *SECRETS):
         if new.get_secret_value() in _MASKS or (type(old) is cls and not _sets_secret(new)):
-            raise _hidden_error(path, "is a secret")
+            raise RepairRefused(
+                f"`{path}` is a secret, and no stored value matches it: use `quorate object edit --stored`, or "
+                "restore a backup"
+            )
         return new
     if is_record(cls):
         return _merge_record(new, old if generic_origin(type(old)) is generic_origin(cls) else _ABSENT, path, is_stale)
@@ -123,19 +130,9 @@ def _empty_copy(original: dict[Any, Any]) -> dict[Any, Any]:
 
 
 def _merge_record(new: Any, old: Any, path: str, is_stale: bool) -> Any:
-    cls: Any = type(new)
-    if has_custom_serializers(cls):
-        raise _hidden_error(path, "has custom serializers, which may hide values")
     merged = copy.copy(new)
-    if is_model(cls):  # It gets its excluded values below, so it must lose the mark of a client's copy.
-        object.__setattr__(merged, "__pydantic_fields_set__", {*new.model_fields_set})
-    for name, declared in DeclaredType(cls).fields.items():
-        if not _is_excluded(new, name, declared):
-            value = _merge(getattr(new, name), getattr(old, name, _ABSENT), f"{path}.{name}", is_stale)
-        elif old is _ABSENT:
-            raise _hidden_error(f"{path}.{name}", "is excluded")
-        else:
-            value = getattr(old, name)
+    for name, part, _ in UNDECLARED.parts(new):
+        value = _merge(part, getattr(old, name, _ABSENT), f"{path}.{name}", is_stale)
         (msgspec.structs.force_setattr if isinstance(new, msgspec.Struct) else object.__setattr__)(merged, name, value)
     return merged
 
@@ -143,10 +140,10 @@ def _merge_record(new: Any, old: Any, path: str, is_stale: bool) -> Any:
 def _visible(value: Any) -> Hashable:
     """Return the parts of a value that clients see, for a comparison that depends on no user-defined `__eq__`."""
     cls: Any = type(value)
-    if derives_from(cls, *SECRETS) or has_custom_serializers(cls):
-        return generic_origin(cls), bytes(encode_output(value))
+    if derives_from(cls, *SECRETS):
+        return cls, str(value)
     if is_record(cls) or isinstance(value, dict):
-        parts = tuple([(repr(name), _visible(part)) for name, part in _visible_parts(value)])
+        parts = tuple([(repr(name), _visible(part)) for name, part, _ in UNDECLARED.parts(value)])
         return generic_origin(cls) if is_record(cls) else dict, parts
     if isinstance(value, Set):
         return frozenset(Counter(map(_visible, value)).items())
@@ -156,11 +153,7 @@ def _visible(value: Any) -> Hashable:
 def _sets_secret(value: Any) -> bool:
     if derives_from(type(value), *SECRETS):
         return value.get_secret_value() not in (*_MASKS, "", b"")
-    return any(_sets_secret(part) for _, part in _visible_parts(value))
-
-
-def _visible_parts(value: Any) -> list[tuple[Any, Any]]:
-    return [(name, part) for name, part, declared in UNDECLARED.parts(value) if not _is_excluded(value, name, declared)]
+    return any(_sets_secret(part) for _, part, _ in UNDECLARED.parts(value))
 
 
 def _items(value: Any) -> list[Any]:
@@ -168,20 +161,4 @@ def _items(value: Any) -> list[Any]:
         []
         if isinstance(value, dict) or is_record(value.__class__)
         else [part for _, part, _ in UNDECLARED.parts(value)]
-    )
-
-
-def _is_excluded(record: Any, name: str, declared: DeclaredType) -> bool:
-    """Return whether a field is absent from the record's JSON, which may depend on its value."""
-    if not declared.is_excluded:
-        return False
-    if name not in getattr(record, "model_fields_set", ()):
-        return True
-    info = type(record).model_fields[name]
-    return bool(info.exclude or info.exclude_if(getattr(record, name)))
-
-
-def _hidden_error(path: str, reason: str) -> RepairRefused:
-    return RepairRefused(
-        f"`{path}` {reason}, and no stored value matches it: use `quorate object edit --stored`, or restore a backup"
     )

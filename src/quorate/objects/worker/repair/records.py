@@ -9,11 +9,12 @@ from typing import Any
 
 import msgspec
 
-from quorate.common.serialization.declared_types import UNDECLARED, is_record
-from quorate.objects.model import pydantic_json
+from quorate.common.serialization import pydantic_json
+from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, is_record
 from quorate.objects.model.deferred_calls import validate_key
 from quorate.objects.model.errors import is_user_file
-from quorate.objects.model.reflection import ObjectType, SchemaMismatchError, StateFormats, may_hide_values
+from quorate.objects.model.json_values.encoder import check_unchanged
+from quorate.objects.model.reflection import ObjectType, SchemaMismatchError, StateFormats, encode_input
 from quorate.objects.protocol.messages import BatchResult, CallBatch, CallResult
 from quorate.objects.repair_messages import (
     REPAIR_PREFIX,
@@ -65,7 +66,7 @@ class _RepairedObject:
                 self._instance, self._baseline = instance, baseline
             except Exception as error:
                 error_text = _describe(error)
-                as_stored = as_stored or not any(map(may_hide_values, object_type.field_types.values()))
+                as_stored = as_stored or not any(field.has_secrets for field in object_type.field_types.values())
         if as_stored:
             try:
                 state = stored_view.to_json(object_type.plain_state(self._stored, self._formats).fields)
@@ -118,7 +119,7 @@ class _RepairedObject:
             raise RepairRefused(f"there is no field `{min(unknown)}`; the fields are: {', '.join(types) or 'none'}")
         missing = [name for name in types if name not in record.state]
         if self._stored is None:
-            missing = [name for name in missing if may_hide_values(types[name])]
+            missing = [name for name in missing if types[name].has_secrets]
         if missing and (record.stored or self._instance is None):
             advice = "" if record.stored or self._stored is None else "; the object cannot be loaded, so use --stored"
             raise RepairRefused(f"`{missing[0]}` is missing, and its default would replace the real value{advice}")
@@ -172,7 +173,8 @@ def _run_validators(fields: Mapping[str, Any], old_fields: Mapping[str, Any]) ->
                 if id(part) in kept:
                     continue
                 if pydantic_json.needs_pydantic(type(part)):
-                    pydantic_json.encode_input(part)
+                    plain = msgspec.json.decode(encode_input(part, DeclaredType(type(part))))
+                    check_unchanged(part, pydantic_json.decode_argument(type(part), plain, is_task=True))
                 elif is_record(part.__class__) and hasattr(part, "__post_init__"):
                     copy.deepcopy(part).__post_init__()
 
