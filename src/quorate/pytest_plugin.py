@@ -7,15 +7,9 @@ module at startup wherever Quorate is installed, so the rest of Quorate is impor
 from __future__ import annotations
 
 import os
-import pkgutil
 import shlex
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from functools import cache
-from importlib.machinery import ModuleSpec, PathFinder
-from itertools import takewhile
-from types import ModuleType
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import pytest
@@ -30,17 +24,16 @@ __all__ = ["quorate_cluster", "quorate_objects", "quorate_server", "simulate"]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    group = parser.getgroup("quorate", "simulation (quorate)")
+    group = parser.getgroup("quorate", "Quorate")
     group.addoption(
         "--simulate-seed", type=int, metavar="N", help="run `simulate` with this seed, to reproduce a failure"
     )
     group.addoption("--simulate-seeds", type=int, metavar="N", help="run `simulate` with seeds 0 to N-1")
-
-
-def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    finder = _StandardLibraryFirst()
-    sys.meta_path.insert(0, finder)
-    early_config.add_cleanup(lambda: sys.meta_path.remove(finder) if finder in sys.meta_path else None)
+    group.addoption(
+        "--quorate-no-timeouts",
+        action="store_true",
+        help="disable the timeouts of objects in `quorate_server`, so that a debugger can stop in their code",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -116,7 +109,7 @@ def _server_options(request: pytest.FixtureRequest) -> dict[str, Any]:
         if marker.args:
             pytest.fail("pytest.mark.quorate takes only keyword arguments, such as objects=[Stock]", pytrace=False)
         options = {**marker.kwargs, **options}
-    return options
+    return {"timeouts": not request.config.getoption("quorate_no_timeouts"), **options}
 
 
 def _redirect_clients(
@@ -134,58 +127,3 @@ def _seeds_from_options(config: pytest.Config) -> list[int] | None:
     if seed is not None:
         return [seed]
     return None if count is None else list(range(count))
-
-
-class _StandardLibraryFirst:
-    """An import hook that hides a user's `queue.py` or `secrets.py` while a module of Quorate is being imported.
-
-    pytest puts the directories of tests before the standard library. The hook leaves all other imports as they are, so
-    the tests can still import and patch their own modules.
-    """
-
-    def __init__(self) -> None:
-        self._standard_modules: dict[str, ModuleType] = {}
-        """The standard modules that Quorate has imported, and whose names in `sys.modules` belong to the user."""
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
-        if not name.startswith(("quorate.", "prometheus_client.")):  # A server imports the latter on first use.
-            return None
-        earlier = takewhile(lambda entry: entry != os.path.dirname(os.__file__), sys.path)
-        directories = [entry for entry in earlier if _standard_names_in(os.path.abspath(entry))]
-        spec = PathFinder.find_spec(name, path) if directories else None
-        if spec is not None and spec.loader is not None:
-            vars(spec.loader)["exec_module"] = self._hide(directories)(spec.loader.exec_module)
-        return spec
-
-    @contextmanager
-    def _hide(self, directories: list[str]) -> Iterator[None]:
-        names = {name for entry in directories for name in _standard_names_in(os.path.abspath(entry))}
-        names = {name for name in names if name not in sys.modules or not _is_standard(sys.modules[name])}
-
-        def remove_modules() -> dict[str, ModuleType]:
-            return {name: sys.modules.pop(name) for name in [*sys.modules] if name.partition(".")[0] in names}
-
-        user_modules, search_path = remove_modules(), sys.path
-        sys.path = sorted(search_path, key=lambda entry: entry in directories)
-        sys.modules.update({n: module for n, module in self._standard_modules.items() if n.partition(".")[0] in names})
-        try:
-            yield
-        finally:
-            self._standard_modules.update(remove_modules())
-            sys.modules.update(user_modules)
-            sys.path = search_path
-
-
-@cache
-def _standard_names_in(directory: str) -> frozenset[str]:
-    """Return the names of the standard library that the Python files and packages in a directory also have."""
-    return sys.stdlib_module_names.intersection(
-        found.name
-        for found in pkgutil.iter_modules([directory])
-        if found.ispkg or os.path.isfile(os.path.join(directory, f"{found.name}.py"))
-    )
-
-
-def _is_standard(module: ModuleType) -> bool:
-    file = getattr(module, "__file__", None) or ""
-    return not file.endswith(".py") or file.startswith(os.path.dirname(os.__file__))

@@ -106,7 +106,7 @@ ALLOWED_MUTABLE_STATE = {
     ("quorate.client.kv.expiry", "_BY_LEASE"),
     ("quorate.client.concurrency.finalizer", "_BY_PROCESS"),
     ("quorate.net.resolver", "_LOOKUPS"),
-    ("quorate.objects.debugging", "SERVER_CLOCKS"),
+    ("quorate.objects.debugging", "LOCAL_SERVERS"),
     ("quorate.objects.debugging", "_EXCEPTIONS"),
 }
 """Allowed process-wide state, as (module, name) pairs. The docstring of each variable gives the reason."""

@@ -178,7 +178,10 @@ def start_lookup(host: str) -> Lookup:
     try:
         start_daemon_thread("quorate-resolver", run)
     except RuntimeError as error:
-        lookup.set_result(OSError(errno.ENOMEM, str(error)))
+        if is_thread_refused_at_exit(error):
+            run()  # This blocks the event loop, but the client can reconnect.
+        else:
+            lookup.set_result(OSError(errno.ENOMEM, str(error)))
     return lookup
 
 

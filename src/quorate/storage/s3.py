@@ -93,7 +93,7 @@ class S3Client:
 def _http_session_class() -> type:
     """Return an HTTP session class that accepts an intermediate CA in `AWS_CA_BUNDLE`.
 
-    aiobotocore has no setting for this. If it renames the overridden method, the bundle needs the root CA again.
+    aiobotocore has no setting for this. The overridden method is private, so the extra `s3` bounds the version.
     """
     from aiobotocore.httpsession import AIOHTTPSession
 

@@ -15,6 +15,7 @@ follows the client's clock.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -22,24 +23,60 @@ from typing import Final
 from quorate.client.recipes.rate_limiter import LIMITERS_PREFIX
 from quorate.client.shared.session import SESSIONS_PREFIX, is_renewed_here
 from quorate.common.runtime.steps import run_to_completion
-from quorate.objects.debugging import DEBUGGER_CLOCK
 from quorate.services.etcd.lease import Lessor
 from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.objects.tasks.task_scheduler import TaskScheduler
 
 POLL_INTERVAL_S: Final = 0.001
+MAX_BLOCKED_S: Final = 0.25
+
+
+class DebuggingClock:
+    """A monotonic clock that stands still while its event loop is blocked, as by a breakpoint in a method.
+
+    A server without timeouts runs on this clock, so that no deadline of a request, a task or a transaction passes.
+    """
+
+    def __init__(self) -> None:
+        self._last_tick_s = time.monotonic(), time.monotonic()
+        """The times of the system and of this clock. They are replaced together, because any thread can read them."""
+
+    def now_s(self) -> float:
+        system_s, own_s = self._last_tick_s
+        return own_s + min(time.monotonic() - system_s, MAX_BLOCKED_S)
+
+    def new_loop(self) -> asyncio.AbstractEventLoop:
+        """Return an event loop that drives this clock, and whose timers follow it."""
+        now_s = self.now_s
+
+        class Loop(asyncio.SelectorEventLoop):
+            def time(self) -> float:
+                return now_s()
+
+        self._tick(loop := Loop())
+        return loop
+
+    def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._last_tick_s = time.monotonic(), self.now_s()
+        loop.call_later(MAX_BLOCKED_S / 5, self._tick, loop)
 
 
 class ServerClock:
-    """The system's wall clock plus an offset, which stands still at a breakpoint. Any thread can read it."""
+    """A wall clock that follows the system's clock or a `DebuggingClock`, with an offset. Any thread can read it."""
 
-    def __init__(self, start_ms: int | None = None) -> None:
-        self._offset_ms = 0 if start_ms is None else start_ms - DEBUGGER_CLOCK.wall_ms()
+    def __init__(self, start_ms: int | None = None, source: DebuggingClock | None = None) -> None:
+        self._source = source
+        self._offset_ms = 0
+        if start_ms or source:
+            self._offset_ms = (start_ms or time.time_ns() // 1_000_000) - self._source_ms()
         self._stopped_at_ms: int | None = None
+
+    def _source_ms(self) -> int:
+        return time.time_ns() // 1_000_000 if self._source is None else int(self._source.now_s() * 1000)
 
     def now_ms(self) -> int:
         stopped_at_ms = self._stopped_at_ms
-        return DEBUGGER_CLOCK.wall_ms() + self._offset_ms if stopped_at_ms is None else stopped_at_ms
+        return self._source_ms() + self._offset_ms if stopped_at_ms is None else stopped_at_ms
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
@@ -48,7 +85,7 @@ class ServerClock:
         try:
             yield
         finally:
-            self._offset_ms = self.now_ms() - DEBUGGER_CLOCK.wall_ms()
+            self._offset_ms = self.now_ms() - self._source_ms()
             self._stopped_at_ms = None
 
     def move_to(self, time_ms: int) -> None:
@@ -69,7 +106,7 @@ async def run_tasks_for(
     `before_step` receives the milliseconds by which the clock is about to move.
     """
     with clock.stopped():
-        end_ms, deadline_s = clock.now_ms() + duration_ms, DEBUGGER_CLOCK.monotonic_s() + timeout_s
+        end_ms, deadline_s = clock.now_ms() + duration_ms, time.monotonic() + timeout_s
         while True:
             raise_if_failed()
             for scheduler in schedulers:
@@ -77,7 +114,7 @@ async def run_tasks_for(
             due_times_ms = [due_ms for scheduler in schedulers if (due_ms := scheduler.next_due_ms()) is not None]
             next_ms = min(due_times_ms, default=end_ms + 1)
             if next_ms <= clock.now_ms() or any(scheduler.has_running_tasks() for scheduler in schedulers):
-                if DEBUGGER_CLOCK.monotonic_s() > deadline_s:
+                if time.monotonic() > deadline_s:
                     raise TimeoutError(
                         f"advance_time: the due tasks did not finish within {timeout_s:g} s; "
                         "check for a task that schedules itself without a delay, or pass a longer timeout"
@@ -87,7 +124,7 @@ async def run_tasks_for(
                 next_ms = min(next_ms, end_ms)
                 await before_step(next_ms - clock.now_ms())
                 clock.move_to(next_ms)
-                deadline_s = DEBUGGER_CLOCK.monotonic_s() + timeout_s
+                deadline_s = time.monotonic() + timeout_s
             else:
                 return
 

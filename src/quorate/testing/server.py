@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
+
+import msgspec
 
 from quorate.client.shared.session import mark_expired
 from quorate.common.duration import Duration, convert_settings, to_seconds
@@ -30,11 +32,12 @@ from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.authorizer import Authorizer
-from quorate.objects.debugging import DEBUGGER_CLOCK, SERVER_CLOCKS, PausableLoop
-from quorate.objects.model.base import to_datetime
+from quorate.objects.debugging import LOCAL_SERVERS, forget_exceptions
+from quorate.objects.model.base import is_activity, to_datetime
 from quorate.objects.model.loader import UserCode
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
+from quorate.objects.worker.unawaited import remove_hooks
 from quorate.services.common.schema_registry import CodeRefusedError
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.errors import ConsulError
@@ -52,12 +55,13 @@ from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.disk.posix import PosixDisk
 from quorate.storage.wal.errors import WalSyncError
-from quorate.testing.clock import POLL_INTERVAL_S, ServerClock, age_leases, run_tasks_for
+from quorate.testing.clock import POLL_INTERVAL_S, DebuggingClock, ServerClock, age_leases, run_tasks_for
 from quorate.testing.outbound import Outbound
 
 HOST: Final = "127.0.0.1"
 ALL_SERVICES: Final = (*DEFAULT_SERVICES, "consul")
 CONFIRMATION_TIMEOUT_S: Final = 60.0
+DISABLED_TIMEOUT_S: Final = 7 * 86_400.0
 MAX_ADVANCE_S: Final = 100 * 365 * 86_400
 """Request ids have room for timestamps until the year 2286."""
 _UNUSED_PEER_ADDRESS: Final = Address(HOST, 1)
@@ -94,6 +98,7 @@ class Server:
         activities: Mapping[Callable[..., Any], Callable[..., Any]] | None = None,
         capture_outbound: bool = True,
         start_time: datetime | None = None,
+        timeouts: bool = True,
         settings: Mapping[str, Any] | None = None,
     ) -> None:
         """Configure the server. Call `start`, or use `with` or `async with`, to run it.
@@ -105,14 +110,16 @@ class Server:
             zookeeper_port: Port for ZooKeeper clients. 0 picks a free port.
             consul_port: Port for Consul clients. 0 picks a free port.
             dns_port: Port for DNS queries about Consul services. 0 picks a free port.
-            objects: Object classes and transactions to serve, as with `quorate serve`. They run in this process, so a
-                method that never returns blocks the server. A `breakpoint()` in them stops the timeouts, and a
-                `CallFailed` has their exception as its `__cause__`.
+            objects: Object classes, transactions and activities to serve, as with `quorate serve`. The activities that
+                their modules define or import by name are served too. They run in this process, so a method that never
+                returns blocks the server, and a `CallFailed` has their exception as its `__cause__`.
             activities: Functions to run in place of activities, such as `{charge: fake}`. See `replace_activity`.
             capture_outbound: Whether the HTTP requests that objects schedule are recorded in `outbound` instead of
                 being sent.
             start_time: The time from which the server's clock runs, with a time zone and in the years 1971 to 2150.
                 `None` uses the system's time.
+            timeouts: `False` lets a debugger stop in the code of objects. It disables the timeouts of calls, activities
+                and `advance_time`, and of the objects clients that this process creates while the server runs.
             settings: Values for `[etcd]`, `[zookeeper]`, `[consul]`, `[objects]`, `[limits]` and `[outbound]` by name,
                 such as `{"zookeeper.max_session_timeout_ms": 90_000}`.
 
@@ -120,11 +127,13 @@ class Server:
             ValueError: A setting or `start_time` is invalid, or an activity to replace is not served.
         """
         self._settings = _read_settings(convert_settings(settings or {}))
-        self._code = UserCode(objects) if objects else None
+        self._code = _collect_code(objects, timeouts) if objects else None
         self._objects_address = Address(HOST, 0)
-        self._clock = ServerClock(None if start_time is None else _start_ms(start_time))
-        self._has_start_time = start_time is not None
-        self._debugging = ExitStack()
+        self._debugging_clock = None if timeouts else DebuggingClock()
+        self._clock = clock = ServerClock(None if start_time is None else _start_ms(start_time), self._debugging_clock)
+        self._client_options: dict[str, Any] = {} if timeouts else {"timeout": DISABLED_TIMEOUT_S}
+        if start_time is not None or not timeouts:  # A request id from the future would make a call run twice.
+            self._client_options["wall_clock"] = lambda: clock.now_ms() / 1000
         self._is_advancing = False
         self._outbound = Outbound(self.now) if capture_outbound else None
         self._data_dir = None if data_dir is None else Path(data_dir).absolute()
@@ -205,7 +214,7 @@ class Server:
             replacement: A blocking or async function, or a mock. It runs in another thread.
 
         Raises:
-            ValueError: The server's objects do not use this activity.
+            ValueError: The server does not serve this activity.
             TypeError: The replacement is not callable.
 
         Example:
@@ -230,18 +239,15 @@ class Server:
         self._check_process()
         if self._thread is not None:
             raise RuntimeError("the server is already running")
-        self._thread = LoopThread("quorate-testing", PausableLoop)
+        clock = self._debugging_clock
+        self._thread = LoopThread("quorate-testing", asyncio.SelectorEventLoop if clock is None else clock.new_loop)
         try:
-            if self._code is not None:
-                self._debugging.enter_context(DEBUGGER_CLOCK.watching())
             # The kernel would choose ephemeral ports, which any other socket may get while the server is stopped.
             self._ports = {name: port or self._reservation.take_block(1) for name, port in self._ports.items()}
             if self._code is not None:
                 self._objects_address = Address(HOST, self._objects_address.port or self._reservation.take_block(1))
+                LOCAL_SERVERS[self.objects] = self._client_options
             self._thread.call(self._start())
-            if self._code is not None and self._has_start_time:
-                SERVER_CLOCKS[self.objects] = self._clock.now_ms
-                self._debugging.callback(SERVER_CLOCKS.pop, self.objects, None)
         except BaseException:
             self.stop()
             raise
@@ -259,8 +265,10 @@ class Server:
             try:
                 thread.call(self._stop())
             finally:
-                with self._debugging:
-                    thread.close()
+                thread.close()
+                if LOCAL_SERVERS.pop(f"http://{self._objects_address}", None) is not None and not LOCAL_SERVERS:
+                    remove_hooks()
+                    forget_exceptions()
             if self._outbound is not None:
                 self._outbound._raise_error()
 
@@ -320,7 +328,8 @@ class Server:
             raise NodeStopped("the server is not running")
         if self._thread.is_current:
             raise RuntimeError("advance_time cannot be called from a method or transaction")
-        self._thread.call(self._advance_time(round(duration_s * 1000), to_seconds(timeout)))
+        timeout_s = to_seconds(timeout) if self._debugging_clock is None else DISABLED_TIMEOUT_S
+        self._thread.call(self._advance_time(round(duration_s * 1000), timeout_s))
         if self._outbound is not None:
             self._outbound._raise_error()
 
@@ -370,7 +379,7 @@ class Server:
             environment = NodeEnvironment(
                 self._disk,
                 self._clock.now_ms,
-                DEBUGGER_CLOCK.monotonic_s,
+                asyncio.get_running_loop().time,
                 random.SystemRandom(),
                 os.getpid(),
                 monitor_loop_lag=False,
@@ -488,6 +497,17 @@ class Server:
             self._close_task = None
             if isinstance(self._disk, PosixDisk):
                 self._disk.close()
+
+
+def _collect_code(definitions: Sequence[object], has_timeouts: bool) -> UserCode:
+    """Return the code to serve. For activities, the modules of the definitions take the place of the served module."""
+    modules = [sys.modules.get(getattr(definition, "__module__", "")) for definition in definitions]
+    values = [value for module in dict.fromkeys(modules) if module for value in vars(module).values()]
+    code = UserCode([*definitions, *filter(is_activity, values)])
+    if not has_timeouts:
+        for name, options in code.catalogue.activities.items():
+            code.catalogue.activities[name] = msgspec.structs.replace(options, timeout_s=DISABLED_TIMEOUT_S)
+    return code
 
 
 def _start_ms(start_time: object) -> int:

@@ -69,11 +69,16 @@ def use_clients(step: str) -> None:
     from tests.support.client.visits import Visits
 
     asyncio.run(use_async_clients())
-    kept.append((new_client := quorate.Client(ETCD), quorate.Objects(OBJECTS)))
+    try:
+        (client := quorate.Client(ETCD)).get("key")
+        kept.append((client, quorate.Objects(OBJECTS)))
+    except RuntimeError as error:
+        assert "make the client's first request before the main thread ends" in str(error)
+        assert MODE == "no-threads" or sys.version_info[:2] == (3, 12)
     for client, objects in kept:
         client.get("key")
         objects.call(Visits.add, "a")
-    new_client.lock(step, ttl=600).acquire()
+    client.lock(step, ttl=600).acquire()
     print(step, flush=True)
 
 

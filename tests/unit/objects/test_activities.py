@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
-from types import ModuleType
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 from zoneinfo import ZoneInfo
@@ -178,21 +177,21 @@ def test_async_activities_do_not_wait_for_a_free_thread(server: Server, shop: Ob
     assert log_after_tasks(server, shop) == ["r"]
 
 
-def test_activities_are_found_through_packages_and_classes() -> None:
-    package: Any = ModuleType("package")
-    package.payments = ModuleType("package.payments")
-    package.payments.pay, package.payments.payments = charge, package
-
-    class Steps:
-        wait = staticmethod(hang)
+def test_activity_that_the_module_does_not_name_is_refused() -> None:
+    @quorate.activity
+    def pay() -> None: ...
 
     class Cart(quorate.Object):
         def check_out(self) -> None:
-            self.later().run(package.payments.pay, self.key, 5)
-            self.later().run(Steps.wait)
+            self.later().run(pay)
 
     # Like the client of an RPC library, a mock has every attribute.
-    assert UserCode([Cart, Mock()]).activities.keys() == {"charge", "hang"}
+    with (
+        Server(objects=[Cart, Mock()]) as server,
+        Objects(server.objects) as shop,
+        pytest.raises(quorate.CallFailed, match="pay is not served: import it in the served file"),
+    ):
+        shop.call(Cart.check_out, "a")
 
 
 def test_cached_activity_is_rejected() -> None:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import builtins
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from quorate.objects.model.import_root import USER_PACKAGE
 from quorate.objects.model.loader import LoadError, load
 
 STOCK = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n"
@@ -18,11 +16,10 @@ STOCK = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n"
 @pytest.fixture(autouse=True)
 def _restore_imports(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(sys, "path", [*sys.path])
-    monkeypatch.setattr(builtins, "__import__", builtins.__import__)
     before = {*sys.modules}
     yield
     for name in sys.modules.keys() - before:
-        if name.partition(".")[0] in ("depot", "app", "stock", USER_PACKAGE):
+        if name.partition(".")[0] in ("depot", "app", "stock"):
             del sys.modules[name]
 
 
@@ -77,30 +74,18 @@ def test_error_says_what_is_wrong(tmp_path: Path, code: str, message: str) -> No
         load(tmp_path / code)
 
 
-@pytest.mark.parametrize("code", ["queue.py", "queue", "time.py", "email.app", "email/app.py"])
-def test_module_with_a_standard_name_loads(tmp_path: Path, code: str) -> None:
-    files = {
-        "queue.py": f"import queue\nclass Queue: ...\nqueue.Queue().put(1)\n{STOCK}",
-        "time.py": f"from time import sleep\n{STOCK}",
-        "email/__init__.py": "",
-        "email/app.py": "from email import utils\nfrom .utils import Stock\nassert utils.Stock is Stock",
-        "email/utils.py": STOCK,
-    }
-    write(tmp_path, files)
-    standard = {name: __import__(name) for name in ("queue", "time", "email")}
+@pytest.mark.parametrize(
+    ("code", "file"),
+    [("queue.py", "queue.py"), ("time", "time.py"), ("depot.stock", "queue.py"), ("email.app", "email/app.py")],
+)
+def test_module_with_a_standard_name_is_refused(tmp_path: Path, code: str, file: str) -> None:
+    write(tmp_path, {file: STOCK})
+    with pytest.raises(LoadError, match=f"rename {Path(file).parts[0]}, or serve a package"):
+        load(tmp_path / code)
+    assert str(tmp_path) not in sys.path
+
+
+@pytest.mark.parametrize("code", ["depot/queue.py", "depot.queue"])
+def test_module_of_a_package_may_have_a_standard_name(tmp_path: Path, code: str) -> None:
+    write(tmp_path, {"depot/__init__.py": "", "depot/queue.py": f"from queue import Empty\n{STOCK}"})
     assert "stock" in load(tmp_path / code).object_types
-    assert standard.items() <= sys.modules.items()
-
-
-def test_only_user_files_import_neighbors_with_standard_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    app = """
-import email.message, queue, sched
-from email.utils import quote
-from types import SimpleNamespace, Stock
-assert queue.Queue == email.SENDER == "mine" and email.message.Message and sched.heapq.heappush
-"""
-    neighbors = {"queue.py": "Queue = 'mine'", "email.py": "SENDER = 'mine'", "types.py": STOCK, "heapq.py": "1 / 0"}
-    write(tmp_path, {"app.py": app, **neighbors})
-    for name in ("sched", "heapq"):
-        monkeypatch.delitem(sys.modules, name, raising=False)
-    assert "stock" in load(tmp_path / "app.py").object_types

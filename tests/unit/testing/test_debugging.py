@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import io
 import pdb
 import sys
@@ -12,28 +13,29 @@ import time
 import traceback
 import urllib.error
 import urllib.request
+import warnings
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import quorate
 from quorate import crdt
-from quorate.objects import debugging
-from quorate.objects.debugging import DEBUGGER_CLOCK
-from tests.support.e2e.cluster import eventually
+from quorate.objects.debugging import LOCAL_SERVERS
+from quorate.objects.worker.unawaited import remove_hooks
 
 
-@quorate.activity(attempts=1)
+@quorate.activity(attempts=1, timeout=0.001)
 def blocking() -> int:
     breakpoint()
     return 1
 
 
-@quorate.activity(attempts=1)
+@quorate.activity(attempts=1, timeout=0.001)
 async def awaiting() -> int:
     breakpoint()
-    await asyncio.sleep(0.001)
+    await asyncio.sleep(0.01)
     return 1
 
 
@@ -107,6 +109,7 @@ def test_the_response_has_no_traceback(quorate_server: quorate.Server) -> None:
         assert b"secret" not in response.read()
 
 
+@pytest.mark.quorate(timeouts=False)
 def test_ten_minutes_in_the_debugger_expire_no_timeout(
     quorate_server: quorate.Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,17 +117,11 @@ def test_ten_minutes_in_the_debugger_expire_no_timeout(
     client_loops: list[asyncio.AbstractEventLoop] = []
     monotonic, time_ns = time.monotonic, time.time_ns
 
-    def skip_time_if_paused() -> bool:
-        with DEBUGGER_CLOCK._lock:
-            if is_paused := DEBUGGER_CLOCK._state[1] is not None:
-                stops.append(None)
-        return is_paused
-
     class SlowUser(io.StringIO):
         """Lets ten minutes pass at each prompt."""
 
         def readline(self, *size: object) -> Any:
-            eventually(skip_time_if_paused, "the server has noticed the debugger")
+            stops.append(None)
             asyncio.run_coroutine_threadsafe(asyncio.sleep(0), client_loops[0]).result()  # Its due timers run.
             return "continue\n"
 
@@ -154,13 +151,20 @@ def test_ten_minutes_in_the_debugger_expire_no_timeout(
     assert len(stops) == 7
 
 
-def test_a_breakpoint_in_the_test_does_not_stop_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = []
-    monkeypatch.setattr(
-        sys, "breakpointhook", lambda: found.append(debugging._is_stopped_in_user_code(sys._getframe()))
-    )
-    breakpoint()
-    assert found == [False]
+def test_the_last_server_removes_the_global_hooks() -> None:
+    def hooks() -> list[object]:
+        return [warnings.showwarning, *warnings.filters, *gc.callbacks, *sys.meta_path]
+
+    with mock.patch.dict(
+        LOCAL_SERVERS, clear=True
+    ):  # Other tests may share a server, or have run an executor directly.
+        remove_hooks()
+        before = hooks()
+        with quorate.Server(objects=[Bill, settle]) as server, quorate.Objects(server.objects) as client:
+            with quorate.Server(objects=[Bill]), pytest.raises(quorate.CallFailed):
+                client.run(settle, "a", True)
+            assert hooks() != before
+        assert hooks() == before
 
 
 @pytest.mark.parametrize("year", [1999, 2100])

@@ -3,7 +3,8 @@
 Exit handlers run in reverse order of registration. If a handler closed the clients, as that of `weakref.finalize` does,
 the application's earlier handlers would find them closed, and a client that a handler creates would keep its locks.
 `atexit` drops its references to all handlers after the last one has run, while daemon threads still work. The clients
-are therefore closed by the destructor of an object to which only `atexit` refers.
+are therefore closed by the destructor of an object to which only `atexit` refers. Python does not promise this
+order, so on an untested version, the handler itself closes them.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from quorate.common.runtime.interpreter import has_tested_stdlib
+
 
 class _OpenClients:
     """The functions that close the clients of one process. The destructor calls them."""
@@ -28,11 +31,16 @@ class _OpenClients:
 
     def _on_exit(self) -> None:
         self._is_exiting = True
+        if not has_tested_stdlib():
+            self._close_all()
 
     def __del__(self) -> None:
-        # A handler that another one has registered never runs, but then the interpreter itself is the caller.
-        if not self._is_exiting and sys._getframe().f_back is not None:
-            return  # Since Python 3.13, `multiprocessing` discards all handlers when a forked child starts.
+        # A handler that another one has registered never runs, but then the interpreter itself is the caller. Any other
+        # caller only discards the handlers, as `multiprocessing` does in a forked child since Python 3.13.
+        if has_tested_stdlib() and (self._is_exiting or sys._getframe().f_back is None):
+            self._close_all()
+
+    def _close_all(self) -> None:
         for close in [*self.closers]:
             with suppress(TimeoutError):  # A callback blocks this client's thread, so its leases have to expire.
                 close()

@@ -56,6 +56,7 @@ from quorate.errors import (
 )
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.net.http1.inline_client import InlineHttpClient
+from quorate.objects.debugging import LOCAL_SERVERS
 from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import (
     build_path,
@@ -176,12 +177,13 @@ class AsyncObjects:
         self._nodes = NodePool(
             urls, tls, auth_headers, options.get("random") or SystemRandom(), self._create_http_client
         )
-        self._timeout_s = to_seconds(options.get("timeout", 10.0))
+        effective: dict[str, Any] = {**options, **LOCAL_SERVERS.get(self._nodes.failover.nodes[0].client.url, {})}
+        self._timeout_s = to_seconds(effective.get("timeout", 10.0))
         self._sender = self._create_sender(
             self._nodes,
             self._timeout_s,
             options.get("eventual_consistency", "one"),
-            options.get("wall_clock", time.time),
+            effective.get("wall_clock", time.time),
         )
         self._decoders: dict[Any, OutputDecoder] = {}
 

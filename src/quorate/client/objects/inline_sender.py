@@ -23,7 +23,6 @@ from quorate.errors import ClientClosed, OutcomeUnknown
 from quorate.net.failover import Health
 from quorate.net.http1.client import READ_BYTES, ClientResponse
 from quorate.net.http1.inline_client import InlineHttpClient
-from quorate.objects.debugging import DEBUGGER_CLOCK
 from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 
@@ -111,7 +110,7 @@ class InlineSender(RequestSender):
 
     def _start_inline(self, request: StrongRequest, node: ObjectsNode, client: InlineHttpClient) -> ClientResponse:
         now_s, is_write = client.loop.time(), request.method != "GET"
-        deadline_s = now_s - DEBUGGER_CLOCK.paused_s() + self._timeout_s
+        deadline_s = now_s + self._timeout_s
         client.inline_deadline_s = now_s + min(MAX_INLINE_WAIT_S, self._timeout_s / 2)
         headers = self._request_headers(request, self._timeout_s, 1)
         exchange = _InlineExchange(client.request(request.method, request.path, headers, request.body, None))

@@ -29,8 +29,7 @@ from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.tls_context import default_context
 from quorate.net.failover import Failover, Health
 from quorate.net.http1.client import HttpClient
-from quorate.net.http1.failover import HttpNode, NodeRotation
-from quorate.objects.debugging import DEBUGGER_CLOCK
+from quorate.net.http1.failover import HttpNode
 
 EventualConsistency = Literal["one", "session", "quorum", "all"]
 """The consistency level of a request to an `EventualObject`."""
@@ -285,16 +284,6 @@ class NodePool:
 
     def _make_node(self, url: str) -> ObjectsNode:
         return ObjectsNode(_make_http_client(url, self._tls, self._create_client), self)
-
-
-async def next_node(rotation: NodeRotation[ObjectsNode], deadline_s: float) -> ObjectsNode | None:
-    """Like `NodeRotation.next_node`, for a deadline in `DebuggerClock.loop_time_s`."""
-    while True:
-        paused_s, start_s = DEBUGGER_CLOCK.paused_s(), asyncio.get_running_loop().time()
-        node = await rotation.next_node(deadline_s + paused_s)
-        has_waited = start_s < deadline_s + paused_s <= asyncio.get_running_loop().time()
-        if node is not None or not has_waited or DEBUGGER_CLOCK.paused_s() <= paused_s:
-            return node
 
 
 def _make_http_client(url: str, tls: ssl.SSLContext | None, create_client: HttpClientFactory) -> HttpClient:

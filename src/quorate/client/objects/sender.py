@@ -32,7 +32,6 @@ from quorate.client.objects.node_pool import (
     EventualConsistency,
     NodePool,
     ObjectsNode,
-    next_node,
 )
 from quorate.client.objects.retry_state import NextStep, RetryState
 from quorate.client.objects.tracing import traced, with_trace_headers
@@ -51,7 +50,6 @@ from quorate.errors import (
 from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
 from quorate.net.http1.client import ClientResponse, was_sent
 from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation, track_service
-from quorate.objects.debugging import DEBUGGER_CLOCK, SERVER_CLOCKS
 from quorate.objects.protocol.causal_token import has_overflowed, parse_client_token
 from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, QUOTA_EXHAUSTED, VERSION_MISMATCH
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, id_of_key, make_request_id
@@ -175,8 +173,6 @@ class RequestSender:
         self._causal_session = CausalSession()
         self._clock_offset_ms = 0
         self._wall_clock = wall_clock
-        if (server_clock := SERVER_CLOCKS.get(nodes.failover.nodes[0].client.url)) is not None:
-            self._clock_offset_ms = server_clock() - self._now_ms()
         self._random = nodes.random
         self._primaries = PrimaryChooser(self._random, nodes.slots.range_of)
         self._in_flight = 0
@@ -229,8 +225,8 @@ class RequestSender:
         outage: QuorateError | None = None
         slot = request.slot() if self._nodes.slots else None
         if started is None:
-            deadline_s = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s
-            node = self._nodes.choose(slot, request.start_index) or await next_node(rotation, deadline_s)
+            deadline_s = loop.time() + self._timeout_s
+            node = self._nodes.choose(slot, request.start_index) or await rotation.next_node(deadline_s)
         else:
             node, deadline_s = started.node, started.deadline_s
         while node is not None:
@@ -246,7 +242,7 @@ class RequestSender:
                     )
                     response = await self._batcher.add(shared, part, deadline_s)
                 if response is None:
-                    own = self._request_headers(request, deadline_s - DEBUGGER_CLOCK.loop_time_s(), attempts)
+                    own = self._request_headers(request, deadline_s - loop.time(), attempts)
                     exchange = node.client.request(method, path, own, body, None)
                     response = await self._wait(node, exchange, deadline_s, needs_leader)
                 self._learn(node, response, None)
@@ -276,7 +272,7 @@ class RequestSender:
                     if slot is not None and attempts == 1:
                         self._nodes.slots.on_unavailable(slot)
             # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
-            node = await next_node(rotation, deadline_s - self._margin_s)
+            node = await rotation.next_node(deadline_s - self._margin_s)
         last_error = _refusal(outage, rotation)
         if retries.is_in_doubt:
             summary = f"no response within {self._timeout_s:g} s"
@@ -314,7 +310,7 @@ class RequestSender:
 
     def _send_batch(self, batch: Batch) -> Awaitable[ClientResponse]:
         node, needs_leader, in_doubt, shared_headers = batch.key
-        remaining_s = batch.deadline_s - DEBUGGER_CLOCK.loop_time_s()
+        remaining_s = batch.deadline_s - asyncio.get_running_loop().time()
         headers = self._attempt_headers(remaining_s, 1, needs_leader, in_doubt) | dict(shared_headers)
         exchange = node.client.request("POST", BATCH_PATH, headers, msgspec.json.encode(batch.requests), batch.on_data)
         return self._wait(node, exchange, batch.deadline_s, needs_leader)
@@ -356,7 +352,7 @@ class RequestSender:
         if self._nodes.is_closed:
             raise ClientClosed("the client is closed")
         loop = asyncio.get_running_loop()
-        deadline_s = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s
+        deadline_s = loop.time() + self._timeout_s
         level, slot, session = level or self._eventual_level, key_slot(key) if key else None, self._causal_session
         headers = {
             **headers,
@@ -372,14 +368,12 @@ class RequestSender:
         outage: QuorateError | None = None
         node = first = self._nodes.choose_eventual(slot, level)
         if node is None or (method != "GET" and not await self._may_receive_write(node)):
-            node = await next_node(rotation, deadline_s)
+            node = await rotation.next_node(deadline_s)
         while node is not None:
             attempts += 1
             try:
                 # A node on the minority side may wait for replicas until its timeout, so leave time for the others.
-                node_timeout_s = (deadline_s - DEBUGGER_CLOCK.loop_time_s() - self._margin_s) / (
-                    2 if attempts < len(self._nodes) else 1
-                )
+                node_timeout_s = (deadline_s - loop.time() - self._margin_s) / (2 if attempts < len(self._nodes) else 1)
                 headers["quorate-timeout"] = f"{min(max(node_timeout_s, 0), MAX_TIMEOUT_S):.3f}"
                 exchange = node.client.request(method, path, with_trace_headers(headers), body, None)
                 response = await self._wait(node, exchange, deadline_s, needs_majority, can_repeat=method == "GET")
@@ -408,7 +402,7 @@ class RequestSender:
                 rotation.on_refusal(node, problem.code)
                 if (problem.error == DISK_FULL or _is_over_quota(outage)) and rotation.stays_full(node):
                     break
-            node = await next_node(rotation, deadline_s - self._margin_s)
+            node = await rotation.next_node(deadline_s - self._margin_s)
         raise _refusal(outage, rotation)
 
     async def _may_receive_write(self, node: ObjectsNode) -> bool:
@@ -434,10 +428,10 @@ class RequestSender:
         if started_s is not None:
             attempt.started_s = started_s
             if node not in failover.nodes:  # It was removed meanwhile, so no probe would notice its silence.
-                deadline_s = min(deadline_s, DEBUGGER_CLOCK.loop_time_s())
+                deadline_s = min(deadline_s, asyncio.get_running_loop().time())
         self._in_flight += 1
         try:
-            async with DEBUGGER_CLOCK.timeout_at(deadline_s):
+            async with asyncio.timeout_at(deadline_s):
                 with attempt:
                     return await track_service(failover, node, exchange, attempt.started_s)
         finally:

@@ -18,10 +18,9 @@ import msgspec
 
 from quorate.client.concurrency.sync_wrapper import SyncWrapper
 from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
-from quorate.client.objects.node_pool import REQUIRE_LEADER, NodePool, ObjectsNode, next_node
+from quorate.client.objects.node_pool import REQUIRE_LEADER, NodePool, ObjectsNode
 from quorate.errors import ClientClosed, Unavailable
 from quorate.net.http1.failover import INITIAL_BACKOFF_S, NodeRotation
-from quorate.objects.debugging import DEBUGGER_CLOCK
 from quorate.objects.protocol.watch_events import (
     EVENT_STREAM,
     HEARTBEAT_INTERVAL_S,
@@ -87,20 +86,20 @@ class EventReceiver:
 
     async def _receive_from_any_node(self) -> None:
         loop, rotation = asyncio.get_running_loop(), NodeRotation(self._nodes.failover)
-        deadline_s, outage = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s, "no node responded"
-        node = self._nodes.choose(None, None) or await next_node(rotation, deadline_s)
+        deadline_s, outage = loop.time() + self._timeout_s, "no node responded"
+        node = self._nodes.choose(None, None) or await rotation.next_node(deadline_s)
         while node is not None and not self._is_closed:
             self._has_received_state = False
             end: ProblemBody | Exception
             try:
-                end_s = min(deadline_s + DEBUGGER_CLOCK.paused_s(), loop.time() + MAX_SILENCE_S)
+                end_s = min(deadline_s, loop.time() + MAX_SILENCE_S)
                 async with asyncio.timeout_at(end_s) as silence:
                     with self._nodes.failover.attempt(node, can_repeat=True, is_stream=True):
                         end = await self._receive(node, silence)
             except (OSError, h11.RemoteProtocolError) as error:  # includes TimeoutError
                 end = error
             if self._has_received_state:
-                deadline_s, outage = DEBUGGER_CLOCK.loop_time_s() + self._timeout_s, "no node responded"
+                deadline_s, outage = loop.time() + self._timeout_s, "no node responded"
                 rotation = NodeRotation(self._nodes.failover)
                 await asyncio.sleep(INITIAL_BACKOFF_S)  # Nodes may end each stream after its first state.
             if isinstance(end, Exception):
@@ -110,7 +109,7 @@ class EventReceiver:
                 rotation.on_refusal(node, end.code)
             else:
                 raise error_from_problem(end)
-            node = await next_node(rotation, deadline_s)
+            node = await rotation.next_node(deadline_s)
         raise Unavailable(
             f"no node could serve the watch of {self._path} for {self._timeout_s:g} s: {outage}; {rotation.describe()}"
         )

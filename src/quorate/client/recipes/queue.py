@@ -29,11 +29,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from _queue import Empty  # This is `queue.Empty`, even in a script next to the user's own queue.py.
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from queue import Empty
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 from uuid import UUID

@@ -23,6 +23,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
+from quorate.common.runtime.interpreter import has_tested_stdlib
+
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     """Return uvloop's faster event loop, or None on the platforms that do not have it."""
@@ -43,6 +45,11 @@ def new_background_loop(
     """
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("threading"):
+        if not has_tested_stdlib():
+            raise RuntimeError(
+                f"Quorate does not support gevent on {sys.implementation.name} {sys.version.split()[0]}: upgrade "
+                "Quorate, use an older CPython, or do not monkey-patch"
+            )
         return _GreenletLoop()
     with ExitStack() as stack:
         if sys.platform == "win32" and threading.current_thread() is threading.main_thread():

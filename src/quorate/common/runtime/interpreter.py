@@ -1,12 +1,20 @@
 """Defines the interpreters on which Quorate may rely on CPython's implementation details.
 
-Three modules use such details, and each has a fallback for every other interpreter:
+These modules require `is_tested_interpreter`:
 
 - `quorate.client.concurrency.handoff` reads opcodes and reference counts. Otherwise, `__exit__` is an ordinary method.
 - `quorate.objects.worker.executor` reads reference counts. Otherwise, every call gets a newly decoded instance.
 - `quorate.node.host.gc_tuning` schedules the collector's generations. Otherwise, the default collector runs.
 
-To add a version, extend the range, and run the tests and `bench/gc_pauses.py` on that version.
+These require only `has_tested_stdlib`:
+
+- `quorate.client.concurrency.finalizer` relies on when `atexit` drops its references. Otherwise, an ordinary exit
+  handler closes the clients.
+- `quorate.common.runtime.background_loop` swaps asyncio's running loop and task. Otherwise, it refuses gevent.
+
+docs/internals/dependencies.md also lists the private interfaces that are used without a check, as in the simulator.
+
+To add a version, extend the ranges, and run the tests and `bench/gc_pauses.py` on that version.
 """
 
 from __future__ import annotations
@@ -16,6 +24,14 @@ from typing import Final
 
 OLDEST_TESTED_VERSION: Final = (3, 11)
 NEWEST_TESTED_VERSION: Final = (3, 14)
+NEWEST_TESTED_STDLIB: Final = (3, 15)
+
+
+def has_tested_stdlib() -> bool:
+    """Return whether `atexit` and asyncio are those of a tested CPython, in any build and on any platform."""
+    return (
+        sys.implementation.name == "cpython" and OLDEST_TESTED_VERSION <= sys.version_info[:2] <= NEWEST_TESTED_STDLIB
+    )
 
 
 def is_tested_interpreter() -> bool:

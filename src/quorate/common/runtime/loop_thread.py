@@ -8,7 +8,6 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from functools import cache
 from typing import Any, TypeVar
 
 from quorate.common.runtime.background_loop import new_background_loop
@@ -23,7 +22,12 @@ class LoopThread:
         self.loop = new_background_loop(factory)
         self._thread: threading.Thread | None = None
         self._pid = os.getpid()
-        self._join = start_daemon_thread(name, self._run)
+        try:
+            self._join = start_daemon_thread(name, self._run).join
+        except RuntimeError as error:
+            if is_thread_refused_at_exit(error):
+                self.loop.close()
+            raise
 
     def _run(self) -> None:
         self._thread = threading.current_thread()
@@ -90,11 +94,11 @@ def call_soon_if_open(loop: asyncio.AbstractEventLoop, callback: Callable[[], ob
     return True
 
 
-def start_daemon_thread(name: str, target: Callable[[], None]) -> Callable[[float | None], object]:
-    """Start a daemon thread, even in an exit handler. Return a function that joins it with a timeout.
+def start_daemon_thread(name: str, target: Callable[[], None]) -> threading.Thread:
+    """Start a daemon thread.
 
     Raises:
-        RuntimeError: The system has no more threads, or the interpreter has already stopped its daemon threads.
+        RuntimeError: The system has no more threads, or the interpreter allows none because it is exiting.
     """
     if sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start.
         raise RuntimeError("cannot start a thread, because the interpreter has already run its exit handlers")
@@ -104,8 +108,11 @@ def start_daemon_thread(name: str, target: Callable[[], None]) -> Callable[[floa
     except RuntimeError as error:
         if not is_thread_refused_at_exit(error):
             raise
-        return _start_native_thread(target)
-    return thread.join
+        raise RuntimeError(
+            "Python 3.12 cannot start a new thread at interpreter shutdown: make the client's first request before the "
+            "main thread ends, or use Python 3.13 or newer"
+        ) from error
+    return thread
 
 
 def is_thread_refused_at_exit(error: RuntimeError) -> bool:
@@ -115,33 +122,3 @@ def is_thread_refused_at_exit(error: RuntimeError) -> bool:
     and both 3.11 and 3.13 allow new ones.
     """
     return "new thread at interpreter shutdown" in str(error)
-
-
-def _start_native_thread(target: Callable[[], None]) -> Callable[[float | None], object]:
-    """Start a thread through the stable C API, which Python 3.12 does not restrict. It behaves like a daemon thread."""
-    import ctypes
-
-    started, ended = threading.Event(), threading.Event()
-
-    def run() -> None:
-        started.set()
-        try:
-            target()
-        finally:
-            ended.set()
-
-    prototype = ctypes.PYFUNCTYPE(ctypes.c_long, ctypes.c_void_p, ctypes.py_object)
-    if prototype(("PyThread_start_new_thread", ctypes.pythonapi))(_native_entry_point(), run) == -1:
-        raise RuntimeError("can't start new thread")
-    started.wait()  # Until then, the thread has no reference of its own to `run`.
-    return ended.wait
-
-
-@cache
-def _native_entry_point() -> object:
-    """Return a C function that calls its argument. It is never freed, because a thread may be running it."""
-    import ctypes
-
-    entry_point = ctypes.CFUNCTYPE(None, ctypes.py_object)(lambda run: run())
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(entry_point))
-    return entry_point

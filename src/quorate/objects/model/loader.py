@@ -8,14 +8,15 @@ import hashlib
 import importlib.abc
 import inspect
 import os
+import pkgutil
 import sys
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_file_location
 from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
+from types import ModuleType
 from typing import Any
 
 from quorate.objects.model.base import (
@@ -28,7 +29,6 @@ from quorate.objects.model.base import (
     reject_wrapped_activity,
 )
 from quorate.objects.model.errors import is_user_file
-from quorate.objects.model.import_root import add_import_root
 from quorate.objects.model.openapi import build_openapi
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, object_type_of
 from quorate.objects.model.schema import describe_code
@@ -44,7 +44,7 @@ class UserCode:
     """The object classes, transactions and activities loaded from a user's Python file, indexed by name."""
 
     def __init__(self, definitions: Iterable[object], source: bytes = b"", title: str = "objects") -> None:
-        """Collect the classes, transactions and activities among `definitions`, and the activities that they use.
+        """Collect the classes, transactions and activities among `definitions`.
 
         Raises:
             TypeError: A definition is invalid. The message explains how to fix it.
@@ -67,11 +67,6 @@ class UserCode:
                 self._add_transaction(definition)
             elif is_activity(definition):
                 self._add_activity(definition)
-        members = [
-            item for each in self.object_types.values() for base in each.cls.__mro__ for item in vars(base).values()
-        ]
-        for function in _used_activities([*members, *(each.run for each in self.transactions.values())]):
-            self._add_activity(function)
         served = {id(function.run) for function in self.activities.values()}
         for definition in callables:
             if id(inspect.getattr_static(definition, "__wrapped__", None)) not in served:
@@ -128,55 +123,6 @@ class UserCode:
             )
 
 
-def _used_activities(values: list[object]) -> Iterator[FunctionType]:
-    """Yield the activities that the functions among `values` refer to, also through the user's helper functions."""
-    seen: set[FunctionType] = set()
-    while values:
-        function = values.pop()
-        if type(function) is not FunctionType or function in seen:
-            continue
-        seen.add(function)
-        if is_activity(function):
-            yield function
-            continue
-        names = [*_names_in(function.__code__)]
-        used = [function.__globals__.get(name) for name in names]
-        for cell in function.__closure__ or ():
-            with suppress(ValueError):  # The variable is not assigned yet.
-                used.append(cell.cell_contents)
-        package = str(function.__module__).partition(".")[0]
-        values += [
-            each
-            for each in _reachable_functions(used, names)
-            if is_activity(each)
-            or is_user_file(each.__code__.co_filename)
-            or str(each.__module__).partition(".")[0] == package != "quorate"
-        ]
-
-
-def _reachable_functions(values: list[Any], names: list[str]) -> Iterator[FunctionType]:
-    """Yield the functions among `values`, and those that the names lead to, as in `shop.payments.charge`."""
-    seen: set[int] = set()
-    while values:
-        value = values.pop()
-        kind = type(value)  # `isinstance` would evaluate a lazy proxy, such as Django's settings.
-        if kind is FunctionType:
-            yield value
-        elif kind is staticmethod:
-            values.append(value.__func__)
-        elif (kind is ModuleType or issubclass(kind, type)) and id(value) not in seen:
-            seen.add(id(value))
-            values += map(vars(value).get, names)
-
-
-def _names_in(code: CodeType) -> Iterator[str]:
-    """Yield the global names and attributes that some code uses, including its comprehensions and inner functions."""
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names_in(constant)
-
-
 def load(code: Path, source: bytes | None = None) -> UserCode:
     """Import a module, and return its classes and transactions.
 
@@ -199,9 +145,8 @@ def load(code: Path, source: bytes | None = None) -> UserCode:
     try:
         root = _find_root(location, source)
         names = location.path.relative_to(root).parts
-        if names == ("quorate",):
-            raise LoadError(f"{file} would shadow the module quorate: rename it")
-        module_name = add_import_root(root, ".".join([name.replace(".", "_") for name in names]))
+        module_name = ".".join([name.replace(".", "_") for name in names])
+        _add_import_root(root, module_name)
         if location.root is None and file.parent != root:
             sys.path.append(str(file.parent))  # A file can import its neighbors like a script, even in a package.
         module = _import(module_name, file, source)
@@ -215,12 +160,17 @@ def load(code: Path, source: bytes | None = None) -> UserCode:
     return user_code
 
 
-def make_importable(code: Path) -> None:
-    """Give the user's modules the same names as `load` does, without importing them."""
-    location = locate_code(code.absolute())
-    with suppress(OSError, SyntaxError, ValueError):  # The file has changed. An import of it reports the error.
-        root = _find_root(location, location.file.read_bytes())
-        add_import_root(root, ".".join(location.path.relative_to(root).parts))
+def _add_import_root(root: Path, module_name: str) -> None:
+    """Make the modules in `root` importable. Raises `LoadError` if one of them would replace a standard module."""
+    if str(root) in sys.path and not is_user_file(str(root / module_name)):
+        return  # Installed packages follow the standard library.
+    names = {module_name.partition(".")[0], *(found.name for found in pkgutil.iter_modules([str(root)]))}
+    if name := module_name if module_name == "quorate" else min(names & sys.stdlib_module_names, default=""):
+        path = root / f"{name}.py" if (root / f"{name}.py").exists() else root / name
+        raise LoadError(
+            f"{path} would shadow the module {name}: rename {path.name}, or serve a package that contains it"
+        )
+    sys.path.insert(0, str(root))
 
 
 def _describe_missing_module(code: Path) -> str:

@@ -25,7 +25,7 @@ from quorate.common.platforms import IS_POSIX
 from quorate.common.runtime.background_loop import loop_factory
 from quorate.common.runtime.log_config import LogConfig, configure_logging
 from quorate.objects.model.activity import IS_METHOD_WORKER
-from quorate.objects.model.loader import LoadError, UserCode, load, make_importable
+from quorate.objects.model.loader import LoadError, UserCode, load
 from quorate.objects.protocol.messages import FromWorker, ToWorker
 from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
@@ -202,5 +202,3 @@ def _crash() -> NoReturn:
 
 if __name__ == "__main__":
     main()
-elif __name__ == "__mp_main__" and sys.argv[1:]:  # User code has spawned this process with `multiprocessing`.
-    make_importable(Path(sys.argv[1]))

@@ -15,7 +15,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -194,11 +194,8 @@ def _check_proxied(policy: OutboundPolicy, url: str) -> None:
     policy.check_proxied(host, port)
 
 
-def _connect(
-    policy: OutboundPolicy | None, deadline: _Deadline, target: tuple[str, int], *options: object
-) -> socket.socket:
-    """Replace `socket.create_connection`, and try only the addresses that the policy allows. A proxy has no policy."""
-    host, port = target
+def _connect(policy: OutboundPolicy | None, deadline: _Deadline, host: str, port: int) -> socket.socket:
+    """Connect to one of the host's addresses that the policy allows. A proxy has no policy."""
     addresses, resolved = _resolve(host), _resolve_existing(policy.names_to_resolve(port) if policy else ())
     failures: list[Exception] = []
     for number, address in enumerate(addresses, 1):
@@ -213,6 +210,7 @@ def _connect(
             failures.insert(0, error)  # An allowed address may answer a retry.
         else:
             try:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 connection.settimeout(deadline.remaining_s)
                 deadline.watch(connection)
             except OSError:
@@ -220,6 +218,45 @@ def _connect(
                 raise
             return connection
     raise failures[0]
+
+
+class _Connection(http.client.HTTPConnection):
+    """An HTTP connection whose socket comes from `_connect`."""
+
+    def __init__(self, host: str, *args: Any, connect: Callable[[str, int], socket.socket], **options: Any) -> None:
+        super().__init__(host, *args, **options)
+        self._open_socket = connect
+
+    def connect(self) -> None:
+        self.sock = self._open_socket(self.host, self.port)
+
+
+class _TlsConnection(_Connection):
+    """An HTTPS connection. It opens a proxy's tunnel itself, because the method of `http.client` is private."""
+
+    default_port = http.client.HTTPS_PORT
+    _destination: tuple[str, int, Mapping[str, str]] | None = None
+
+    def set_tunnel(self, host: str, port: int | None = None, headers: Mapping[str, str] | None = None) -> None:
+        parsed = _TlsConnection(host, port, connect=self._open_socket)  # This rejects control characters.
+        self._destination = parsed.host, parsed.port, headers or {}
+
+    def connect(self) -> None:
+        super().connect()
+        host = self.host
+        if self._destination is not None:
+            host, port, headers = self._destination
+            authority = f"[{host}]:{port}" if ":" in host else f"{host.encode('idna').decode()}:{port}"
+            fields = "".join(f"{name}: {value}\r\n" for name, value in {"Host": authority, **headers}.items())
+            self.sock.sendall(f"CONNECT {authority} HTTP/1.1\r\n{fields}\r\n".encode("latin-1"))
+            with self.sock.makefile("rb") as response:
+                _, status, *_ = response.readline(MAX_HEADER_BYTES).split()
+                if int(status) != 200:
+                    raise OSError(f"the proxy refused the tunnel with status {int(status)}")
+                http.client.parse_headers(response)
+        context = default_context()
+        context.set_alpn_protocols(["http/1.1"])
+        self.sock = context.wrap_socket(self.sock, server_hostname=host)
 
 
 class _ConnectingHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler):
@@ -230,19 +267,11 @@ class _ConnectingHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler
         urllib.request.AbstractHTTPHandler.__init__(self)
         self._connect = connect
 
+    def http_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:
+        return self.do_open(partial(_Connection, connect=self._connect), req)
+
     def https_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:
-        context = default_context()
-        context.set_alpn_protocols(["http/1.1"])
-        return self.do_open(http.client.HTTPSConnection, req, context=context)
-
-    def do_open(self, http_class: Any, req: urllib.request.Request, **options: Any) -> http.client.HTTPResponse:
-        def create_connection(*args: Any, **kwargs: Any) -> Any:
-            connection = http_class(*args, **kwargs)
-            assert hasattr(connection, "_create_connection"), "http.client would bypass the policy"
-            connection._create_connection = self._connect
-            return connection
-
-        return super().do_open(create_connection, req, **options)
+        return self.do_open(partial(_TlsConnection, connect=self._connect), req)
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):

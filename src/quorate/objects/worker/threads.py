@@ -16,7 +16,6 @@ from queue import SimpleQueue
 from typing import Any, Final, TypeAlias, TypeVar, TypeVarTuple
 
 from quorate.common.runtime.loop_thread import LoopThread
-from quorate.objects.debugging import PausableLoop
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -92,7 +91,7 @@ class ActivityThreads:
                 loop_thread.close(timeout_s=CLOSE_TIMEOUT_S)
 
 
-class _ActivityLoop(PausableLoop):
+class _ActivityLoop(asyncio.SelectorEventLoop):
     """The event loop of async activities. It records their `BUSY_THREADS`, and does not limit the number of threads.
 
     With asyncio's small pool, a few hung calls of `to_thread` would block all others, and every DNS lookup.

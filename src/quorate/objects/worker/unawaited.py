@@ -11,9 +11,10 @@ import gc
 import re
 import warnings
 from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from quorate.objects.model.base import UnsupportedOperation
 from quorate.objects.model.transaction import Transaction
@@ -96,6 +97,16 @@ def _install_hooks() -> None:
     loop = asyncio.get_running_loop()
     if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
         loop.set_task_factory(_TaskFactory(factory))
+
+
+def remove_hooks() -> None:
+    """Remove the process-wide hooks, once no transaction can be running. The task factory ends with its loop."""
+    if isinstance(warnings.showwarning, _WarningHook):
+        warnings.showwarning = warnings.showwarning.previous
+    with suppress(ValueError):
+        cast(list[object], warnings.filters).remove(_FILTER)
+    with suppress(ValueError):
+        gc.callbacks.remove(_on_collection)
 
 
 def _on_collection(phase: str, info: object) -> None:

@@ -147,7 +147,7 @@ class Job(quorate.Object):
 class TestWithActivities:
     @pytest.fixture
     def cluster(self) -> Cluster:
-        cluster = SynchronizedCluster(served=[Job])
+        cluster = SynchronizedCluster(served=[Job, work])
         cluster.reshard(2, 1)
         return cluster
 

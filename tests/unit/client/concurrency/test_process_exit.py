@@ -18,6 +18,7 @@ import pytest
 
 import quorate
 from quorate.client.concurrency import finalizer
+from quorate.common.runtime import interpreter
 from tests.support.client.visits import Visits
 from tests.support.deadlines import scaled
 from tests.support.paths import ROOT
@@ -48,6 +49,8 @@ def assert_released(*locks: str) -> None:
     ],
 )
 def test_clients_connect_by_name_after_the_main_thread(quorate_server: quorate.Server, mode: str) -> None:
+    if not interpreter.has_tested_stdlib() or (sys.version_info[:2] == (3, 12) and mode in ("late", "fork")):
+        pytest.skip("this Python closes the clients earlier, or cannot start their threads")
     command = [sys.executable, "-m", "tests.support.client.exiting_app", mode, *addresses_by_name(quorate_server)]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
     steps = ["exit"] if mode == "late" else ["main", "thread", "exit"]
@@ -65,6 +68,23 @@ def test_client_stays_open_when_the_exit_handlers_are_discarded(monkeypatch: pyt
     finalizer.close_automatically(client, close)
     handlers.clear()
     close.assert_not_called()
+
+
+def test_untested_python_closes_clients_in_the_exit_handler(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(interpreter, "NEWEST_TESTED_STDLIB", (3, 0))
+    monkeypatch.setattr(finalizer, "atexit", atexit := Mock())
+    monkeypatch.setattr(finalizer, "_BY_PROCESS", WeakValueDictionary())
+    client, close = Mock(), Mock()
+    finalizer.close_automatically(client, close)
+    atexit.register.call_args.args[0]()
+    close.assert_called_once()
+
+
+def test_untested_python_refuses_gevent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(interpreter, "NEWEST_TESTED_STDLIB", (3, 0))
+    monkeypatch.setitem(sys.modules, "gevent.monkey", Mock())
+    with pytest.raises(RuntimeError, match="does not support gevent on"), quorate.Client() as client:
+        client.get("key")
 
 
 def serve_one_request_and_stop(server: quorate.Server, command: list[str]) -> None:

@@ -7,6 +7,7 @@ import socket
 import ssl
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import TCPServer
@@ -22,7 +23,8 @@ from quorate.common.security.ca import CertificateAuthority, _key_usage, _new_bu
 from quorate.net.tls.contexts import check_handshake, peer_client_context, server_context
 from quorate.node.config.config import make_config
 from quorate.node.security.context import SecurityContext
-from quorate.objects.worker.outbound import _ConnectingHandler
+from quorate.objects.protocol.messages import OutboundRequest
+from quorate.objects.worker.outbound import OutboundError, _ConnectingHandler, send_request
 from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.s3 import S3Client, S3Error
 from tests.support.cli.certs import certs
@@ -162,10 +164,40 @@ def test_requests_of_objects_trust_an_intermediate_ca(directory: Path, monkeypat
     with TCPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
         server.socket = server_context(cert, key).wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.handle_request, daemon=True).start()
-        opener = build_opener(_ConnectingHandler(socket.create_connection), ProxyHandler({}))
+        opener = build_opener(_ConnectingHandler(lambda *address: socket.create_connection(address)), ProxyHandler({}))
         with pytest.raises(HTTPError, match="501") as response:  # The server has no handler, but the handshake worked.
             opener.open(f"https://127.0.0.1:{server.server_address[1]}")
         response.value.close()
+
+
+def test_requests_of_objects_verify_the_host_behind_a_proxy(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cert, key, ca = trust_only_intermediate(directory)
+    tunnels = []
+
+    class Proxy(BaseHTTPRequestHandler):
+        """Acts as the destination too, which has no handler."""
+
+        def do_CONNECT(self) -> None:
+            tunnels.append((self.path, self.headers["Proxy-Authorization"]))
+            self.send_response(403 if self.path.endswith(":25") else 200)
+            self.end_headers()
+            with suppress(OSError), server_context(cert, key).wrap_socket(self.connection, server_side=True) as tls:
+                BaseHTTPRequestHandler(tls, self.client_address, self.server)
+
+    def send(host: str) -> int:
+        threading.Thread(target=proxy.handle_request, daemon=True).start()
+        return send_request(OutboundRequest(1, f"https://{host}/", b"", ())).status
+
+    with TCPServer(("127.0.0.1", 0), Proxy) as proxy:
+        monkeypatch.setenv("SSL_CERT_FILE", str(ca))
+        monkeypatch.setenv("https_proxy", f"http://a:b@127.0.0.1:{proxy.server_address[1]}")
+        monkeypatch.setenv("no_proxy", "other.example")
+        assert send("127.0.0.1") == 501
+        with pytest.raises(OutboundError, match="mismatch"):
+            send("[2001:db8::1]:8443")
+        with pytest.raises(OutboundError, match="status 403"):
+            send("127.0.0.1:25")
+    assert tunnels[:2] == [("127.0.0.1:443", "Basic YTpi"), ("[2001:db8::1]:8443", "Basic YTpi")]
 
 
 @pytest.mark.integration

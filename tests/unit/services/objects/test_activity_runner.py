@@ -68,7 +68,8 @@ class JobCluster(Cluster):
     """A cluster that serves `SOURCE`, and whose nodes boot with the true time."""
 
     def __init__(self, **options: Any) -> None:
-        super().__init__(served=[load_source(SOURCE).object_types["job"].cls], **options)
+        code = load_source(SOURCE)
+        super().__init__(served=[code.object_types["job"].cls, code.activities["work"].run], **options)
         self.attempts: list[str] = []
         self.process_behavior.on_report = self.attempts.append
 

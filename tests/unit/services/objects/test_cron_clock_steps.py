@@ -50,7 +50,7 @@ class Report(quorate.Object):
 
 @pytest.mark.parametrize("kind", ["call", "activity"])
 def test_cron_time_is_not_repeated_after_a_backward_clock_step(kind: str) -> None:
-    cluster = SynchronizedCluster(served=[Report], node_count=1)
+    cluster = SynchronizedCluster(served=[Report, export], node_count=1)
     events: list[str] = []
 
     def on_attempt(event: str) -> None:
@@ -123,7 +123,7 @@ class Archive(quorate.Object):
 
 @pytest.mark.parametrize("new_delay_s", [0, 1], ids=["removed delay", "same delay"])
 def test_declaration_during_an_attempt_does_not_repeat_its_time(new_delay_s: int) -> None:
-    cluster = SynchronizedCluster(served=[Archive], node_count=1)
+    cluster = SynchronizedCluster(served=[Archive, archive], node_count=1)
     events: list[str] = []
     cluster.process_behavior.on_report = events.append
     cluster.process_behavior.has_true_time = False
@@ -157,7 +157,7 @@ class Upload(quorate.Object):
 
 
 def test_retry_is_kept_if_the_delay_was_removed_during_the_failed_attempt() -> None:
-    cluster = SynchronizedCluster(served=[Upload], node_count=1)
+    cluster = SynchronizedCluster(served=[Upload, upload], node_count=1)
     events: list[str] = []
     cluster.process_behavior.on_report = events.append
     cluster.process_behavior.has_true_time = False

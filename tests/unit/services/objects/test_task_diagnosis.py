@@ -39,7 +39,8 @@ class Job(quorate.Object):
 
 class Jobs(SynchronizedCluster):
     def __init__(self) -> None:
-        super().__init__(served=[load_source(SOURCE).object_types["job"].cls])
+        code = load_source(SOURCE)
+        super().__init__(served=[code.object_types["job"].cls, *(each.run for each in code.activities.values())])
 
     def call(self, key: str, method: str, **arguments: str) -> None:
         call = self.frontend(0).call(ObjectName("job", key), method, json.dumps(arguments).encode())

@@ -83,7 +83,7 @@ class Jobs(SynchronizedCluster):
     """A cluster that serves `Job`, and records the starts and ends of attempts."""
 
     def __init__(self, **options: Any) -> None:
-        super().__init__(served=[Job, send, repeat], **options)
+        super().__init__(served=[Job, send, repeat, work], **options)
         self.events: list[str] = []
         self.process_behavior.on_report = self.events.append
 

@@ -148,13 +148,13 @@ def test_order_of_a_set_in_a_default_does_not_change_the_schema() -> None:
 
 
 def test_default_that_is_computed_at_import_keeps_the_schema_of_a_worker() -> None:
-    def digest() -> str:
+    def define() -> UserCode:
         class Clock(quorate.Object):
             def set(self, time_ns: int = time.time_ns(), *, zone: str) -> None: ...
 
-        return UserCode([Clock]).schema.digest
+        return UserCode([Clock])
 
-    assert digest() == digest()
+    assert define().schema.number_in([define().schema]) == 1
     first, second, third = (load(OLD.replace("USD", name)).schema for name in "abc")
     assert [schema.number_in([first, second]) for schema in (first, third, load(WITH_PIN).schema)] == [1, 2, 0]
 
