@@ -213,7 +213,6 @@ nav:
           - reference/python/state-machines.md
           - reference/python/testing.md
           - reference/python/simulation.md
-          - reference/python/zookeeper.md
       - reference/errors.md
       - reference/stability.md
       - reference/known-issues.md

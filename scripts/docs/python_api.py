@@ -32,7 +32,6 @@ API_PACKAGES: Final = (
     "quorate.celery",
     "quorate.simulation",
     "quorate.twophase",
-    "quorate.zookeeper",
     "quorate.client",
     "quorate.common.duration",
     "quorate.common.runtime.random_source",
@@ -51,7 +50,6 @@ API_PACKAGES: Final = (
     "quorate.consensus.api",
     "quorate.crdt",
     "quorate.objects.protocol.task_info",
-    "quorate.net.wire.zookeeper",
 )
 """The packages that define the documented names. Skipping the others saves seconds in every build."""
 ITERATOR_WRAPPERS: Final = frozenset({"blocking_iterator", "blocking_page_iterator"})

@@ -24,7 +24,7 @@ import click
 from prometheus_client.parser import text_string_to_metric_families
 
 import quorate
-from quorate.cli.main import PROVISIONAL_COMMANDS, SECTIONS, main
+from quorate.cli.main import PROVISIONAL_COMMANDS, PROVISIONAL_NOTE, SECTIONS, main
 from quorate.client.objects.errors import ERROR_TYPES_BY_CODE
 from quorate.common.docs_links import docs_link
 from quorate.common.runtime.histogram import Histogram
@@ -45,7 +45,7 @@ DOCS: Final = Path(__file__).resolve().parents[2] / "docs"
 PAGES_BY_LINK: Final = MappingProxyType(
     {docs_link(page): page for page in (file.relative_to(DOCS).as_posix() for file in DOCS.rglob("*.md"))}
 )
-PROVISIONAL: Final = "**[Provisional](stability.md):** any release may change this."
+PROVISIONAL: Final = "**[Provisional](stability.md):** a minor release may change this."
 
 
 def on_startup(**_: object) -> None:
@@ -82,7 +82,7 @@ def describe_command(parent: click.Context, name: str) -> Iterator[str]:
     yield f"### {context.command_path}"
     if context.command_path.split()[1] in PROVISIONAL_COMMANDS:
         yield PROVISIONAL
-    yield from help_paragraphs(command.help)
+    yield from help_paragraphs((command.help or "").removesuffix(PROVISIONAL_NOTE))
     yield f"```text\n{context.command_path} {' '.join(command.collect_usage_pieces(context))}\n```"
     records = [option.get_help_record(context) for option in command.params if isinstance(option, click.Option)]
     if rows := [(f"`{record[0]}`", option_help(record[1])) for record in records if record is not None]:

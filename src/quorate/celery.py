@@ -5,6 +5,8 @@ afterwards, so a crash between the two steps repeats the run instead of losing i
 previous record, so both copies have the same id.
 
 The client's thread renews the lease, so the leadership does not depend on how long beat sleeps between ticks.
+
+This module is provisional: see docs/reference/stability.md.
 """
 
 from __future__ import annotations

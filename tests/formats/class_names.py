@@ -11,11 +11,10 @@ from typing import Any, Literal
 import msgspec
 
 import quorate
-from quorate import crdt, errors, zookeeper
+from quorate import crdt, errors
 from quorate.client.etcd import errors as etcd_errors
 from quorate.client.objects import errors as objects_errors
 from quorate.client.shared import exactly_once
-from quorate.client.zookeeper import errors as zookeeper_errors
 from quorate.common.serialization import pydantic_json, type_codecs
 from quorate.common.serialization.layout_builder import DeclaredField, JsonLayoutBuilder
 from quorate.common.serialization.schema import describe_hint
@@ -60,7 +59,7 @@ class Helpers(quorate.Object):
 
 def public_value_classes() -> Iterator[Any]:
     """Yield the records and enums that an application can use in its fields and parameters."""
-    for module in (quorate, crdt, zookeeper):
+    for module in (quorate, crdt):
         for cls in (getattr(module, name) for name in module.__all__):
             if isinstance(cls, type) and (
                 dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct | enum.Enum | tuple)
@@ -72,7 +71,7 @@ def error_classes() -> set[type[BaseException]]:
     """Return the exceptions that can end a call or a task. Recorded results and dead letters name them."""
     modules = (errors, crdt, type_codecs, base, pydantic_json, reflection)
     classes = {cls for module in modules for cls in vars(module).values() if isinstance(cls, type)}
-    for client in (etcd_errors, objects_errors, zookeeper_errors, exactly_once):  # An activity can use any client.
+    for client in (etcd_errors, objects_errors, exactly_once):  # An activity can use any client.
         public = [cls for name, cls in vars(client).items() if isinstance(cls, type) and not name.startswith("_")]
         classes |= {cls for cls in public if str(cls.__module__).startswith("quorate.client.")}
     classes |= {cls for name in quorate.__all__ if isinstance(cls := getattr(quorate, name), type)}

@@ -7,6 +7,7 @@ not import the server code that `quorate node` needs.
 from __future__ import annotations
 
 import importlib
+import inspect
 import sys
 from difflib import get_close_matches
 from types import MappingProxyType
@@ -45,8 +46,8 @@ SECTIONS = MappingProxyType(
 """Maps each help heading to its commands, in display order."""
 COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
 LAB_COMMANDS = (*SECTIONS["Learn"], *SECTIONS["Test"])
-PROVISIONAL_COMMANDS = (*LAB_COMMANDS, "twophase")
-"""Any release may change these commands."""
+PROVISIONAL_COMMANDS = (*LAB_COMMANDS, "serve", "schema", "object", "task", "twophase")
+PROVISIONAL_NOTE = "This command is provisional: a minor release may change it."
 WINDOWS_COMMANDS = ("get", "put", "delete", "ls", "watch", "unlock", "lab", "docs")
 """The commands that also run on Windows. The others only show their help there."""
 
@@ -64,12 +65,15 @@ _SUBPACKAGES = MappingProxyType(
 """Maps each command to the subpackage of `quorate.cli` that contains its module."""
 
 
-def _keep_summaries_whole(command: click.Command) -> None:
-    """Set the summary of a command and its subcommands. Click wraps an explicit summary, but cuts off a derived one."""
+def _complete_help(command: click.Command, is_provisional: bool) -> None:
+    """Add the summary and the note on stability to a command and its subcommands."""
+    # Click wraps an explicit summary, but cuts off a derived one.
     command.short_help = command.get_short_help_str(limit=sys.maxsize)
+    if is_provisional and command.help and not command.help.endswith(PROVISIONAL_NOTE):
+        command.help = f"{inspect.cleandoc(command.help)}\n\n{PROVISIONAL_NOTE}"
     if isinstance(command, click.Group):
         for subcommand in command.commands.values():
-            _keep_summaries_whole(subcommand)
+            _complete_help(subcommand, is_provisional)
 
 
 class LazyGroup(click.Group):
@@ -86,7 +90,7 @@ class LazyGroup(click.Group):
         module = importlib.import_module(f"quorate.cli.{_SUBPACKAGES[cmd_name]}.{name}")
         command = getattr(module, "compile_" if name == "compile" else name)
         assert isinstance(command, click.Command)
-        _keep_summaries_whole(command)
+        _complete_help(command, cmd_name in PROVISIONAL_COMMANDS)
         return command
 
     def resolve_command(

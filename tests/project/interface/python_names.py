@@ -16,10 +16,10 @@ import yaml
 from griffe import Attribute, Class, Expr, Function, Object, ParameterKind
 
 from scripts.docs import python_api
-from tests.support.paths import ROOT
+from tests.support.paths import DOCS, ROOT
 
-STABLE_MODULES: Final = ("quorate", "quorate.celery", "quorate.crdt", "quorate.pytest_plugin", "quorate.testing")
-PROVISIONAL_MODULES: Final = ("quorate.simulation", "quorate.twophase", "quorate.zookeeper")
+STABLE_MODULES: Final = ("quorate", "quorate.pytest_plugin", "quorate.testing")
+PROVISIONAL_MODULES: Final = ("quorate.celery", "quorate.crdt", "quorate.simulation", "quorate.twophase")
 PUBLIC_MODULES: Final = STABLE_MODULES + PROVISIONAL_MODULES
 
 PRIVATE_SPECIAL_MEMBERS: Final = re.compile(
@@ -49,6 +49,16 @@ def exports(modules: tuple[str, ...] = PUBLIC_MODULES) -> dict[str, Object]:
         f"{module}.{name}" for module in modules for name in sorted(map(str, find_definition(module).exports or ()))
     ]
     return {path: find_definition(path) for path in paths}
+
+
+def stable_exports() -> dict[str, Object]:
+    """Return the exports of the stable modules, without the names that the stability page calls provisional."""
+    page = (DOCS / "reference" / "stability.md").read_text(encoding="utf-8")
+    section = page.partition("### Provisional names")[2].partition("\n#")[0]
+    names = re.findall(r"`(\w+)`", section)
+    for link in re.findall(r"\((python/.+?)\)", section):
+        names += re.findall(r"::: quorate\.(\w+)", (DOCS / "reference" / link).read_text(encoding="utf-8"))
+    return {path: item for path, item in exports(STABLE_MODULES).items() if path.rpartition(".")[2] not in names}
 
 
 @cache
@@ -81,7 +91,7 @@ def parameters(function: Function) -> list[griffe.Parameter]:
 
 
 def describe() -> Iterator[str]:
-    for path, item in exports(STABLE_MODULES).items():
+    for path, item in stable_exports().items():
         if isinstance(item, Class):
             bases = ", ".join(public_bases(item))
             yield f"class {path}({bases})".removesuffix("()")

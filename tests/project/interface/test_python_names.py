@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import pkgutil
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import ParamSpec, TypeVar
 
 import pytest
@@ -15,12 +15,12 @@ import quorate
 from scripts.docs.python_api import public_members
 from tests.project.interface.python_names import (
     PROVISIONAL_MODULES,
-    PUBLIC_MODULES,
     STABLE_MODULES,
     exports,
     members,
     parameters,
     reference_options,
+    stable_exports,
 )
 from tests.support.paths import DOCS
 
@@ -96,14 +96,14 @@ def mentioned_types(item: Object) -> Iterator[str]:
                     yield path
 
 
-@pytest.mark.parametrize("modules", [STABLE_MODULES, PUBLIC_MODULES], ids=["stable", "public"])
-def test_signatures_mention_only_exported_types(modules: tuple[str, ...]) -> None:
-    exported = {item.path for item in exports(modules).values()}
+@pytest.mark.parametrize("find_exports", [stable_exports, exports], ids=["stable", "public"])
+def test_signatures_mention_only_exported_types(find_exports: Callable[[], dict[str, Object]]) -> None:
+    exported = {item.path for item in find_exports().values()}
     missing = {
         f"{member.path} mentions {name}"
-        for path, item in exports(modules).items()
+        for path, item in find_exports().items()
         for member in (item, *members(path).values())
         for name in mentioned_types(member)
-        if name not in exported and path != "quorate.pytest_plugin.simulate"  # Its value is provisional.
+        if name not in exported and member.name not in ("simulate", "outbound")  # Their values are provisional.
     }
     assert missing == set()

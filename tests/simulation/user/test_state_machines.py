@@ -253,6 +253,7 @@ def test_correct_zookeeper_lock_passes(simulate: Simulate) -> None:
     coverage = simulate(
         user_code.counting_client(user_code.acquire),
         finish=user_code.read_zookeeper,
+        service="zookeeper",
         check=check_exactly_once,
         faults=["crash", "delay", "connection-reset", "partition-isolation"],
         seeds=1,
@@ -268,6 +269,7 @@ def test_buggy_zookeeper_lock_is_detected() -> None:
         user_code.simulate()(
             user_code.counting_client(user_code.acquire_check_then_create),
             finish=user_code.read_zookeeper,
+            service="zookeeper",
             check=check_exactly_once,
             faults=["delay"],
             seeds=20,

@@ -25,7 +25,7 @@ import pytest
 from click.testing import CliRunner
 
 import quorate
-from quorate import crdt, simulation, testing, zookeeper
+from quorate import crdt, simulation, testing
 from quorate.cli.main import COMMANDS, WINDOWS_COMMANDS, main
 from quorate.lab.demos.api import DEMO_NAMES
 from quorate.lab.simulation.user.runner import Simulate
@@ -73,7 +73,7 @@ def fetch(url: str, body: object = None, method: str = "GET") -> bytes:
 
 
 def test_every_public_name_can_be_imported() -> None:
-    for module in quorate, crdt, simulation, testing, zookeeper:
+    for module in quorate, crdt, simulation, testing:
         assert all(getattr(module, name) for name in module.__all__)
 
 

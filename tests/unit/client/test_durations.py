@@ -8,14 +8,12 @@ import re
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
-from random import Random
 from typing import Any, is_typeddict
 
 import pytest
 
 import quorate
 from quorate.client.consul.kv_adapter import ConsulKVClient
-from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
 
 REFERENCE = Path(__file__).parents[3] / "docs/reference/python"
@@ -64,4 +62,3 @@ def test_clients_accept_timedeltas() -> None:
         with quorate.Objects(server.objects, timeout=long) as objects:
             assert objects.get(Stock, "a", max_age=long).items == 0
         server.advance_time(short, timeout=long)
-    assert ZooKeeperClient(["localhost:2181"], Random(0), timeout_ms=long).timeout_ms == 60_000

@@ -61,7 +61,7 @@ Exit codes: 0 success; 1 transactions are in doubt, or the action was refused; 2
 def twophase() -> None:
     """Inspect and finish transactions across SQL databases.
 
-    These commands are provisional. They connect to the databases themselves, because the cluster has no credentials.
+    These commands connect to the databases themselves, because the cluster has no credentials.
     """
 
 

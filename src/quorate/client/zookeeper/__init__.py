@@ -1,4 +1,4 @@
 """A low-level asyncio client for the ZooKeeper protocol, with kazoo-compatible locks and a key-value adapter.
 
-Start with `client`, which defines `ZooKeeperClient`.
+It is private to the command line and the simulator, because applications have kazoo. Start with `client`.
 """

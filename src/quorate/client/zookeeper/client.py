@@ -19,11 +19,9 @@ import logging
 import ssl
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from datetime import timedelta
 from functools import partial
 from typing import Final
 
-from quorate._stored_names import stored_as
 from quorate.client.zookeeper.connection import PendingRequest, ZooKeeperConnection
 from quorate.client.zookeeper.errors import (
     ConnectionLoss,
@@ -37,7 +35,6 @@ from quorate.client.zookeeper.errors import (
 from quorate.client.zookeeper.server import Server
 from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
 from quorate.common.backoff import RetryDelays
-from quorate.common.duration import to_milliseconds
 from quorate.common.runtime.random_source import RandomSource
 from quorate.net.failover import OUTCOME_WAIT_S, AbandonedError, Failover, Health
 from quorate.net.resolver import connect_by_name
@@ -77,7 +74,6 @@ MIN_CONNECT_TIMEOUT_S: Final = 0.2
 MAX_CONNECT_BACKOFF_S: Final = 5.0
 
 
-@stored_as("SessionState", module="quorate.client.zookeeper.client")
 class SessionState(enum.Enum):
     """The connection state of a ZooKeeper client's session. `EXPIRED` and `CLOSED` are final."""
 
@@ -152,7 +148,7 @@ class ZooKeeperClient:
         self,
         hosts: Sequence[str],
         random: RandomSource,
-        timeout_ms: int | timedelta = 10_000,
+        timeout_ms: int = 10_000,
         tls: ssl.SSLContext | None = None,
         credentials: str | None = None,
     ) -> None:
@@ -164,7 +160,7 @@ class ZooKeeperClient:
         self._random = random
         self._tls = tls
         self._credentials = [] if credentials is None else [credentials]
-        self._requested_timeout_ms = to_milliseconds(timeout_ms)
+        self._requested_timeout_ms = timeout_ms
         self.timeout_ms = self._requested_timeout_ms
         """The session timeout that the server has granted, or the requested one before the first connection."""
         self.session_id = 0

@@ -11,7 +11,6 @@ from types import MappingProxyType
 from typing import ClassVar, Final
 
 from quorate import errors
-from quorate._stored_names import stored_as
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import MultiResult
 
@@ -28,7 +27,6 @@ _ADVICE: Final[Mapping[int, str]] = MappingProxyType(
 )
 
 
-@stored_as("ZooKeeperError")
 class ZooKeeperError(Exception):
     """Base class of the ZooKeeper client's exceptions.
 
@@ -39,12 +37,10 @@ class ZooKeeperError(Exception):
     code: int = 0
 
 
-@stored_as("ZooKeeperClientClosed")
 class ZooKeeperClientClosed(ZooKeeperError):
     """The client was closed."""
 
 
-@stored_as("ServerError")
 class ServerError(ZooKeeperError):
     """The server returned an error code that has no exception class of its own."""
 
@@ -63,119 +59,78 @@ class _FixedCodeError(ZooKeeperError):
         self.code = self._error_code
 
 
-@stored_as("ConnectionLoss")
 class ConnectionLoss(_FixedCodeError):
     """The connection was lost before the reply arrived, so a write may or may not have been applied."""
 
     _error_code = ErrorCode.CONNECTION_LOSS
 
 
-@stored_as("SessionExpired")
 class SessionExpired(_FixedCodeError):
     """The session has expired, and its ephemeral znodes have been deleted."""
 
     _error_code = ErrorCode.SESSION_EXPIRED
 
 
-@stored_as("SessionMoved")
 class SessionMoved(_FixedCodeError):
     """The session has moved to another connection."""
 
     _error_code = ErrorCode.SESSION_MOVED
 
 
-@stored_as("NoNode")
 class NoNode(_FixedCodeError):
     """The znode does not exist, or the parent of a new znode does not exist."""
 
     _error_code = ErrorCode.NO_NODE
 
 
-@stored_as("NodeExists")
 class NodeExists(_FixedCodeError):
     """The znode already exists."""
 
     _error_code = ErrorCode.NODE_EXISTS
 
 
-@stored_as("BadVersion")
 class BadVersion(_FixedCodeError):
     """The znode's version does not match the expected version."""
 
     _error_code = ErrorCode.BAD_VERSION
 
 
-@stored_as("NotEmpty")
 class NotEmpty(_FixedCodeError):
     """The znode cannot be deleted because it has children."""
 
     _error_code = ErrorCode.NOT_EMPTY
 
 
-@stored_as("NoChildrenForEphemerals")
 class NoChildrenForEphemerals(_FixedCodeError):
     """A child cannot be created under an ephemeral znode."""
 
     _error_code = ErrorCode.NO_CHILDREN_FOR_EPHEMERALS
 
 
-@stored_as("BadArguments")
-class BadArguments(_FixedCodeError):
-    """The request has an invalid argument, such as a malformed path."""
-
-    _error_code = ErrorCode.BAD_ARGUMENTS
-
-
-@stored_as("InvalidACL")
 class InvalidACL(_FixedCodeError):
     """The request contains an invalid access control list."""
 
     _error_code = ErrorCode.INVALID_ACL
 
 
-@stored_as("AuthFailed")
-class AuthFailed(_FixedCodeError):
-    """Authentication failed."""
-
-    _error_code = ErrorCode.AUTH_FAILED
-
-
-@stored_as("NoAuth")
 class NoAuth(_FixedCodeError):
     """The znode's ACL does not permit the operation."""
 
     _error_code = ErrorCode.NO_AUTH
 
 
-@stored_as("AuthRequired")
 class AuthRequired(_FixedCodeError):
     """The server serves only authenticated clients, and has closed the session."""
 
     _error_code = ErrorCode.SESSION_CLOSED_REQUIRE_SASL_AUTH
 
 
-@stored_as("NoWatcher")
-class NoWatcher(_FixedCodeError):
-    """The watch to be removed does not exist."""
-
-    _error_code = ErrorCode.NO_WATCHER
-
-
-@stored_as("Unimplemented")
 class Unimplemented(_FixedCodeError):
     """The server does not support the operation."""
 
     _error_code = ErrorCode.UNIMPLEMENTED
 
 
-@stored_as("Throttled")
-class Throttled(_FixedCodeError):
-    """The cluster is overloaded and did not execute the request, so it can be retried."""
-
-    _error_code = ErrorCode.OPERATION_TIMEOUT
-
-
-@stored_as("MultiFailed")
 class MultiFailed(ZooKeeperError):
     """An operation of a `multi` request failed, so none of its operations was applied.
 

@@ -8,12 +8,10 @@ from typing import ClassVar, Final, TypeAlias
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import EventType, Op, SetWatches
 
 
-@stored_as("WatchEvent", module="quorate.client.zookeeper.watches")
 class WatchEvent(msgspec.Struct, frozen=True):
     """The event type and znode path that the ZooKeeper client passes to a watch callback.
 

@@ -67,7 +67,7 @@ class Simulate:
         *,
         finish: Callable[[ClientWorld], Coroutine[Any, Any, None]] | None = None,
         state_machine: Callable[[], ByteStateMachine | StateMachine] | None = None,
-        service: str = "zookeeper",
+        service: str = "etcd",
         model: str | Model | None = None,
         check: Callable[[Sequence[Operation]], Iterable[str]] | None = None,
         seeds: int | Iterable[int] = 20,

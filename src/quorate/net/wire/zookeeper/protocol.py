@@ -18,12 +18,10 @@ from typing import Final
 
 import msgspec
 
-from quorate._stored_names import stored_as
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer, pack_strings
 
 
-@stored_as("Op", module="quorate.net.wire.zookeeper.protocol")
 class Op(IntEnum):
     """A ZooKeeper operation code, as sent in the `type` field of a request header."""
 
@@ -64,7 +62,6 @@ class Op(IntEnum):
     """An extension of Quorate. ZooKeeper responds with UNIMPLEMENTED, and closes the connection."""
 
 
-@stored_as("EventType", module="quorate.net.wire.zookeeper.protocol")
 class EventType(IntEnum):
     """The kind of change that triggered a ZooKeeper watch, as sent in the `type` field of a watcher event."""
 
@@ -172,7 +169,6 @@ class WatcherEvent(msgspec.Struct, frozen=True):
         return cls(event_type, reader.string("path"), state)
 
 
-@stored_as("Stat", module="quorate.net.wire.zookeeper.protocol")
 class Stat(msgspec.Struct, frozen=True):
     """The metadata of a znode: its zxids, timestamps, versions, ephemeral owner and sizes.
 
@@ -215,7 +211,6 @@ def pack_stat(stat: Stat) -> bytes:
     return STAT.pack(*msgspec.structs.astuple(stat))
 
 
-@stored_as("AclEntry", module="quorate.net.wire.zookeeper.protocol")
 class AclEntry(msgspec.Struct, frozen=True):
     """One entry of a znode's access control list, which grants permissions to an identity.
 
@@ -471,7 +466,6 @@ def pack_multi(items: tuple[MultiItem, ...]) -> bytes:
     return b"".join(parts)
 
 
-@stored_as("MultiResult", module="quorate.net.wire.zookeeper.protocol")
 class MultiResult(msgspec.Struct, frozen=True):
     """The result of one operation in a ZooKeeper multi.
 
