@@ -21,13 +21,12 @@ import msgspec
 
 from quorate.common.docs_links import docs_link
 from quorate.common.serialization.constraints import msgspec_constraints, outer_type
-from quorate.common.serialization.declared_types import SECRETS, DeclaredType
+from quorate.common.serialization.declared_types import SECRETS, DeclaredType, is_pydantic_class
 from quorate.common.serialization.models import (
     annotate,
     derives_from,
     is_from_pydantic,
     is_model,
-    is_pydantic_class,
 )
 from quorate.common.serialization.pydantic_json import adapter, needs_pydantic
 from quorate.common.serialization.struct_codecs import construction_problem

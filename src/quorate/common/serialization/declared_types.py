@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import sys
 import typing
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -22,9 +23,9 @@ from quorate.common.serialization.models import (
     annotate,
     config_of,
     derives_from,
+    is_from_pydantic,
     is_json_alias,
     is_model,
-    is_pydantic_class,
     is_root_model,
     stored_type,
 )
@@ -248,6 +249,13 @@ def json_names(cls: Any) -> Mapping[str, str]:
     if issubclass(cls, msgspec.Struct):
         return {field.name: field.encode_name for field in msgspec.structs.fields(cls)}
     return {name: name for name in _declared_fields(cls, None)}
+
+
+@lru_cache(maxsize=4096)
+def is_pydantic_class(cls: Any) -> bool:
+    """Return whether a class derives from one of pydantic's, or is a pydantic dataclass."""
+    module = sys.modules.get("pydantic.dataclasses")
+    return is_from_pydantic(cls) or (module is not None and module.is_pydantic_dataclass(cls))
 
 
 def has_non_finite_decimal(value: Any) -> bool:

@@ -10,10 +10,9 @@ from __future__ import annotations
 import dataclasses
 import enum
 import operator
-import sys
 from collections.abc import Callable, Mapping
 from datetime import date, datetime
-from functools import lru_cache, partial, reduce
+from functools import partial, reduce
 from types import MappingProxyType, UnionType
 from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
 
@@ -70,13 +69,6 @@ def is_model(cls: Any) -> bool:
 
 def is_root_model(cls: Any) -> bool:
     return hasattr(cls, "model_config") and derives_from(cls, "RootModel")
-
-
-@lru_cache(maxsize=4096)
-def is_pydantic_class(cls: Any) -> bool:
-    """Return whether a class derives from one of pydantic's, or is a pydantic dataclass."""
-    module = sys.modules.get("pydantic.dataclasses")
-    return is_from_pydantic(cls) or (module is not None and module.is_pydantic_dataclass(cls))
 
 
 def config_of(cls: Any) -> Mapping[str, Any]:

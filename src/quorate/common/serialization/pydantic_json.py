@@ -22,6 +22,7 @@ from quorate.common.serialization.declared_types import (
     SECRETS,
     UNDECLARED,
     DeclaredType,
+    is_pydantic_class,
     is_record,
     json_names,
 )
@@ -34,7 +35,6 @@ from quorate.common.serialization.models import (
     is_from_pydantic,
     is_json_alias,
     is_model,
-    is_pydantic_class,
     is_root_model,
     map_arguments,
 )

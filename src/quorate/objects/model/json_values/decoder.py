@@ -20,6 +20,7 @@ from quorate.common.serialization import pydantic_json
 from quorate.common.serialization.declared_types import (
     DeclaredType,
     has_non_finite_decimal,
+    is_pydantic_class,
     is_wrapper,
     json_names,
 )
@@ -27,7 +28,6 @@ from quorate.common.serialization.json_members import MemberChecker, parse_exten
 from quorate.common.serialization.models import (
     annotate,
     derives_from,
-    is_pydantic_class,
     map_arguments,
     stored_type,
 )

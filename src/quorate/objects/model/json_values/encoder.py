@@ -25,6 +25,7 @@ from quorate.common.serialization.declared_types import (
     DeclaredType,
     changed_class_error,
     generic_origin,
+    is_pydantic_class,
     is_record,
     is_wrapper,
     json_names,
@@ -34,7 +35,6 @@ from quorate.common.serialization.models import (
     add_defaulted,
     derives_from,
     is_model,
-    is_pydantic_class,
     is_root_model,
 )
 from quorate.common.serialization.object_codecs import check_fits_float, check_json_value
