@@ -209,7 +209,8 @@ def _describe_watch(operation: dict[str, Any]) -> None:
 def _task_paths(schemas: _SchemaRegistry) -> dict[str, Any]:
     listing = _operation("Tasks", "List pending and failed tasks", "list_tasks", schemas.get(TaskPage), (), schemas)
     state = {"name": "state", "in": "query", "schema": {"type": "string", "enum": [*get_args(TaskFilter)]}}
-    target = {"name": "object", "in": "query", "schema": {"type": "string"}, "description": "`CLASS/KEY`, or a key"}
+    has_key = {"type": "string", "pattern": r"^([^/]+|(/[^/]*|[^/]+)/[\s\S]+)$"}
+    target = {"name": "object", "in": "query", "schema": has_key, "description": "`CLASS/KEY`, or a key"}
     task_id = {"name": "id", "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
     done, statuses = {"type": "boolean", "const": True}, ("403", "404", "504")
     cancel = _operation("Tasks", "Cancel a task", "cancel_task", done, statuses, schemas)
