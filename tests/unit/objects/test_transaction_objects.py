@@ -71,6 +71,7 @@ def test_local_instance_that_is_not_returned_is_allowed(shop: quorate.Objects) -
 
 def test_task_of_a_transaction_is_listed_under_its_own_order(shop: quorate.Objects) -> None:
     keys = ["1", "10", 'a/b "%41é', "2", "3", "4"]
+    shop.run(check_out, [], True)  # creates the stock
     shop.run(check_out, keys, True)
     for key in keys:
         assert [task.body for task in shop.tasks(Order, key)] == [{"order": key}]
