@@ -43,20 +43,21 @@ def configure_logging(config: LogConfig, node_id: int | str) -> None:
     logging.basicConfig(level=config.level.upper(), handlers=[handler])
 
 
-def open_output_relay() -> int:
-    """Return a file descriptor for the output of a child process, which the caller must close. Raises `OSError`.
+def open_output_relay() -> tuple[int, threading.Thread]:
+    """Return a descriptor for a child's output, which the caller must close, and its reader. Raises `OSError`.
 
-    A thread copies the output to standard error, or drops it while that is blocked. This also covers native code and
+    That thread copies the output to standard error, or drops it while that is blocked. This also covers native code and
     the child's own children, and keeps the last lines of a child that is killed.
     """
     read_fd, write_fd = os.pipe()
     try:
-        threading.Thread(target=_relay, args=(read_fd, _stderr_handler()), name="log-relay", daemon=True).start()
+        thread = threading.Thread(target=_relay, args=(read_fd, _stderr_handler()), name="log-relay", daemon=True)
+        thread.start()
     except RuntimeError as error:
         os.close(read_fd)
         os.close(write_fd)
         raise OSError(str(error)) from error
-    return write_fd
+    return write_fd, thread
 
 
 def _relay(read_fd: int, handler: NonBlockingHandler) -> None:

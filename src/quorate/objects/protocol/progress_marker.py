@@ -6,6 +6,7 @@ import mmap
 import struct
 from typing import Final
 
+EXIT_CANNOT_LOAD: Final = 78
 EXIT_RESTART: Final = 75
 """The exit code with which a worker asks for a restart. The work in progress is not at fault."""
 EXIT_OUT_OF_MEMORY: Final = 71

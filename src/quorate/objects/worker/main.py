@@ -28,7 +28,7 @@ from quorate.objects.model.activity import IS_METHOD_WORKER
 from quorate.objects.model.loader import LoadError, UserCode, load
 from quorate.objects.protocol.messages import FromWorker, ToWorker
 from quorate.objects.protocol.pipe import WorkerPipe
-from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
+from quorate.objects.protocol.progress_marker import EXIT_CANNOT_LOAD, EXIT_RESTART, ProgressMarker
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.executor import (
     MAX_CACHED_BYTES,
@@ -44,7 +44,6 @@ if IS_POSIX:  # The simulator imports this module on every system.
 
 _log = logging.getLogger(__name__)
 
-EXIT_CANNOT_LOAD: Final = 78
 HEARTBEATS_PER_TIME_LIMIT: Final = 8
 
 

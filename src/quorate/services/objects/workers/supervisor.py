@@ -15,6 +15,7 @@ import signal
 import socket
 import sys
 import tempfile
+import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -22,7 +23,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol, TypeAlias
 
 from quorate.common.backoff import RetryDelays
-from quorate.common.runtime.log_config import LogConfig, open_output_relay
+from quorate.common.runtime.log_config import FLUSH_WAIT_S, LogConfig, open_output_relay
 from quorate.objects.protocol.code_location import locate_code
 from quorate.objects.protocol.messages import (
     BatchResult,
@@ -37,7 +38,7 @@ from quorate.objects.protocol.messages import (
     TransactionResult,
 )
 from quorate.objects.protocol.pipe import WorkerPipe
-from quorate.objects.protocol.progress_marker import EXIT_OUT_OF_MEMORY, EXIT_RESTART, ProgressMarker
+from quorate.objects.protocol.progress_marker import EXIT_CANNOT_LOAD, EXIT_OUT_OF_MEMORY, EXIT_RESTART, ProgressMarker
 from quorate.services.objects.workers.code_check import START_FAILURE
 
 _log = logging.getLogger(__name__)
@@ -113,14 +114,20 @@ Spawn: TypeAlias = Callable[[WorkerOptions, WorkerPipe], Awaitable[ChildProcess]
 class _Subprocess:
     """A `ChildProcess` backed by a real operating system process."""
 
-    def __init__(self, process: asyncio.subprocess.Process, marker: ProgressMarker, stop_pipe: BinaryIO) -> None:
+    def __init__(
+        self, process: asyncio.subprocess.Process, marker: ProgressMarker, stop_pipe: BinaryIO, relay: threading.Thread
+    ) -> None:
+        self._relay = relay
         self._process = process
         self._marker = marker
         self._stop_pipe = stop_pipe
         """The worker ends when this is closed, which also happens if the node is killed."""
 
     async def wait(self) -> int:
-        return await self._process.wait()
+        exit_code = await self._process.wait()
+        if exit_code == EXIT_CANNOT_LOAD:  # The reason must reach the log before the node reports the failure.
+            await asyncio.to_thread(self._relay.join, FLUSH_WAIT_S)
+        return exit_code
 
     def kill(self) -> None:
         if self._process.returncode is None:
@@ -150,7 +157,7 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
             stop_fd, write_fd = os.pipe()
             inherited.callback(os.close, stop_fd)
             stop_pipe = on_error.enter_context(os.fdopen(write_fd, "wb", 0))
-            output_fd = open_output_relay()
+            output_fd, relay = open_output_relay()
             inherited.callback(os.close, output_fd)
             marker_file = inherited.enter_context(tempfile.TemporaryFile())
             source_file = inherited.enter_context(tempfile.TemporaryFile())
@@ -182,7 +189,7 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
                 pass_fds=(worker_socket.fileno(), marker_file.fileno(), stop_fd),
                 start_new_session=True,
             )
-        child = _Subprocess(process, marker, stop_pipe)
+        child = _Subprocess(process, marker, stop_pipe, relay)
         on_error.callback(child.close)
         await asyncio.get_running_loop().create_connection(lambda: pipe, sock=node_socket)
         on_error.pop_all()

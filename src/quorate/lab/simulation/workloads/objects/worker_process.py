@@ -26,9 +26,9 @@ from quorate.lab.simulation.runtime.machine import EPOCH_MS
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import OutboundRequest
 from quorate.objects.protocol.pipe import WorkerPipe
-from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
+from quorate.objects.protocol.progress_marker import EXIT_CANNOT_LOAD, EXIT_RESTART, ProgressMarker
 from quorate.objects.worker.executor import WorkerEnvironment
-from quorate.objects.worker.main import EXIT_CANNOT_LOAD, serve
+from quorate.objects.worker.main import serve
 from quorate.objects.worker.outbound import OutboundResponse
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import SIGKILL, WorkerOptions
