@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import sys
 import typing
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from datetime import date, time, timedelta
 from decimal import Decimal
 from functools import cached_property, lru_cache
 from itertools import chain, count, repeat
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NotRequired, Required, TypeVar, Union, get_args, get_origin
-from uuid import UUID
 
 import msgspec
 
@@ -29,7 +26,7 @@ from quorate.common.serialization.models import (
     is_root_model,
     stored_type,
 )
-from quorate.common.serialization.schema import field_hints
+from quorate.common.serialization.schema import TEXT_TYPES, field_hints
 
 SECRETS: Final = ("Secret", "SecretStr", "SecretBytes")
 SECRET_MASK: Final = "**********"
@@ -136,10 +133,10 @@ class DeclaredType:
             return {type(msgspec.json.decode(text)) for text in self.constants}
         if cls in (NoneType, bool, int, float):
             return {cls}
-        if issubclass(cls, str | bytes | Decimal | UUID | date | time | timedelta) or is_wrapper(cls):
-            return {str}
         if self.is_record:
             return {list if issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like else dict}
+        if cls in (str, bytes) or (cls.__module__, cls.__qualname__) in TEXT_TYPES or is_wrapper(cls):
+            return {str}
         return {list if issubclass(cls, Collection) and not issubclass(cls, Mapping) else dict}
 
     @cached_property
@@ -254,8 +251,7 @@ def json_names(cls: Any) -> Mapping[str, str]:
 @lru_cache(maxsize=4096)
 def is_pydantic_class(cls: Any) -> bool:
     """Return whether a class derives from one of pydantic's, or is a pydantic dataclass."""
-    module = sys.modules.get("pydantic.dataclasses")
-    return is_from_pydantic(cls) or (module is not None and module.is_pydantic_dataclass(cls))
+    return is_from_pydantic(cls) or hasattr(cls, "__pydantic_validator__")
 
 
 def has_non_finite_decimal(value: Any) -> bool:

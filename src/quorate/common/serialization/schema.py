@@ -38,7 +38,7 @@ _SCALAR_TYPES: Final[Mapping[Any, tuple[type, ...]]] = types.MappingProxyType(
 )
 """Maps each declared class to the classes that type checkers allow for its values."""
 
-_TEXT_TYPES: Final = frozenset(
+TEXT_TYPES: Final = frozenset(
     {
         ("datetime", "datetime"),
         ("datetime", "date"),
@@ -178,7 +178,7 @@ class CodecBuilder:
     def _class_codec(self, declared_type: type, annotation: Any, type_args: Sequence[Any]) -> TypeCodec:
         if declared_type in _SCALAR_TYPES:
             return self._scalar_codec([declared_type])
-        if (declared_type.__module__, declared_type.__qualname__) in _TEXT_TYPES:
+        if (declared_type.__module__, declared_type.__qualname__) in TEXT_TYPES:
             return type_codecs.TextCodec(declared_type, self.subclass_codec)
         if issubclass(declared_type, enum.Enum):
             added = () if self._additions is None else self._additions.members.get(declared_type, ())
