@@ -69,6 +69,9 @@ REFUSED: list[tuple[str, str, tuple[str, ...]]] = [
     (model("a: int", "extra='allow'"), "undeclared fields", ARGUMENTS),
     ("class T(msgspec.Struct): __post_init__ = lambda self: None", "make the Struct a dataclass", ARGUMENTS),
     ("T = Annotated[int, pydantic.BeforeValidator(int)]", "would be ignored", ARGUMENTS),
+    (model("cls: int"), "rename it", ()),
+    (model("a: dict"), r"Inner\.a: .* give item types", (*ARGUMENTS, "result")),
+    (model("a: set[str] = []"), r"default of Inner\.a", (*ARGUMENTS, "result")),
     (model("a: pydantic.SecretStr"), "allow_read=False", (*ARGUMENTS, "private state")),
     (model("a: pydantic.FutureDate"), "may have passed", tuple(PLACES.keys() - {"activity"})),
     (

@@ -166,7 +166,7 @@ def define_synchronous_transaction() -> None:
     ("define", "message"),
     [
         (define_untyped_parameter, "Stock.take: the parameter `count` has no type annotation; write `count: ...`"),
-        (define_set_field, "Stock.items: the type is not specific enough"),
+        (define_set_field, "Stock.items: `set` is not specific enough"),
         (
             define_default_of_wrong_type,
             "Stock: a default value does not match the type of its field: Expected `int`, got `str`",

@@ -5,6 +5,7 @@ from dataclasses import make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Annotated, Any, Literal
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
@@ -15,6 +16,7 @@ import quorate
 from quorate import EventualObject, crdt
 from quorate.client.objects.errors import ProblemBody, error_from_problem
 from quorate.common.serialization.type_codecs import SerializationError
+from quorate.objects.model.errors import problem_from_exception
 from quorate.objects.model.reflection import object_type_of, result_decoder
 from tests.support.objects.typed_fields import echo, holder
 
@@ -147,3 +149,62 @@ def test_object_from_a_fastapi_route_keeps_its_key() -> None:
         app = FastAPI()
         app.get("/")(lambda: [client.get(Bill, "a"), client.get(Visits, "b")])
         assert TestClient(app).get("/").json() == [{"key": "a", "total": 1.5}, {"key": "b", "count": 0}]
+
+
+class Rating(pydantic.BaseModel):
+    stars: list[int]
+
+    @pydantic.computed_field
+    def mean(self) -> float:
+        return sum(self.stars) / len(self.stars)
+
+
+def test_failing_computed_field_fails_only_the_request() -> None:
+    kind, rating = holder(Rating), Rating(stars=[])
+    with pytest.raises(SerializationError, match="ZeroDivisionError"):
+        store(Rating, rating)
+    with pytest.raises(ValueError, match="ZeroDivisionError"):  # A later release may have added the field.
+        kind.to_json(kind.cls(value=rating))
+    assert problem_from_exception(quorate.ObjectError(rating), "rate").code == "object_error"
+
+
+def test_error_does_not_reveal_a_value_that_a_serializer_masks() -> None:
+    model = create_model("Login", pin=Annotated[str, pydantic.PlainSerializer(lambda pin: "*")])
+    assert "hunter2" not in repr(problem_from_exception(quorate.ObjectError(model(pin="hunter2")), "log_in"))
+
+
+@pytest.mark.filterwarnings("ignore:deprecated")
+def test_field_may_be_deprecated() -> None:
+    model = create_model("Item", code=(int, pydantic.Field(deprecated=True)))
+    assert store(model, send(model(code=1))) == read(model, {"code": 1}) == model(code=1)
+
+
+def test_enum_value_must_belong_to_a_member() -> None:
+    class Role(enum.Enum):
+        ADMIN = "admin"
+
+    fields: Any = {"main": (Role | None, None), "others": (list[Role], [Role.ADMIN])}
+    model = create_model("User", __config__={"use_enum_values": True}, **fields)
+    assert echo(model).encode_result(store(model, model(main="admin"))) == b'{"main":"admin","others":["admin"]}'
+    with pytest.raises(SerializationError, match=r"not a valid .*Role"):
+        store(model, model.model_construct(main="guest"))
+
+
+def test_default_tag_is_sent_even_if_it_has_several_values() -> None:
+    class Cat(pydantic.BaseModel):
+        kind: Literal["cat"]
+
+    class Lizard(pydantic.BaseModel):
+        kind: Literal["lizard", "reptile"] = "lizard"
+
+    class Owner(pydantic.BaseModel):
+        pet: Cat | Lizard = pydantic.Field(discriminator="kind")
+
+    owner = Owner(pet=Lizard())
+    assert send(owner) == owner
+
+
+def test_strict_argument_refuses_a_named_zone() -> None:
+    model = create_model("Slot", __config__={"strict": True}, at=datetime)
+    with pytest.raises(ValueError, match="use UTC"):
+        send(model(at=datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Berlin"))))

@@ -71,7 +71,7 @@ class Plan(TypedDict):
     slots: dict[datetime, Slot]
 
 
-class Strict(BaseModel, strict=True):
+class Agenda(BaseModel):
     times: dict[datetime, pydantic.AwareDatetime]
 
 
@@ -79,7 +79,7 @@ class Strict(BaseModel, strict=True):
     ("hint", "value"),
     [
         (Plan, {"slots": {NOON: Slot(NOON, Decimal(1))}}),
-        (Strict, Strict(times={NOON: NOON})),
+        (Agenda, Agenda(times={NOON: NOON})),
         (pydantic.AwareDatetime, NOON),
         (defaultdict[str, list[datetime]], defaultdict(list, a=[NOON])),
     ],
@@ -202,7 +202,7 @@ class Meeting(quorate.Object, indexes=["start"]):
 
     def move(self, start: datetime) -> None:
         self.start = start
-        self.later().post("https://example.com/", [start, Strict(times={start: start})])
+        self.later().post("https://example.com/", [start, Agenda(times={start: start})])
 
 
 @quorate.transaction

@@ -104,6 +104,8 @@ def _problems(declared: DeclaredType, use: Use) -> Iterator[str]:
     elif not _is_accepted_class(declared):
         name = declared.hint if cls is object else cls.__qualname__
         yield f"{name} is not a supported type: use a dataclass, a pydantic model, or a plain type such as str"
+    if declared.hint in (list, dict, set) and use in (Use.STATE, Use.PRIVATE_STATE):
+        yield f"`{cls.__name__}` is not specific enough to decode: give item types, as in dict[str, quorate.JsonValue]"
     if issubclass(cls, abc.Set | Mapping) and declared.args and declared.args[0].has_secrets:
         yield "a secret cannot be part of a set or of a dict key: use a list"
     if issubclass(cls, Mapping) and declared.key_type.is_union and str in [arg.cls for arg in declared.key_type.args]:
@@ -189,6 +191,24 @@ def _record_problems(declared: DeclaredType, use: Use) -> Iterator[str]:
         for name, info in cls.model_computed_fields.items():
             if isinstance(info.wrapped_property, cached_property):
                 yield f"{cls.__name__}.{name} could become stale: replace @cached_property with @property"
+        for name, info in cls.model_fields.items():
+            is_verbatim = not (info.is_required() or info.default_factory or info.validate_default)
+            if (
+                is_verbatim
+                and not config.get("validate_default")
+                and not _can_hold(declared.fields[name], info.default)
+            ):
+                yield f"the default of {cls.__name__}.{name} has another type, so it could not be stored: correct it"
+
+
+def _can_hold(declared: DeclaredType, value: Any) -> bool:
+    return any(
+        member.cls is Any
+        or isinstance(value, dict if member.is_typed_dict else member.cls)
+        or (type(value) is int and member.cls in (float, Decimal))
+        or (member.constants and member.config.get("use_enum_values"))
+        for member in declared.members
+    )
 
 
 def decorator_problems(cls: type) -> Iterator[str]:

@@ -6,6 +6,7 @@ violation, so a value that was stored before its constraint was tightened locks 
 
 from __future__ import annotations
 
+import enum
 import operator
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial, reduce, wraps
@@ -13,8 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from quorate.common.serialization.declared_types import DeclaredType, changed_class_error, has_subclasses
-from quorate.common.serialization.models import annotate, derives_from, is_from_pydantic, is_model
+from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, changed_class_error, has_subclasses
+from quorate.common.serialization.models import annotate, computed_members, derives_from, is_from_pydantic, is_model
 from quorate.common.serialization.schema import CONSTRAINT_NAMES
 from quorate.common.serialization.type_codecs import SerializationError
 
@@ -73,7 +74,10 @@ class Constraints:
                 # The text of pydantic's exception has the value, which may be secret.
                 yield Violation(path, error.errors()[0]["msg"] if hasattr(error, "errors") else str(error), value)
         if declared.is_union:
-            yield from self._find(value, declared.member_for(value), path, parents)
+            member = declared.member_for(value)
+            if member is UNDECLARED and isinstance(value, str | int):  # a constant, or the value of an enum
+                member = declared.member_for_json(value) or member
+            yield from self._find(value, member, path, parents)
         elif declared.is_record:
             for name, field, default in self._checked_fields(declared, type(value)):
                 # pydantic does not validate defaults either.
@@ -123,6 +127,16 @@ def _is_constrained_class(declared: DeclaredType) -> bool:
     return isinstance(declared.hint, type) and declared.hint is not declared.cls
 
 
+def _readability_check(declared: DeclaredType) -> Callable[[Any], object] | None:
+    """Return the check for a type that can store values which clients could not read."""
+    cls: Any = declared.cls
+    if issubclass(cls, enum.Enum) and declared.config.get("use_enum_values"):
+        return partial(cls)
+    if is_model(cls) and cls.model_computed_fields:
+        return computed_members
+    return _check_text if cls is bytes and declared.has_text_bytes else None
+
+
 def _check_text(value: bytes) -> None:
     try:
         value.decode()
@@ -140,7 +154,7 @@ def _needs_checks(declared: DeclaredType) -> bool:
         or pydantic_constraints(part)
         or msgspec_constraints(part)
         or _is_constrained_class(part)
-        or (part.cls is bytes and part.has_text_bytes)
+        or _readability_check(part)
         or (_needs_exact_class(part) and any(has_subclasses(member.cls) for member in part.members))
         for part in declared.walk(into_subclasses=True)
     )
@@ -178,8 +192,8 @@ def _build_checks(declared: DeclaredType) -> Iterator[Callable[[Any], object]]:
         ).validate_python
         is_transformed = not declared.owner and any(map(transforms_text, constraints))
         yield _refusing_changes(validate, "StringConstraints") if is_transformed else validate
-    if declared.cls is bytes and declared.has_text_bytes:
-        yield _check_text
+    if check := _readability_check(declared):
+        yield check
     if _needs_exact_class(declared):
         yield partial(_check_class, declared)
 

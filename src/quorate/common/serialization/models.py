@@ -136,6 +136,14 @@ def model_fields(model: Any) -> list[ModelField]:
     return fields
 
 
+def computed_members(model: Any) -> Any:
+    """Return the JSON members for the computed fields of a model. Raises `ValueError` if one of them fails."""
+    try:
+        return model.model_dump(mode="json", by_alias=True, include={*type(model).model_computed_fields})
+    except Exception as error:
+        raise ValueError(f"a computed field of {type(model).__name__} raised {type(error).__name__}") from error
+
+
 def add_defaulted(members: dict[str, Any], name: str) -> None:
     """Record in the JSON object of a model that a field was never set."""
     members[DEFAULTED_MEMBER] = " ".join([*members.get(DEFAULTED_MEMBER, "").split(), name])

@@ -176,6 +176,8 @@ class _Argument:
         if plain == SECRET_MASK and derives_from(declared.cls, *SECRETS):
             raise InvalidFields([(path, "The secret is masked, and would overwrite the real one")])
         if declared.cls is datetime and (zoned := parse_zoned(plain)) is not plain:
+            if declared.config.get("strict"):  # Its other fields accept text only directly from JSON.
+                raise InvalidFields([(path, "A strict model cannot take a named time zone: use UTC or an offset")])
             self.has_zones = True
             return zoned
         return plain

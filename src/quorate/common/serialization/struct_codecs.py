@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
@@ -183,6 +184,7 @@ class RecordCodec(TypeCodec):
         self._is_added = False
         self._record_type = record_type
         self._new_instance = blank_factory(record_type)
+        self._set_field = field_setter(record_type)
         self._is_array_like = False
         self._tag: tuple[str, Any] | None = None
         if issubclass(record_type, msgspec.Struct):
@@ -190,7 +192,6 @@ class RecordCodec(TypeCodec):
             self._is_array_like = config.array_like
             if config.tag is not None:
                 self._tag = (config.tag_field or "", config.tag)
-            self._set_field: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
             has_value_semantics = config.frozen and config.eq
             self._to_dicts: Callable[[Iterable[Any]], Iterable[dict[str, Any]]] | None = partial(
                 map, msgspec.structs.asdict
@@ -203,11 +204,9 @@ class RecordCodec(TypeCodec):
         elif is_model(record_type):
             if config_of(record_type).get("extra") == "allow":
                 raise TypeError(f'{record_type.__name__} has extra="allow", and undeclared fields would be lost')
-            self._set_field = object.__setattr__
             has_value_semantics = False
             self._to_dicts = _copy_attributes
         else:
-            self._set_field = object.__setattr__
             frozen = record_type.__dataclass_params__.frozen  # type: ignore[attr-defined]
             has_value_semantics = frozen and record_type.__hash__ is not object.__hash__
             self._to_dicts = _copy_attributes if _has_dict(record_type) else None
@@ -345,6 +344,13 @@ def _copy_attributes(values: Iterable[Any]) -> Iterable[dict[str, Any]]:
     return (vars(value).copy() for value in values)
 
 
+def field_setter(cls: Any) -> Callable[[Any, str, Any], None]:
+    """Return a function that assigns a field of a record, even of a frozen one, without validation."""
+    if is_model(cls):  # A deprecated field has a descriptor that refuses `object.__setattr__`.
+        return lambda model, name, value: vars(model).__setitem__(name, value)
+    return msgspec.structs.force_setattr if issubclass(cls, msgspec.Struct) else object.__setattr__
+
+
 def construction_problem(cls: Any) -> str:
     """Return the reason why a record cannot be created without running its code, or an empty string."""
     if issubclass(cls, msgspec.Struct) and hasattr(cls, "__post_init__"):
@@ -355,6 +361,8 @@ def construction_problem(cls: Any) -> str:
             f"{cls.__name__} has a private attribute, which would be lost, or `model_post_init`, which would run "
             'again on every read: use a field, a @property or @model_validator(mode="after")'
         )
+    if is_model(cls) and "cls" in cls.model_fields:
+        return f"{cls.__name__}.cls clashes with a parameter of `model_construct`: rename it, and give it an alias"
     return ""
 
 
@@ -365,8 +373,8 @@ def blank_factory(cls: Any, unset: Collection[str] = ()) -> Callable[[], Any]:
     """
     if problem := construction_problem(cls):
         raise TypeError(problem)
-    if dataclasses.is_dataclass(cls):
-        return partial(object.__new__, cls)  # type: ignore[arg-type]
+    if dataclasses.is_dataclass(cls) or inspect.isabstract(cls):
+        return partial(object.__new__, cls)
     fields = dict.fromkeys(field.name for field in fields_of(cls))
     blank = cls.model_construct(_fields_set=fields.keys() - unset, **fields) if is_model(cls) else cls(**fields)
     return blank.__copy__  # type: ignore[no-any-return]

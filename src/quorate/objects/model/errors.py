@@ -132,7 +132,7 @@ def _safe_str(value: object) -> str:
     try:
         shown = value.args if isinstance(value, ObjectError) and type(value).__str__ is ObjectError.__str__ else value
         if has_hidden_values(shown):  # The text of a model has its excluded fields.
-            return "the message is hidden, because it contains a secret or an excluded field"
+            return "the message is hidden, because it contains a secret or a type that Quorate does not accept"
         return str(value).encode(errors="replace").decode()
     except Exception as error:
         return f"the message is unavailable because str() raised {type(error).__name__}"

@@ -286,7 +286,7 @@ class _SchemaRegistry:
                     generate([hint])
                 except TypeError as error:
                     label = self._labels.get(id(hint), getattr(hint, "__name__", str(hint)))
-                    advice = _UNION_ADVICE if "union" in str(error) else ""
+                    advice = _UNION_ADVICE if "union" in str(error).lower() else ""
                     raise TypeError(f"{label} cannot be represented in JSON: {error}{advice}") from error
             raise
         if pydantic_schemas:  # The first pass has only collected these types.

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, cast
 
@@ -13,7 +12,7 @@ import msgspec
 
 from quorate._stored_names import stored_as
 from quorate.common.duration import Duration
-from quorate.common.serialization.models import is_model
+from quorate.common.serialization.declared_types import UNDECLARED
 from quorate.errors import ObjectExists, ObjectNotFound
 from quorate.objects.model.base import (
     CALLER,
@@ -366,19 +365,7 @@ def check_created(result: object) -> None:
             )
         if id(value) not in seen_ids:
             seen_ids.add(id(value))
-            values += _members(value)
-
-
-def _members(value: Any) -> Iterable[object]:
-    if isinstance(value, dict):
-        return value.values()
-    if isinstance(value, list | tuple | set | frozenset):
-        return value
-    if isinstance(value, msgspec.Struct):
-        return msgspec.structs.astuple(value)
-    if dataclasses.is_dataclass(value):
-        return [getattr(value, field.name, None) for field in dataclasses.fields(value)]
-    return vars(value).values() if is_model(type(value)) else ()
+            values += [part for _, part, _ in UNDECLARED.parts(value)]
 
 
 class _TrackedObject:

@@ -34,7 +34,7 @@ from quorate.common.serialization.models import (
 from quorate.common.serialization.plain_values import CLASS_MEMBER
 from quorate.common.serialization.pydantic_json import needs_pydantic
 from quorate.common.serialization.schema import required_keys
-from quorate.common.serialization.struct_codecs import blank_factory, fields_of
+from quorate.common.serialization.struct_codecs import blank_factory, field_setter, fields_of
 from quorate.common.serialization.type_codecs import find_subclass
 from quorate.common.serialization.zoned_times import may_have_zones, parse_zoned
 from quorate.objects.model.base import ObjectBase
@@ -240,12 +240,13 @@ class OutputDecoder:
             with suppress(Exception):
                 instance.__post_init__()
         for name, value in values.items():
-            (msgspec.structs.force_setattr if is_struct else object.__setattr__)(instance, name, value)
+            _field_setter(cls)(instance, name, value)
         return instance
 
 
 _NO_DEFAULT: Final = (dataclasses.MISSING, msgspec.NODEFAULT)
 _blank_factory: Final = lru_cache(maxsize=1024)(blank_factory)
+_field_setter: Final = lru_cache(maxsize=1024)(field_setter)
 _required_keys: Final = lru_cache(maxsize=1024)(required_keys)
 _declared_class: Final = lru_cache(maxsize=1024)(DeclaredType)
 _fields_of: Final = lru_cache(maxsize=1024)(fields_of)

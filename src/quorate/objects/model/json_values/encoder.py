@@ -33,6 +33,7 @@ from quorate.common.serialization.declared_types import (
 from quorate.common.serialization.models import (
     DEFAULTED_MEMBER,
     add_defaulted,
+    computed_members,
     derives_from,
     is_model,
     is_root_model,
@@ -92,12 +93,12 @@ class JsonEncoder:
         cls: Any = type(value)
         if cls in EXACT_TYPES or value is UNSET:
             return value
-        declared = declared.resolve(value)
+        outer, declared = declared, declared.resolve(value)
         if isinstance(value, CRDT):
             return self._to_plain(value.to_plain(), UNDECLARED)
         _check_scalar(value, declared)
         if is_record(cls):
-            return self._records_to_plain([value], declared)[0]
+            return self._records_to_plain([value], declared, sum(each.is_record for each in outer.members) > 1)[0]
         if isinstance(value, dict):
             if self._form == "input" and DEFAULTED_MEMBER in value:  # A task would trust it, if it becomes a model.
                 raise ValueError(f"`{DEFAULTED_MEMBER}` is reserved, and cannot be the key of a dict")
@@ -156,7 +157,7 @@ class JsonEncoder:
             return values
         return [self._to_plain(value, declared) for value in values]
 
-    def _records_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
+    def _records_to_plain(self, values: list[Any], declared: DeclaredType, in_union: bool = False) -> list[Any]:
         """Convert one or more records of the same class, field by field."""
         cls: Any = type(values[0])
         is_subclass = declared.is_subclass_instance(values[0])
@@ -178,17 +179,20 @@ class JsonEncoder:
                 _check_undeclared(cls)
             key, column = names[name], [getattr(value, name, UNSET) for value in values]
             if self._form == "input" and is_model(cls) and not (part_type.is_literal and len(part_type.constants) == 1):
-                column = [_input_field(value, name, row) for value, row in zip(values, rows, strict=True)]
+                column = [
+                    _input_field(value, name, row, in_union and part_type.is_literal)
+                    for value, row in zip(values, rows, strict=True)
+                ]
             for row, part in zip(rows, self._column_to_plain(column, part_type), strict=True):
                 if part is not UNSET or is_array:
                     row[key] = part
         if is_model(cls):
-            computed = set() if self._form == "input" else {*cls.model_computed_fields}
+            has_computed = self._form != "input" and cls.model_computed_fields
             for value, row in zip(values, rows, strict=True):
                 if value.model_extra:
                     row.update(self._to_plain(value.model_extra, _JSON_VALUE) | row)
-                if computed:
-                    row.update(value.model_dump(mode="json", by_alias=True, include=computed))
+                if has_computed:
+                    row.update(computed_members(value))
         return [[*row.values()] for row in rows] if is_array else rows
 
 
@@ -201,17 +205,15 @@ def _check_undeclared(cls: Any) -> None:
         raise UnsupportedOperation(str(error)) from None
 
 
-def _input_field(model: Any, name: str, row: dict[str, Any]) -> Any:
-    """Return the value to send for a field, or `UNSET`. An unset field stays so, which partial updates rely on.
-
-    This does not apply to a constant, which may be the tag that selects the member of a union.
-    """
+def _input_field(model: Any, name: str, row: dict[str, Any], is_tag: bool) -> Any:
+    """Return the value to send for a field, or `UNSET`. An unset field stays so, which partial updates rely on."""
     value = getattr(model, name, UNSET)
     if name not in model.model_fields_set:
         info = type(model).model_fields[name]
-        if value == (info.default_factory() if info.default_factory in (list, dict, set) else info.default):
+        default = info.default_factory() if info.default_factory in (list, dict, set) else info.default
+        if value == default and not is_tag:
             return UNSET
-        add_defaulted(row, name)  # The receiver's factory could return another value.
+        add_defaulted(row, name)  # The receiver needs the tag, or its factory could return another value.
     return value
 
 
@@ -221,6 +223,11 @@ def has_hidden_values(value: Any) -> bool:
         return False
     if derives_from(type(value), *SECRETS):
         return True
+    if is_model(type(value)):
+        try:
+            _check_undeclared(value.__class__)
+        except UnsupportedOperation:
+            return True  # It may have a serializer that masks a value.
     parts = UNDECLARED.parts(vars(value) if isinstance(value, ObjectBase) else value)
     return any(declared.is_excluded or has_hidden_values(part) for _, part, declared in parts)
 
@@ -252,8 +259,10 @@ def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
         if generic_origin(type(received)) is not generic_origin(cls):
             raise changed_class_error(cls, type(received))
         for name, part, declared in UNDECLARED.parts(sent):
-            if not (isinstance(part, enum.Enum) and declared.config.get("use_enum_values")):
-                check_unchanged(part, getattr(received, name, None), True)
+            arrived = getattr(received, name, None)
+            if declared.config.get("use_enum_values"):  # pydantic converts neither defaults nor assigned values.
+                part, arrived = _enum_values(part), _enum_values(arrived)
+            check_unchanged(part, arrived, True)
         if not is_model(cls):
             _check_extra_attributes(sent, received)
     elif isinstance(sent, dict) and (isinstance(received, dict) or is_record(received.__class__)):
@@ -277,6 +286,12 @@ def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
             raise ValueError(_CHANGED_FIELD)
     elif cls not in _JSON_TYPES and not isinstance(sent, dict | tuple):
         raise ValueError(f"a {cls.__name__} would arrive as a {type(received).__name__}: declare its type")
+
+
+def _enum_values(value: Any) -> Any:
+    if type(value) in _ARRAY_TYPES:
+        return type(value)(map(_enum_values, value))
+    return value.value if isinstance(value, enum.Enum) else value
 
 
 def _paired_members(sent: dict[Any, Any], received: Any) -> Iterator[tuple[Any, Any]]:

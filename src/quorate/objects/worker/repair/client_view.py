@@ -22,6 +22,7 @@ from quorate.common.serialization.declared_types import (
     is_record,
 )
 from quorate.common.serialization.models import derives_from
+from quorate.common.serialization.struct_codecs import field_setter
 from quorate.objects.model.json_values.decimals import quote_decimals
 from quorate.objects.model.json_values.decoder import OutputDecoder
 from quorate.objects.model.reflection import ObjectType, decode_custom_type
@@ -133,7 +134,7 @@ def _merge_record(new: Any, old: Any, path: str, is_stale: bool) -> Any:
     merged = copy.copy(new)
     for name, part, _ in UNDECLARED.parts(new):
         value = _merge(part, getattr(old, name, _ABSENT), f"{path}.{name}", is_stale)
-        (msgspec.structs.force_setattr if isinstance(new, msgspec.Struct) else object.__setattr__)(merged, name, value)
+        field_setter(type(new))(merged, name, value)
     return merged
 
 
