@@ -266,3 +266,9 @@ def test_field_added_to_an_eventual_value_can_be_rolled_back_but_keeps_its_defau
     assert "has no migrations" in refusal(old, old.replace("[Line]", "[Line | None]"))
     assert not refusal(old, old.replace("= 0", "= 2"))
     assert "Line.b has another default" in refusal(old, new, new.replace("= 1", "= 2"))
+
+
+@pytest.mark.parametrize("parameter", ["uuid.UUID = uuid.uuid4()", "datetime.datetime = datetime.datetime.now()"])
+def test_default_from_the_import_does_not_give_each_node_its_own_schema(parameter: str) -> None:
+    source = f"class Box(quorate.Object):\n    def put(self, value: {parameter}) -> None: ..."
+    assert load_source(source).schema.digest == load_source(source).schema.digest

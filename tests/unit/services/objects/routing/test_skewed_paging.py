@@ -72,7 +72,9 @@ class Shards:
         self._handlers[request_type] = handler
 
     async def request_any(self, shard: int, request: object, *_: object, **__: object) -> Any:
-        replica = SimpleNamespace(store=self._stores[shard], has_caught_up=True, group=None, read_gate=self)
+        replica = SimpleNamespace(
+            store=self._stores[shard], has_caught_up=True, group=SimpleNamespace(wall_ms=int), read_gate=self
+        )
         return await self._handlers[type(request)](replica, request)
 
     async def wait(self, options: object) -> object:
