@@ -12,11 +12,9 @@ import inspect
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import datetime
 from itertools import pairwise
 from types import MappingProxyType
 from typing import Any, Final
-from uuid import UUID
 
 import msgspec
 
@@ -254,8 +252,6 @@ def _describe_json(label: str, fields: list[DeclaredField]) -> Layout:
 def _encode_default(value: Any) -> bytes:
     if has_hidden_values(value):
         raise ValueError("a recorded default may be copied into a task, whose listing would reveal the secret")
-    if (isinstance(value, datetime) and value.microsecond) or (isinstance(value, UUID) and value.version == 4):
-        raise ValueError("a default such as `datetime.now()` or `uuid4()` would give each node another schema")
     return encode_input(value)
 
 
