@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -33,8 +32,8 @@ from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.authorizer import Authorizer
 from quorate.objects.debugging import LOCAL_SERVERS, forget_exceptions
-from quorate.objects.model.base import is_activity, to_datetime
-from quorate.objects.model.loader import UserCode
+from quorate.objects.model.base import to_datetime
+from quorate.objects.model.loader import UserCode, with_activities
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
 from quorate.objects.worker.unawaited import remove_hooks
@@ -500,10 +499,7 @@ class Server:
 
 
 def _collect_code(definitions: Sequence[object], has_timeouts: bool) -> UserCode:
-    """Return the code to serve. For activities, the modules of the definitions take the place of the served module."""
-    modules = [sys.modules.get(getattr(definition, "__module__", "")) for definition in definitions]
-    values = [value for module in dict.fromkeys(modules) if module for value in vars(module).values()]
-    code = UserCode([*definitions, *filter(is_activity, values)])
+    code = UserCode(with_activities(definitions))
     if not has_timeouts:
         for name, options in code.catalogue.activities.items():
             code.catalogue.activities[name] = msgspec.structs.replace(options, timeout_s=DISABLED_TIMEOUT_S)

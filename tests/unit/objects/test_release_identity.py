@@ -60,3 +60,11 @@ def test_identity_does_not_depend_on_the_host(tmp_path: Path, monkeypatch: pytes
 def test_identity_is_equal_in_every_python_version(tmp_path: Path) -> None:
     """After an upgrade of Quorate that changed this value, a stale image would count as a new release."""
     assert identify(tmp_path / "src") == "8d5e295383641ecd"
+
+
+def test_release_has_the_activities_in_the_module_of_a_class(tmp_path: Path) -> None:
+    source = "import quorate\nclass Order(quorate.Object): ...\n@quorate.activity\ndef charge() -> None: ..."
+    (tmp_path / "deli_orders.py").write_text(source)
+    (tmp_path / "deli.py").write_text("from deli_orders import Order")
+    with patch.object(sys, "path", [*sys.path]):
+        assert [*load(tmp_path / "deli.py").activities] == ["charge"]

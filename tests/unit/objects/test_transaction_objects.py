@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 import quorate
+from quorate.objects.model.errors import describe_cause
 
 
 class Stock(quorate.Object):
@@ -51,6 +52,19 @@ async def check_out(t: quorate.Transaction, keys: list[str], passes_key: bool) -
         t.later(3600).post("https://example.com", {"order": key if passes_key else None})
 
 
+@quorate.transaction
+async def notify(t: quorate.Transaction) -> None:
+    t.later(3600).post("https://example.com")
+
+
+@quorate.transaction
+async def number_orders(t: quorate.Transaction) -> None:
+    for number in range(101, 107):
+        order = await t.create(Order, str(number), cents=1)
+        t.later(3600).post("https://example.com", number)
+        order.later().run(notify)
+
+
 @pytest.fixture(scope="module")
 def shop() -> Iterator[quorate.Objects]:
     served: list[Any] = [Stock, Order, forget, create_from_draft, check_out]
@@ -81,3 +95,14 @@ def test_task_of_a_transaction_is_listed_under_its_own_order(shop: quorate.Objec
     assert task.objects == ("/order/unnamed", "/stock/a", "/stock/b", "/stock/c")
     with pytest.raises(quorate.InvalidCommand, match="key"):
         [*shop.tasks(Order)]
+
+
+def test_task_is_found_by_a_numeric_key_and_through_a_scheduled_transaction() -> None:
+    with quorate.Server(objects=[Order, notify, number_orders]) as server, quorate.Objects(server.objects) as shop:
+        shop.run(number_orders)
+        server.advance_time(0)
+        assert [task.body for task in shop.tasks(Order, "106")] == [106, None]
+
+
+def test_cause_of_a_task_group_is_its_first_error() -> None:
+    assert describe_cause(ExceptionGroup("errors", [OSError("down")])) == "OSError: down"

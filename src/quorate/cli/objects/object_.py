@@ -43,9 +43,7 @@ The access rules of the class do not apply.
 """ + docs_help("guides/object-repair.md")
 
 class_argument = click.argument("class_name", metavar="CLASS")
-stored_option = click.option(
-    "--stored", is_flag=True, help="Use the stored fields, including secrets and excluded fields."
-)
+stored_option = click.option("--stored", is_flag=True, help="Use the stored fields, including secrets.")
 revision_option = click.option(
     "--revision", type=click.IntRange(0), metavar="N", help="Fail unless the object has this revision."
 )

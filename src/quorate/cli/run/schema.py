@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from types import MappingProxyType
 
@@ -18,7 +19,7 @@ from quorate.cli.objects.session import RepairSession, printable
 from quorate.cli.ops.member_change import submit_change
 from quorate.cli.run.serve import load_schema
 from quorate.common.docs_links import docs_help
-from quorate.net.wire.admin import ClientReport, SchemaCheck
+from quorate.net.wire.admin import ClientReport, RegisteredSchema, SchemaCheck
 
 CHECK_TIMEOUT_S = 30.0
 EPILOG = """\b
@@ -150,13 +151,13 @@ def list_(endpoints: Endpoints, as_json: bool) -> None:
 def rollback(endpoints: Endpoints, number: int | None) -> None:
     """Let the nodes run the earlier schema NUMBER again.
 
-    Restart one node with the older code, run this command, and then restart the others. NUMBER defaults to the release
-    before the newest, and is required if a node waits with another. It is refused if stored data needs the newer code.
+    Restart one node with the older code, run this command, and then restart the others. NUMBER defaults to the schema
+    before the newest, and is required if the target is unclear. It is refused if stored data needs the newer code.
     """
     if number is None:
         view = fetch_cluster_view(endpoints)
         superseded = {router.schemas.superseded or 0 for status in view.statuses() for router in status.routers} - {0}
-        number = rollback_target([each.release for each in view.registered_schemas()], superseded)
+        number = rollback_target(view.registered_schemas(), superseded)
     is_changed = asyncio.run(_change(endpoints, "/schemas/rollback", {"number": number}))
     outcome = f"rolled back to schema {number}" if is_changed else f"schema {number} is already the current one"
     click.echo(f"{outcome}; restart every node that has other code")
@@ -173,8 +174,9 @@ def confirm_access(endpoints: Endpoints) -> None:
     click.echo("only the access rules of the members' code apply now" if is_changed else "there is nothing to confirm")
 
 
-def rollback_target(releases: list[str], superseded: set[int]) -> int:
+def rollback_target(schemas: Sequence[RegisteredSchema], superseded: set[int]) -> int:
     """Return the default schema for a rollback. Repeating the command must not undo it, or go back further."""
+    releases, digests = [each.release for each in schemas], [each.digest for each in schemas]
     if len(releases) < 2:
         raise CliError(
             "there is no earlier schema; if only the bodies of methods have changed, just deploy the old code"
@@ -184,6 +186,11 @@ def rollback_target(releases: list[str], superseded: set[int]) -> int:
         raise CliError(
             f"the target is unclear, because a node has the superseded schema {others[0]} and the current one is "
             f"{len(releases)}: run `quorate schema rollback NUMBER` with a number from `quorate schema list`"
+        )
+    if not superseded and not is_rolled_back and (schemas[-1].release_count > 1 or digests[-1] in digests[:-1]):
+        raise CliError(
+            "no node waits for a rollback: if the node that you restarted runs the older code, restart the others; "
+            "to return to another schema, run `quorate schema rollback NUMBER` with a number from `quorate schema list`"
         )
     return len(releases) if is_rolled_back else len(releases) - 1
 

@@ -310,6 +310,8 @@ class RegisteredSchema(msgspec.Struct, frozen=True):
     """The classes and methods of this schema that have no data, so that new code need not read them."""
     release: str = ""
     """The release that introduced the schema. A rollback repeats it."""
+    release_count: int = 1
+    """The number of successive releases that share the schema."""
 
 
 class SchemaStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -61,6 +61,9 @@ def problem_from_exception(error: BaseException, label: str) -> Problem:
 
 def describe_cause(error: BaseException) -> str:
     """Return an exception's message as one short line, for `Problem.cause`."""
+    if isinstance(error, BaseExceptionGroup):  # The message of a `TaskGroup` has only the number of errors.
+        first = error.exceptions[0]
+        return f"{type(first).__name__}: {describe_cause(first)}"[:MAX_CAUSE_CHARS]
     return " ".join(_safe_str(error)[:MAX_CAUSE_CHARS].split())
 
 

@@ -11,12 +11,12 @@ import os
 import pkgutil
 import sys
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_file_location
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from quorate.objects.model.base import (
@@ -123,6 +123,18 @@ class UserCode:
             )
 
 
+def with_activities(definitions: Sequence[Any]) -> list[object]:
+    """Add the activities that the modules of the classes and transactions among `definitions` define or import."""
+    # `isinstance` would evaluate a lazy proxy, such as Django's settings.
+    classes = [each for each in definitions if issubclass(type(each), type) and issubclass(each, ObjectBase)]
+    functions = [each for each in definitions if type(each) is FunctionType and is_transaction(each)]
+    modules = dict.fromkeys([sys.modules.get(each.__module__) for each in (*classes, *functions)])
+    return [
+        *definitions,
+        *(each for module in modules if module for each in vars(module).values() if is_activity(each)),
+    ]
+
+
 def load(code: Path, source: bytes | None = None) -> UserCode:
     """Import a module, and return its classes and transactions.
 
@@ -150,7 +162,9 @@ def load(code: Path, source: bytes | None = None) -> UserCode:
         if location.root is None and file.parent != root:
             sys.path.append(str(file.parent))  # A file can import its neighbors like a script, even in a package.
         module = _import(module_name, file, source)
-        user_code = UserCode(vars(module).values(), _application_source(names, file, source, root), names[-1])
+        user_code = UserCode(
+            with_activities([*vars(module).values()]), _application_source(names, file, source, root), names[-1]
+        )
     except LoadError:
         raise
     except BaseException as error:  # user code may raise anything, including SystemExit

@@ -33,7 +33,8 @@ R = TypeVar("R")
 O = TypeVar("O", bound=Object)  # noqa: E741
 
 MAX_RELATED_OBJECTS: Final = 4
-_JSON_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
+_JSON_KEY: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"|-?[\d.]++')
+"""Matches a string or a number, either of which may be the key of an object."""
 
 
 class ObjectReader(Protocol):
@@ -340,11 +341,11 @@ class Transaction:
         """
         by_key: dict[bytes, list[ObjectName]] = {}
         for name in self._tracked:
-            by_key.setdefault(msgspec.json.encode(name.key), []).append(name)
+            by_key.setdefault(msgspec.json.encode(name.key).strip(b'"'), []).append(name)
         changed = sorted([each.target for each in writes], key=lambda name: bool(self._tracked[name].stored_state))
         for task in self._pending_tasks:
             if task.spec.url and task.spec.origin is None:
-                texts = dict.fromkeys(_JSON_STRING.findall(task.spec.body))
+                texts = dict.fromkeys([text.strip(b'"') for text in _JSON_KEY.findall(task.spec.body)])
                 named = [name for text in texts for name in by_key.get(text, ())]
                 classes = {name.type_name for name in (*named, task.spec.owner(None)) if name is not None}
                 related = named + [name for name in changed if name.type_name not in classes]

@@ -274,7 +274,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The `TaskSpec.schema` of a task, or 0 for a client's call."""
     trace: TraceContext | None = None
     has_callback: bool = False
-    """Whether a callback receives the result, which then keeps its secrets and excluded fields."""
+    """Whether a callback receives the result, which then keeps its secrets."""
     task_label: str = ""
     """Names the task and its objects in log lines. It is empty for a client's call."""
     versions: ClassVersions = ()

@@ -59,7 +59,8 @@ ROLLBACK_INCOMPLETE: Final = ConditionType(
     Severity.WARNING,
     (),
     "No member runs the last registered schema, so requests that need it fail.",
-    "deploy the code of the rollback, and make sure that every shard has a leader",
+    "deploy the code of the rollback, and make sure that every shard has a leader; to cancel the rollback, run "
+    "`quorate schema rollback NUMBER` with the schema that the nodes run",
 )
 NEWER_DATA: Final = ConditionType(
     "newer_data",

@@ -136,6 +136,8 @@ class _Transfer(Comparison):
     def _compare_records(self, record: str, old: Record, new: Record) -> None:
         prefix, sent, expected = record and f"{record}.", _by_key(old), _by_key(new)
         unknown = [prefix + name for name, value in old.members.items() if value not in new.members.values()]
+        renumbered = [name for name, value in old.members.items() if new.members.get(name, value) != value]
+        self.reasons += [f"{self.receiver} have another value for {prefix}{name}" for name in renumbered]
         unknown += [
             name
             for name in old.subclasses
@@ -143,6 +145,7 @@ class _Transfer(Comparison):
         ]
         if not self._ignores_unknown(record, new):
             unknown += [prefix + name for name, field in old.fields.items() if field.key not in expected]
+            unknown += [f"the extra fields of {record}"] * old.allows_extra
         self.reasons += [f"{self.receiver} do not know {name}" for name in unknown]
         is_same_form = (old.tag, bool(old.members)) == (new.tag, bool(new.members))
         if not is_same_form or not self._are_constraints_met(old.constraints, new.constraints):

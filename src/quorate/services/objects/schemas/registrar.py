@@ -139,6 +139,7 @@ class SchemaRegistrar:
                 tuple(node for node, each in registry.members.items() if each == number),
                 tuple(part.name for part in registry.retired if part.number == number),
                 record.release,
+                [*registry.releases.values()].count(number),
             )
             for number, record in enumerate(registry.records, 1)
         ]

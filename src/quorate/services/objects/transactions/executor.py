@@ -69,7 +69,7 @@ from quorate.services.objects.store.commands import (
     request_fingerprint,
 )
 from quorate.services.objects.store.state import MAX_COMMIT_BYTES, MAX_STATE_BYTES, Aborted, AbortReason, ApplyResult
-from quorate.services.objects.store.task_index import task_label, task_slot
+from quorate.services.objects.store.task_index import objects_of, task_label, task_slot
 from quorate.services.objects.transactions.advisory_locks import AdvisoryLocks
 from quorate.services.objects.transactions.attempt import MAX_OBJECTS, MAX_READ_BYTES, TransactionAttempt
 from quorate.services.objects.transactions.coordinator import AttemptFailed, Coordinator, conflicting_object
@@ -111,6 +111,7 @@ class _TransactionRequest:
         "slot",
         "task_id",
         "task_label",
+        "task_objects",
         "trace",
         "transaction",
         "versions",
@@ -135,6 +136,7 @@ class _TransactionRequest:
         self.result_key = b"" if task_id else make_result_key(request_id)
         self.task_id = task_id
         self.task_label = ""
+        self.task_objects: tuple[ObjectName, ...] = ()
         self.schema = 0
         """See `Call.schema`."""
         self.trace: TraceContext | None = None
@@ -238,7 +240,7 @@ class TransactionExecutor:
         )
         if task is not None:
             txn.schema = task.spec.schema
-            txn.task_label = task_label(task_id, task)
+            txn.task_label, txn.task_objects = task_label(task_id, task), tuple(objects_of(task))
             txn.has_callback = task.spec.needs_result()
         txn.trace = trace if task is None else task.spec.trace
         txn.versions = versions
@@ -475,7 +477,7 @@ class TransactionExecutor:
             (*attempt.reads.items(), *attempt.remote_reads.items()),
             tuple([(object_key(write.target), write.state) for write in response.writes]),
             () if txn.task_id else ((txn.result_key, msgspec.msgpack.encode(cached)),),
-            successors + tuple(map(_task_of, response.tasks)),
+            successors + tuple([_task_of(spec, txn.task_objects) for spec in response.tasks]),
             (txn.task_id.decode(),) if completes_task else (),
             tuple([object_key(write.target) for write in response.writes if write.was_deleted]),
             txn.slot,
@@ -562,7 +564,10 @@ class TransactionExecutor:
         return await txn.coordinator.commit(txn.slot, parts, 0 if locks is None else locks.lock_id, decide, txn.purpose)
 
 
-def _task_of(spec: TaskSpec) -> Task:
+def _task_of(spec: TaskSpec, inherited: tuple[ObjectName, ...]) -> Task:
+    """Return a new task. If it concerns no object, it is listed under those of the task that has scheduled it."""
+    if inherited and spec.url and not spec.origin and not spec.related:
+        spec = msgspec.structs.replace(spec, related=inherited)
     return Task(spec, object_key(spec.origin) if spec.origin else b"")
 
 

@@ -233,3 +233,16 @@ def test_change_that_clients_cannot_notice_is_not_reported(index: int) -> None:
     old, new = load(HARMLESS[index])
     assert outcome(old, new) == outcome(new, old) == "Work"
     assert client_report([old.schema], new.schema) == ClientReport()
+
+
+@pytest.mark.parametrize(
+    ("types", "reason"),
+    [
+        ("T = enum.Enum('T', 'POST «|PICKUP» EXPRESS')", "another value for T.EXPRESS"),
+        ("class T(pydantic.BaseModel«, extra='allow'|»): a: int", "extra fields of T"),
+    ],
+)
+def test_argument_that_changes_its_meaning_breaks_old_clients(types: str, reason: str) -> None:
+    sources = [re.sub(r"«([^|]*)\|([^»]*)»", side, takes("a: T", "", types)) for side in (r"\1", r"\2")]
+    old, new = (load_source(source).schema for source in sources)
+    assert reason in str(client_report([old], new).old_clients)

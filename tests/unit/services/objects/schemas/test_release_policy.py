@@ -86,6 +86,7 @@ def test_state_after_catch_up(history: str, expected: str) -> None:
     assert state_after_catch_up(registry_after(history), 0).name == expected
 
 
-def test_only_a_rollback_holds_the_stricter_rules() -> None:
+def test_only_a_return_to_an_older_schema_holds_the_stricter_rules() -> None:
     assert registry_after(f"{SECOND} {FIRST}").disabled
-    assert not registry_after(f"{SECOND} 0=a2 1=a2 2=a2").disabled
+    assert registry_after(f"{SECOND} 0=a2 1=a2 2=a2").disabled
+    assert not registry_after(f"{SECOND} 0=c1 1=c1 2=c1").disabled

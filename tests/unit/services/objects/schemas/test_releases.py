@@ -13,6 +13,7 @@ import pytest
 import quorate
 from quorate.cli.common.errors import CliError
 from quorate.cli.run.schema import rollback_target
+from quorate.net.wire.admin import RegisteredSchema
 from quorate.node.admin.health import readyz
 from quorate.node.admin.schemas import confirm_access
 from quorate.objects.model.loader import UserCode
@@ -327,12 +328,32 @@ def test_member_that_has_missed_a_whole_rollout_stands_by() -> None:
     assert cluster.status(0).number == 3 and not conditions(cluster)
 
 
+def registered(releases: str, count: int = 1) -> list[RegisteredSchema]:
+    """Return one schema for each letter. A capital stands for another release with the same schema."""
+    return [RegisteredSchema(number, each.lower(), (), (), each, count) for number, each in enumerate(releases, 1)]
+
+
 def test_rollback_without_a_number_never_picks_a_stale_schema() -> None:
-    assert rollback_target([*"abc"], set()) == rollback_target([*"abc"], {2}) == 2
-    assert rollback_target([*"abcb"], set()) == rollback_target([*"abcb"], {3}) == 4
-    for digests in "abc", "abcb":
+    assert rollback_target(registered("abc"), set()) == rollback_target(registered("abc"), {2}) == 2
+    assert rollback_target(registered("abcb"), set()) == rollback_target(registered("abcb"), {3}) == 4
+    for releases in "abc", "abcb":
         with pytest.raises(CliError, match="rollback NUMBER"):
-            rollback_target([*digests], {1})
+            rollback_target(registered(releases), {1})
+
+
+@pytest.mark.parametrize("schemas", [registered("abA"), registered("abc", 2)], ids=["rebuilt revert", "only bodies"])
+def test_rollback_is_refused_if_the_restarted_node_may_already_run_the_older_code(schemas: Any) -> None:
+    assert rollback_target(schemas, {2}) == 2
+    with pytest.raises(CliError, match="no node waits"):
+        rollback_target(schemas, set())
+
+
+def test_rebuilt_revert_keeps_the_stricter_access_rules() -> None:
+    cluster = Deployment(source=OLD)
+    cluster.deploy(OLD.replace("allow_delete=True", "allow_read=False"), 0, 1, 2)
+    cluster.deploy(OLD + "__version__ = 2", 0, 1, 2)
+    cluster.sleep(3)
+    assert cluster.http("GET", "/stock/apples")[0] == 403
 
 
 def test_withdrawn_field_cannot_return_with_another_default() -> None:
