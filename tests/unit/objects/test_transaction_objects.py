@@ -49,7 +49,7 @@ async def check_out(t: quorate.Transaction, keys: list[str], passes_key: bool) -
         (await t.get(Stock, item)).sold += 1
     for key in keys:
         await t.create(Order, key, cents=1)
-        t.later(3600).post("https://example.com", {"order": key if passes_key else None})
+        t.later(3600).post("https://example.com", {"items": [*"abcde"], "order": key if passes_key else None})
 
 
 @quorate.transaction
@@ -88,7 +88,7 @@ def test_task_of_a_transaction_is_listed_under_its_own_order(shop: quorate.Objec
     shop.run(check_out, [], True)  # creates the stock
     shop.run(check_out, keys, True)
     for key in keys:
-        assert [task.body for task in shop.tasks(Order, key)] == [{"order": key}]
+        assert [task.body["order"] for task in shop.tasks(Order, key)] == [key]
         assert [*shop.tasks(key=key)] == [*shop.tasks(Order, key)]
     shop.run(check_out, ["unnamed"], False)
     [task] = shop.tasks(Order, "unnamed")

@@ -342,13 +342,13 @@ class Transaction:
         by_key: dict[bytes, list[ObjectName]] = {}
         for name in self._tracked:
             by_key.setdefault(msgspec.json.encode(name.key).strip(b'"'), []).append(name)
-        changed = sorted([each.target for each in writes], key=lambda name: bool(self._tracked[name].stored_state))
         for task in self._pending_tasks:
             if task.spec.url and task.spec.origin is None:
                 texts = dict.fromkeys([text.strip(b'"') for text in _JSON_KEY.findall(task.spec.body)])
                 named = [name for text in texts for name in by_key.get(text, ())]
                 classes = {name.type_name for name in (*named, task.spec.owner(None)) if name is not None}
-                related = named + [name for name in changed if name.type_name not in classes]
+                related = named + [each.target for each in writes if each.target.type_name not in classes]
+                related.sort(key=lambda name: bool(self._tracked[name].stored_state))
                 task.spec = msgspec.structs.replace(task.spec, related=tuple(related[:MAX_RELATED_OBJECTS]))
 
 

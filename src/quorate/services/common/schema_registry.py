@@ -178,9 +178,8 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
         members = {node: last if each == previous else each for node, each in sorted(members.items())}
         confirmed = () if self.retirement is None else self.retirement.parts
         rules, running = {*records[-1].disabled}, {*members.values()}
-        # A new release with an older schema may be a rebuilt revert, which knows nothing about the newer secrets.
-        digests = [record.digest for record in records]
-        is_revert = change.record is not None and digests.index(digests[-1]) < digests.index(digests[last - 2])
+        # A new release with an earlier schema may be a rebuilt revert, which knows nothing about the newer secrets.
+        is_revert = not previous and change.record is not None and self.number_of(change.record.digest) > 0
         is_rollback = change.node is None or self.is_older(previous) or is_revert
         held = {*(self.disabled if is_rollback else self.held)} - rules
         return replace(

@@ -89,4 +89,5 @@ def test_state_after_catch_up(history: str, expected: str) -> None:
 def test_only_a_return_to_an_older_schema_holds_the_stricter_rules() -> None:
     assert registry_after(f"{SECOND} {FIRST}").disabled
     assert registry_after(f"{SECOND} 0=a2 1=a2 2=a2").disabled
+    assert registry_after("0=b1 0=a1 0=b2 0=a2").disabled
     assert not registry_after(f"{SECOND} 0=c1 1=c1 2=c1").disabled
