@@ -119,8 +119,9 @@ def test_decision_outlasts_a_long_outage_of_its_participant_and_aborts_are_given
     keys, node, primary = [bank.account(1), bank.account(1)], bank.leader_of(1), bank.leading(0)
     committed = bank.start("add", 0, amounts={keys[0]: 1})
     bank.step_until(lambda: bank.shard(node, 1).store.prepared)
-    aborted = bank.start("schedule", 0, timeout_s=1, keys=[keys[1]])
     bank.step_until(lambda: primary.store.decisions.committed(1))
+    aborted = bank.start("schedule", 0, timeout_s=1, keys=[keys[1]])
+    bank.step_until(lambda: primary.context.client.pending_count() > 1)
     bank.nodes.kill(node)
     assert bank.value(committed) == [11] and bank.failure(aborted) == ("unavailable", 1)
     bank.sleep(15)  # This is past the attempt's deadline.

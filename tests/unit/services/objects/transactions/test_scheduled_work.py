@@ -32,8 +32,8 @@ def test_task_takes_effect_once_whenever_a_shard_crashes(shards: tuple[int, ...]
     bank = Bank()
     keys = [bank.account(shard) for shard in shards]
     for done, step in enumerate(("prepared", "committed", "resolved"), 1):
-        bank.value(bank.start("schedule", 2, keys=keys, name=bank.key(0), delay=0.3))
-        bank.sleep(0.2)
+        bank.value(bank.start("schedule", 2, keys=keys, name=bank.key(0), delay=1))
+        bank.sleep(0.2)  # The task is not due yet, even if scheduling it had to wait for a new connection.
         primary, participant, node = bank.leading(0).store, bank.leading(1).store, bank.leader_of(victim)
         bank.step_until(lambda: participant.prepared)  # noqa: B023
         if step != "prepared":
