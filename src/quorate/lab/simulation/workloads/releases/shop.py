@@ -71,7 +71,8 @@ class Order(quorate.Object):
     followed_up: list[Receipt] = []
     payments: list[Payment] = []
 
-    vars().update(map(empty_method, changes(FRAUD_CHECK, REMOVED_METHOD)))
+    # A release that changes the access rules gets a method too. An earlier schema would need `confirm-access`.
+    vars().update(map(empty_method, changes(FRAUD_CHECK, REMOVED_METHOD, OPENED, CLOSED)))
     vars().update(callbacks("_charged", CHARGES) + callbacks("_refunded", REFUNDS))
 
     def review(self, id: str) -> Receipt:
