@@ -23,7 +23,8 @@ CLIENT_COVERAGE: Final = ("added fields sent", "secrets written", "requests forb
 CALLS: Final = ("pay", "pay", "checkout", "review", "place", "remind", "set_pin", "set_pin")
 BUILT_IN_REQUESTS: Final = ("read", "read", "list", "tasks", "delete")
 TIMEOUT_S: Final = 2.0
-TASK_TIMEOUT_S: Final = 25.0
+TASK_TIMEOUT_S: Final = 40.0
+"""A task that has waited for newer code can be deferred by up to 30 s, the scheduler's `MAX_DEFERRAL_MS`."""
 CALLS_PER_ORDER: Final = 6
 ACCOUNT_PERIOD_S: Final = 4
 """Clients keep moving to new objects, because old code could not even load an object with newer data."""
