@@ -13,8 +13,8 @@ _RAFT_REPLICA: Final = "quorate.consensus.raft.replica"
 _GROUP: Final = "quorate.node.replication.group"
 _CONNECTION: Final = "quorate.services.zookeeper.server.connection"
 
-_SCHEDULE_TESTS: Final = "tests/unit/consensus/raft/test_raft_rare_schedules.py"
-_TESTS: Final = "tests/unit/consensus/test_follower_reads.py"
+_SCHEDULE_TESTS: Final = "tests/components/consensus/raft/test_raft_rare_schedules.py"
+_TESTS: Final = "tests/components/consensus/test_follower_reads.py"
 _IS_QUORUM: Final = "state.quorum.phase_2.is_quorum((state.node_id, sender))"
 _RESPOND: Final = "self._send_read_index_response(sender, read_nonce, read_id, state.commit_index)"
 
@@ -250,7 +250,7 @@ MUTANTS: Final = (
         "sync_shares_earlier_read_index",
         "A read after sync is up to date: a sync uses a read index that was requested before it arrived",
         (Change("quorate.services.zookeeper.server.request_buffer", "+ len(self.backlog)", "+ len(self.backlog) + 1"),),
-        check="tests/unit/services/zookeeper/test_frontend.py"
+        check="tests/components/services/zookeeper/test_frontend.py"
         "::test_syncs_share_a_read_index_only_if_they_arrived_before_it_was_requested",
     ),
     Mutant(

@@ -13,7 +13,7 @@ _LEADER: Final = "quorate.consensus.paxos.leader"
 _REPLICA: Final = "quorate.consensus.paxos.replica"
 _BASE_LEADER: Final = "quorate.consensus.common.base_leader"
 
-_DATA_LOSS_TESTS: Final = "tests/unit/consensus/test_lost_data_dir.py"
+_DATA_LOSS_TESTS: Final = "tests/components/consensus/test_lost_data_dir.py"
 
 _SEND: Final = "if self.promise_is_durable() and not (isinstance(message, Accepted) and not self._is_durable(message)):"
 

@@ -10,7 +10,7 @@ _STATE: Final = "quorate.consensus.raft.state"
 _REPLICA: Final = "quorate.consensus.raft.replica"
 _CANDIDATE: Final = "quorate.consensus.raft.candidate"
 
-_SCHEDULE_TESTS: Final = "tests/unit/consensus/raft/test_raft_rare_schedules.py"
+_SCHEDULE_TESTS: Final = "tests/components/consensus/raft/test_raft_rare_schedules.py"
 
 MUTANTS: Final = (
     Mutant(

@@ -12,7 +12,7 @@ _FOLLOWER: Final = "quorate.consensus.raft.follower"
 _LEADER: Final = "quorate.consensus.raft.leader"
 _BASE_LEADER: Final = "quorate.consensus.common.base_leader"
 
-_SCHEDULE_TESTS: Final = "tests/unit/consensus/raft/test_raft_rare_schedules.py"
+_SCHEDULE_TESTS: Final = "tests/components/consensus/raft/test_raft_rare_schedules.py"
 
 MUTANTS: Final = (
     Mutant(

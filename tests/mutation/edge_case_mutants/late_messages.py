@@ -21,11 +21,11 @@ _ZAB: Final = "quorate.consensus.zab.replica"
 _ZOOKEEPER_SESSIONS: Final = "quorate.services.zookeeper.server.session_manager"
 _ZOOKEEPER_STORE: Final = "quorate.services.zookeeper.store.store"
 
-_CONSENSUS_TESTS: Final = "tests/unit/consensus/test_late_messages.py"
-_EXPIRY_TESTS: Final = "tests/unit/services/common/test_expiry.py"
-_ROUTING_TESTS: Final = "tests/unit/services/objects/routing/test_late_responses.py"
-_SESSION_TESTS: Final = "tests/unit/services/zookeeper/server/test_sessions.py"
-_STORE_TESTS: Final = "tests/unit/services/objects/test_late_commands.py"
+_CONSENSUS_TESTS: Final = "tests/components/consensus/test_late_messages.py"
+_EXPIRY_TESTS: Final = "tests/components/services/common/test_expiry.py"
+_ROUTING_TESTS: Final = "tests/components/services/objects/routing/test_late_responses.py"
+_SESSION_TESTS: Final = "tests/components/services/zookeeper/server/test_sessions.py"
+_STORE_TESTS: Final = "tests/components/services/objects/test_late_commands.py"
 
 MUTANTS: Final = (
     Mutant(

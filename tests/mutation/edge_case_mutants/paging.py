@@ -9,7 +9,7 @@ from tests.mutation.mutant import Change, Mutant
 _LISTING: Final = "quorate.services.objects.routing.listing"
 _TASKS: Final = "quorate.services.objects.tasks.task_manager"
 
-_PAGING_TESTS: Final = "tests/unit/services/objects/routing/test_skewed_paging.py"
+_PAGING_TESTS: Final = "tests/components/services/objects/routing/test_skewed_paging.py"
 
 MUTANTS: Final = (
     Mutant(

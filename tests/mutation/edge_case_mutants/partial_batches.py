@@ -14,13 +14,13 @@ _MULTI: Final = "quorate.services.zookeeper.store.multi"
 _RESOLUTION: Final = "quorate.services.objects.transactions.resolution"
 _STATE: Final = "quorate.services.objects.store.state"
 
-_COMMITMENT_TESTS: Final = "tests/unit/services/objects/transactions/test_atomic_commitment.py"
-_CONSUL_TESTS: Final = "tests/unit/services/consul/test_partial_permissions.py"
-_ENTRY_TESTS: Final = "tests/unit/node/replication/test_partial_entries.py"
-_ETCD_TESTS: Final = "tests/unit/services/etcd/auth/test_partial_permissions.py"
-_MOVE_TESTS: Final = "tests/unit/services/objects/resharding/test_target_outage.py"
-_STORE_TESTS: Final = "tests/unit/services/objects/test_late_commands.py"
-_ZOOKEEPER_TESTS: Final = "tests/unit/services/zookeeper/server/test_partial_permissions.py"
+_COMMITMENT_TESTS: Final = "tests/components/services/objects/transactions/test_atomic_commitment.py"
+_CONSUL_TESTS: Final = "tests/components/services/consul/test_partial_permissions.py"
+_ENTRY_TESTS: Final = "tests/components/node/replication/test_partial_entries.py"
+_ETCD_TESTS: Final = "tests/components/services/etcd/auth/test_partial_permissions.py"
+_MOVE_TESTS: Final = "tests/components/services/objects/resharding/test_target_outage.py"
+_STORE_TESTS: Final = "tests/components/services/objects/test_late_commands.py"
+_ZOOKEEPER_TESTS: Final = "tests/components/services/zookeeper/server/test_partial_permissions.py"
 
 MUTANTS: Final = (
     Mutant(

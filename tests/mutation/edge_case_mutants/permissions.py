@@ -18,9 +18,9 @@ _MULTI: Final = "quorate.services.zookeeper.store.multi"
 _RANGE_STREAMS: Final = "quorate.services.etcd.pipeline.range_streams"
 _TIME_TO_LIVE: Final = "quorate.services.etcd.lease.time_to_live"
 
-_CONSUL_TESTS: Final = "tests/unit/services/consul/test_partial_permissions.py"
-_ETCD_TESTS: Final = "tests/unit/services/etcd/auth/test_partial_permissions.py"
-_ZOOKEEPER_TESTS: Final = "tests/unit/services/zookeeper/server/test_partial_permissions.py"
+_CONSUL_TESTS: Final = "tests/components/services/consul/test_partial_permissions.py"
+_ETCD_TESTS: Final = "tests/components/services/etcd/auth/test_partial_permissions.py"
+_ZOOKEEPER_TESTS: Final = "tests/components/services/zookeeper/server/test_partial_permissions.py"
 
 MUTANTS: Final = (
     Mutant(

@@ -12,8 +12,8 @@ _PARTICIPANT: Final = "quorate.services.objects.transactions.participant"
 _RESOLUTION: Final = "quorate.services.objects.transactions.resolution"
 _TWO_PHASE: Final = "quorate.services.objects.store.two_phase"
 
-_COMMITMENT_TESTS: Final = "tests/unit/services/objects/transactions/test_atomic_commitment.py"
-_MOVE_TESTS: Final = "tests/unit/services/objects/resharding/test_target_outage.py"
+_COMMITMENT_TESTS: Final = "tests/components/services/objects/transactions/test_atomic_commitment.py"
+_MOVE_TESTS: Final = "tests/components/services/objects/resharding/test_target_outage.py"
 
 MUTANTS: Final = (
     Mutant(

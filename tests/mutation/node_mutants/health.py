@@ -6,7 +6,7 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_TESTS: Final = "tests/unit/node/monitoring/test_conditions.py"
+_TESTS: Final = "tests/components/node/monitoring/test_conditions.py"
 
 MUTANTS: Final = (
     Mutant(

@@ -8,7 +8,7 @@ from tests.mutation.mutant import Change, Mutant
 
 _CONNECTIVITY: Final = "quorate.node.replication.connectivity"
 _PLACEMENT: Final = "quorate.node.leaders.placement"
-_TESTS: Final = "tests/unit/node/leaders/test_placement.py"
+_TESTS: Final = "tests/components/node/leaders/test_placement.py"
 
 MUTANTS: Final = (
     Mutant(
@@ -51,13 +51,13 @@ MUTANTS: Final = (
         "crossed_pre_votes_split",
         "Availability: two candidates campaign at once over slow links",
         (Change("quorate.consensus.raft.replica", "self._break_tie(sender)", "pass"),),
-        check="tests/unit/consensus/raft/test_raft_replica.py"
+        check="tests/components/consensus/raft/test_raft_replica.py"
         "::test_lower_id_yields_once_if_pre_votes_cross_on_slow_links",
     ),
     Mutant(
         "zab_minority_keeps_rank",
         "Availability: servers that reach no quorum are chosen one after the other",
         (Change("quorate.consensus.zab.looking", " or not self.state.quorum.is_quorum(self._heard)", ""),),
-        check="tests/unit/consensus/zab/test_zab_replica.py::test_server_that_hears_no_quorum_ranks_itself_last",
+        check="tests/components/consensus/zab/test_zab_replica.py::test_server_that_hears_no_quorum_ranks_itself_last",
     ),
 )

@@ -19,12 +19,12 @@ MUTANTS: Final = (
         "distant_follower_never_reads",
         "A follower with a leader serves reads: they expire before a slow link delivers the read index",
         (Change("quorate.consensus.common.base_follower", " + self.forwarded_reads.extension_ms", ""),),
-        check="tests/unit/client/test_failover.py::test_follower_far_from_the_quorum_serves_linearizable_reads",
+        check="tests/components/client/test_failover.py::test_follower_far_from_the_quorum_serves_linearizable_reads",
     ),
     Mutant(
         "znode_watch_ends_with_its_connection",
         "A watch survives a failover: the read after an event is not repeated",
         (Change("quorate.client.zookeeper.tree_watch", "suppress(ConnectionLoss)", "suppress(KeyError)"),),
-        check="tests/unit/client/test_failover.py::test_znode_watch_survives_a_failover_between_an_event_and_its_read",
+        check="tests/components/client/test_failover.py::test_znode_watch_survives_a_failover_between_an_event_and_its_read",
     ),
 )

@@ -13,7 +13,7 @@ _CONFIG_HISTORY: Final = "quorate.consensus.common.config_history"
 _PEER_ADMISSION: Final = "quorate.node.membership.peer_admission"
 _STORE: Final = "quorate.services.membership.store"
 
-_SCHEDULE_TESTS: Final = "tests/unit/consensus/raft/test_raft_rare_schedules.py"
+_SCHEDULE_TESTS: Final = "tests/components/consensus/raft/test_raft_rare_schedules.py"
 
 # These mutants change the replica rather than `Configuration.quorum`, because the invariant checks rely on the latter.
 _QUORUMS: Final = Change(

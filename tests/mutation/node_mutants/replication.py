@@ -22,7 +22,7 @@ MUTANTS: Final = (
                 "if self._installing_index or self._awaits_format():",
             ),
         ),
-        check="tests/unit/node/test_graceful_shutdown.py"
+        check="tests/components/node/test_graceful_shutdown.py"
         "::test_stopping_node_does_not_apply_entries_after_a_partly_applied_one",
     ),
     Mutant(
@@ -147,7 +147,7 @@ MUTANTS: Final = (
         "results_matched_by_sequence_alone",
         "Clients get their own results: a batch is matched to another node's with the same sequence number",
         (Change(_PROPOSALS, "if batch.boot_id != self._boot_id or batch.origin != self._node_id:", "if False:"),),
-        check="tests/unit/node/replication/test_proposals.py::test_batch_from_another_boot_or_node_has_no_waiters",
+        check="tests/components/node/replication/test_proposals.py::test_batch_from_another_boot_or_node_has_no_waiters",
     ),
     Mutant(
         "forwarded_batches_reversed",

@@ -11,7 +11,7 @@ _WAL_RETENTION: Final = "quorate.storage.wal.retention"
 _WAL_FORMAT: Final = "quorate.storage.wal.format"
 _WAL_RECOVERY: Final = "quorate.storage.wal.recovery"
 _DISK_SPACE: Final = "quorate.node.storage.disk_space"
-_SPACE_TESTS: Final = "tests/unit/node/storage/test_disk_space.py"
+_SPACE_TESTS: Final = "tests/components/node/storage/test_disk_space.py"
 _SNAPSHOTS: Final = "quorate.storage.snapshots"
 
 MUTANTS: Final = (
@@ -114,7 +114,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
-        check="tests/unit/storage/wal/test_recovery.py::test_last_block_torn_at_any_byte_is_recovered",
+        check="tests/components/storage/wal/test_recovery.py::test_last_block_torn_at_any_byte_is_recovered",
     ),
     Mutant(
         "recovery_skips_last_block_of_segment",

@@ -13,7 +13,7 @@ _RUNNER: Final = "quorate.services.objects.tasks.activity_runner"
 _INDEX: Final = "quorate.services.objects.store.task_index"
 _TABLE: Final = "quorate.services.objects.store.task_table"
 _STATE: Final = "quorate.services.objects.store.state"
-_TASK_TESTS: Final = "tests/unit/services/objects/test_task_guarantees.py"
+_TASK_TESTS: Final = "tests/components/services/objects/test_task_guarantees.py"
 
 
 def _mutant(name: str, description: str, *changes: Change, check: Check) -> Mutant:

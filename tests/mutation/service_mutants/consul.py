@@ -60,7 +60,7 @@ MUTANTS: Final = (
         "acquire_held_lock",
         "Mutual exclusion: a session takes a lock that another session holds",
         Change(_SESSIONS, 'elif old.session in ("", session.id):', "elif session.id:"),
-        check="tests/unit/services/consul/test_sessions.py"
+        check="tests/components/services/consul/test_sessions.py"
         "::test_lock_delay_follows_invalidation_and_survives_an_election",
     ),
     _mutant(

@@ -12,7 +12,7 @@ _LOCK_ELECTION: Final = "quorate.services.etcd.rpc.lock_election"
 _EXPORT: Final = "quorate.services.etcd.store.export"
 _MEMBERSHIP_STORE: Final = "quorate.services.membership.store"
 _OPERATIONS: Final = "quorate.node.admin.operations"
-_MAINTENANCE_TESTS: Final = "tests/unit/services/etcd/rpc/test_maintenance.py"
+_MAINTENANCE_TESTS: Final = "tests/components/services/etcd/rpc/test_maintenance.py"
 
 
 def _etcd(name: str, description: str, *changes: Change, check: Check) -> Mutant:

@@ -164,7 +164,7 @@ MUTANTS: Final = (
             "version = self._index_put(key, value, 0, revision, new_keys, recreated_keys)",
             "version = self._index_put(key, value, 0, revision - len(versions), new_keys, recreated_keys)",
         ),
-        check="tests/unit/services/etcd/store/test_store.py::test_batched_puts_create_keys_at_their_own_revisions",
+        check="tests/components/services/etcd/store/test_store.py::test_batched_puts_create_keys_at_their_own_revisions",
     ),
     _etcd(
         "batched_put_keeps_old_lease",

@@ -76,7 +76,7 @@ MUTANTS: Final = (
         _CALLS,
         "if call.is_logged:",
         "if False:",
-        check="tests/unit/services/objects/eventual/test_edge_cases.py"
+        check="tests/components/services/objects/eventual/test_edge_cases.py"
         "::test_write_that_times_out_in_fsync_has_an_unknown_outcome",
     ),
     _mutant(
@@ -133,7 +133,7 @@ MUTANTS: Final = (
         _PULL,
         "if self._target is not None and any(dot in self._target.at(slot) for dot in dots):",
         "if False:",
-        check="tests/unit/services/objects/eventual/test_pull.py::test_late_delta_does_not_restore_a_deleted_object",
+        check="tests/components/services/objects/eventual/test_pull.py::test_late_delta_does_not_restore_a_deleted_object",
     ),
     _mutant(
         "token_satisfied_across_gap",
@@ -150,7 +150,7 @@ MUTANTS: Final = (
         _CALLS,
         "if queue.key in self._table.extra_contexts:",
         "if False:",
-        check="tests/unit/services/objects/eventual/test_edge_cases.py"
+        check="tests/components/services/objects/eventual/test_edge_cases.py"
         "::test_session_token_covers_a_write_that_arrived_by_read_repair",
     ),
     _mutant(

@@ -8,7 +8,7 @@ from tests.mutation.mutant import Change, Mutant
 
 
 def _mutant(name: str, description: str, change: Change, test: str) -> Mutant:
-    check = f"tests/unit/client/test_http_failover.py::{test}"
+    check = f"tests/components/client/test_http_failover.py::{test}"
     return Mutant(f"http_client_{name}", f"Availability: {description}", (change,), "objects", check=check)
 
 

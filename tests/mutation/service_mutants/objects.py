@@ -18,8 +18,8 @@ _STORE: Final = "quorate.services.objects.store.store"
 _WORKER_CLIENT: Final = "quorate.services.objects.workers.client"
 _WATCHES: Final = "quorate.services.objects.routing.watches"
 _TABLE: Final = "quorate.services.common.table"
-_STALE_REPLICA_TESTS: Final = "tests/unit/services/objects/test_stale_replica.py"
-_WATCH_TESTS: Final = "tests/unit/services/objects/routing/test_watches.py"
+_STALE_REPLICA_TESTS: Final = "tests/components/services/objects/test_stale_replica.py"
+_WATCH_TESTS: Final = "tests/components/services/objects/routing/test_watches.py"
 
 
 def _mutant(name: str, description: str, *changes: Change, check: Check) -> Mutant:

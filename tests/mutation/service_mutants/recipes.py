@@ -35,7 +35,7 @@ MUTANTS: Final = (
             self._expires_at_s = sent_s + self.ttl_s
 """,
         ),
-        check="tests/unit/client/test_failover.py"
+        check="tests/components/client/test_failover.py"
         "::test_etcd_lock_does_not_count_an_unacknowledged_keep_alive_as_a_renewal",
     ),
     _recipe(

@@ -6,7 +6,7 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_TESTS: Final = "tests/unit/services/objects/routing/test_silent_peers.py"
+_TESTS: Final = "tests/components/services/objects/routing/test_silent_peers.py"
 
 
 def _mutant(name: str, description: str, module: str, before: str, after: str, test: str) -> Mutant:
@@ -114,6 +114,6 @@ MUTANTS: Final = (
         "partitioned_node_holds_connect_request",
         "Availability: a ZooKeeper client waits for a leader on a node that is in read-only mode",
         (Change("quorate.services.zookeeper.read_only", "elif self.is_active:", "elif False:"),),
-        check="tests/unit/services/zookeeper/test_read_only.py::test_connect_does_not_wait_in_read_only_mode",
+        check="tests/components/services/zookeeper/test_read_only.py::test_connect_does_not_wait_in_read_only_mode",
     ),
 )

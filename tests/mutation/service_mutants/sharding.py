@@ -28,7 +28,7 @@ _SLOT_MOVES: Final = "quorate.services.objects.store.slot_moves"
 _STORE_RECOVERY: Final = "quorate.services.objects.store.recovery"
 _STORE: Final = "quorate.services.objects.store.store"
 _TASK_DELIVERY: Final = "quorate.services.objects.tasks.task_delivery"
-_RECOVERY_TESTS: Final = "tests/unit/node/sharding/test_recovery.py"
+_RECOVERY_TESTS: Final = "tests/components/node/sharding/test_recovery.py"
 _OUTAGE_TESTS: Final = "tests/simulation/faults/test_shard_outages.py"
 
 

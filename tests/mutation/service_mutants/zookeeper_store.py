@@ -204,14 +204,14 @@ Handler = Callable[[bytes, int, Identities, int, int], Result]
 """,
             ),
         ),
-        check="tests/unit/services/zookeeper/store/test_sessions.py"
+        check="tests/components/services/zookeeper/store/test_sessions.py"
         "::test_ephemeral_create_after_session_end_is_rejected",
     ),
     Mutant(
         "former_owner_still_writes",
         "FIFO client order: a write sent through the session's previous node is applied after newer requests",
         (Change(_STORE, "elif session.epoch != epoch:", "elif False:"),),
-        check="tests/unit/services/zookeeper/store/test_sessions.py::test_attach_moves_session_and_fences_former_owner",
+        check="tests/components/services/zookeeper/store/test_sessions.py::test_attach_moves_session_and_fences_former_owner",
     ),
     Mutant(
         "version_check_skipped",

@@ -73,7 +73,7 @@ def test_every_exception_and_object_error_code_is_listed() -> None:
 
 
 def test_etcd_metrics_are_described() -> None:
-    """`tests/unit/node/monitoring/test_metrics.py` checks the node's own metrics."""
+    """`tests/components/node/monitoring/test_metrics.py` checks the node's own metrics."""
     rows = table_rows("".join(reference.etcd_metrics()))
     assert "`etcd_server_has_leader`" in [name for name, *_ in rows]
     assert all(description.endswith(".") for *_, description in rows)

@@ -79,11 +79,20 @@ def test_smoke_check_passes_with_oldest_allowed_dependencies(python: Path) -> No
 
 
 def test_beat_scheduler_agrees_with_oldest_celery(python: Path) -> None:
-    run(python, "-m", "pytest", "--noconftest", "--assert=plain", "-p", "no:cacheprovider", "tests/unit/test_celery.py")
+    run(
+        python,
+        "-m",
+        "pytest",
+        "--noconftest",
+        "--assert=plain",
+        "-p",
+        "no:cacheprovider",
+        "tests/components/test_celery.py",
+    )
 
 
 def test_values_work_with_oldest_pydantic(python: Path) -> None:
-    files = [f"tests/unit/objects/test_{name}.py" for name in ("accepted_types", "pydantic_fidelity", "values")]
+    files = [f"tests/components/objects/test_{name}.py" for name in ("accepted_types", "pydantic_fidelity", "values")]
     run(python, "-m", "pytest", "--noconftest", "--assert=plain", "-p", "no:cacheprovider", *files)
 
 

@@ -16,7 +16,7 @@ from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.transactions.coordinator import AttemptFailed, Coordinator
 from quorate.services.objects.transactions.participant import Participant
 from quorate.services.objects.transactions.resolution import Resolver
-from tests.unit.services.objects.transactions.bank import Bank, Gate
+from tests.components.services.objects.transactions.bank import Bank, Gate
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.services.objects.transactions.bank import Bank
+from tests.components.services.objects.transactions.bank import Bank
 
 
 @pytest.mark.integration

@@ -43,5 +43,5 @@ def test_protocol_matches_golden_trace(path: Path, request: pytest.FixtureReques
         path.write_text(actual)
     else:
         assert actual == golden, (
-            f"{path.name} differs: run `pytest tests/unit/consensus --update-traces`, then git diff"
+            f"{path.name} differs: run `pytest tests/components/consensus --update-traces`, then git diff"
         )

@@ -1,6 +1,6 @@
 """Tests for the HTTP/1.1 server, over simulated sockets.
 
-Time and size limits without keep-alive are tested in tests/unit/node/admin/test_server.py.
+Time and size limits without keep-alive are tested in tests/components/node/admin/test_server.py.
 """
 
 from __future__ import annotations

@@ -13,8 +13,8 @@ from quorate.objects.protocol.request_id import id_of_key
 from quorate.services.objects.execution.result import RequestResult
 from quorate.services.objects.store.commands import CachedResult, Commit, Sweep, make_result_key
 from quorate.services.objects.store.store import ObjectsStore
+from tests.components.services.objects.transactions.bank import Bank
 from tests.support.objects.store_helpers import NOW_MS, apply
-from tests.unit.services.objects.transactions.bank import Bank
 
 FAILURE = Problem("failed", "NameError", "")
 

@@ -17,7 +17,7 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.transactions.executor import TransactionExecutor
-from tests.unit.services.objects.transactions.bank import Bank, transfer
+from tests.components.services.objects.transactions.bank import Bank, transfer
 
 
 @pytest.mark.integration

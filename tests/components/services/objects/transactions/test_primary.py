@@ -14,7 +14,7 @@ from quorate.services.objects.execution.result import RequestResult, is_recorded
 from quorate.services.objects.store.commands import request_fingerprint
 from quorate.services.objects.store.state import MAX_STATE_BYTES
 from quorate.services.objects.transactions.attempt import MAX_OBJECTS
-from tests.unit.services.objects.transactions.bank import Bank
+from tests.components.services.objects.transactions.bank import Bank
 
 pytestmark = pytest.mark.integration
 

@@ -21,9 +21,9 @@ from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOpt
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.routing.messages import ReadObjects
 from quorate.services.objects.routing.watches import is_failure
+from tests.components.services.objects.transactions.bank import Bank
 from tests.support.eventual_cluster import EventualCluster
 from tests.support.objects_cluster import APPLES, Cluster
-from tests.unit.services.objects.transactions.bank import Bank
 
 pytestmark = pytest.mark.integration
 

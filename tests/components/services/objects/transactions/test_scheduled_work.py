@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.objects.protocol.messages import ObjectName
-from tests.unit.services.objects.transactions.bank import Bank
+from tests.components.services.objects.transactions.bank import Bank
 
 pytestmark = pytest.mark.integration
 

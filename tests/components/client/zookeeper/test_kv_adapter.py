@@ -1,4 +1,4 @@
-"""Tests for `ZooKeeperKVClient` where znodes differ from keys. The rest is covered by tests/unit/cli."""
+"""Tests for `ZooKeeperKVClient` where znodes differ from keys. The rest is covered by tests/components/cli."""
 
 from __future__ import annotations
 

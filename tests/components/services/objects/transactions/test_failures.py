@@ -10,7 +10,7 @@ import pytest
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.shard import ShardFrontend
 from quorate.services.objects.transactions.executor import TransactionExecutor
-from tests.unit.services.objects.transactions.bank import Bank, Gate
+from tests.components.services.objects.transactions.bank import Bank, Gate
 
 pytestmark = pytest.mark.integration
 

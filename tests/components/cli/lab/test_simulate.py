@@ -408,7 +408,7 @@ INTERRUPT_SCRIPT = """
 from quorate.cli import main
 from quorate.cli.common import progress
 from quorate.cli.lab import simulate
-from tests.unit.cli.lab.test_simulate import FAULTS, find_injection_error, generate_plan
+from tests.components.cli.lab.test_simulate import FAULTS, find_injection_error, generate_plan
 from tests.support.simulation.fake_runs import run_spinning
 progress.LOG_INTERVAL_S = 0.0
 simulate.load_simulator = lambda: simulate.SimulatorApi(

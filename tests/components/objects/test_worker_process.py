@@ -223,7 +223,7 @@ class Noisy(quorate.Object):
 """
 NOISY_NODE = """
 import asyncio, os, pathlib, sys
-from tests.unit.objects.test_worker_process import WorkerHarness
+from tests.components.objects.test_worker_process import WorkerHarness
 async def main():
     harness = WorkerHarness(pathlib.Path(sys.argv[1]), time_limit_s=float(sys.argv[2]))
     await harness.start()

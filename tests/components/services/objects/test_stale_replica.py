@@ -7,8 +7,8 @@ from typing import Any
 
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.services.objects.execution.result import RequestResult
+from tests.components.services.objects.transactions.bank import Bank
 from tests.support.objects_cluster import APPLES, PEARS
-from tests.unit.services.objects.transactions.bank import Bank
 
 
 class StaleFollower(Bank):

@@ -10,7 +10,7 @@ import pytest
 
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.transactions.resolution import Resolver
-from tests.unit.services.objects.transactions.bank import Bank, Gate
+from tests.components.services.objects.transactions.bank import Bank, Gate
 
 pytestmark = pytest.mark.integration
 

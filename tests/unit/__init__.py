@@ -1,1 +1,0 @@
-"""Unit tests for the packages in `src/quorate`, in the same directory structure."""
