@@ -17,9 +17,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from quorate.lab.checking.history import JsonValue, Operation
-from quorate.lab.checking.linearizability import Verdict, check
-from quorate.lab.checking.models import KV
+from quorate.checking.history import JsonValue, Operation
+from quorate.checking.linearizability import Verdict, check
+from quorate.checking.models import KV
 
 TARGET_S = 3.0
 """The time limit for 10,000 operations by 16 clients on 10 keys."""

@@ -3,9 +3,9 @@
 This module is provisional: see docs/reference/stability.md.
 """
 
-from quorate.lab.checking.history import HistoryError, JsonValue, Operation, OperationValidator, read_json_lines
-from quorate.lab.checking.linearizability import CheckResult, Verdict, check
-from quorate.lab.checking.models import IMPOSSIBLE, MODELS, Action, Model
+from quorate.checking.history import HistoryError, JsonValue, Operation, OperationValidator, read_json_lines
+from quorate.checking.linearizability import CheckResult, Verdict, check
+from quorate.checking.models import IMPOSSIBLE, MODELS, Action, Model
 from quorate.lab.simulation.harness.history import ClientHistory, OpenOperation
 from quorate.lab.simulation.harness.state_machine_client import StateMachineClient
 from quorate.lab.simulation.harness.workload import ClientWorld

@@ -72,7 +72,8 @@ def test_lint_reports_code_that_does_not_fit(statement: str) -> None:
 
 
 def test_every_mutant_names_an_existing_check() -> None:
-    checkers = [module for name, module in MODULES.items() if name.startswith("quorate.lab.")]
+    packages = ("quorate.checking.", "quorate.lab.")
+    checkers = [module for name, module in MODULES.items() if name.startswith(packages)]
     checkers += read_modules(ROOT / "tests/support/two_phase_commit").values()
     strings = {part for module in checkers for part in module.text.split('"')}
     computed = {"session read", "bounded read", "error AssertionError", "hang"}

@@ -2,7 +2,6 @@
 
 Start with `simulation`, which runs the production code under faults in virtual time.
 
-- `checking` verifies that a history is linearizable or serializable.
 - `comparison` measures the protocols against each other in the simulator.
 - `textbook` implements single-decree Paxos, FloodSet and two-phase commit for teaching.
 - `interactive` runs a protocol step by step for `quorate lab`, whose HTTP API is in `server` and whose page

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 
 import quorate
-from quorate.lab.checking.history import Operation
+from quorate.checking.history import Operation
 from quorate.simulation import ClientWorld, CommandClient, Simulate
 from tests.support.sample_state_machine import SoldOut, Stock
 from tests.support.simulation.user_code import Failed

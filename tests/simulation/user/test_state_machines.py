@@ -10,8 +10,8 @@ from dataclasses import replace
 import pytest
 from examples.simulate_counter import Counter, check_exactly_once, increment, read_final_value
 
-from quorate.lab.checking.history import Operation
-from quorate.lab.checking.models import IMPOSSIBLE, Action, Model, State
+from quorate.checking.history import Operation
+from quorate.checking.models import IMPOSSIBLE, Action, Model, State
 from quorate.simulation import ClientWorld, Simulate, StateMachineClient
 from tests.support.simulation import user_code
 from tests.support.simulation.user_code import Failed

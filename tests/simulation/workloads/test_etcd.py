@@ -8,10 +8,10 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from quorate.lab.checking.etcd.operations import to_kv_operations
-from quorate.lab.checking.etcd.records import Call
-from quorate.lab.checking.linearizability import Verdict, check
-from quorate.lab.checking.models import KV
+from quorate.checking.etcd.operations import to_kv_operations
+from quorate.checking.etcd.records import Call
+from quorate.checking.linearizability import Verdict, check
+from quorate.checking.models import KV
 from quorate.lab.simulation.faults import FAULTS
 from quorate.lab.simulation.harness.workload import Scenario, Workload
 from quorate.lab.simulation.runner.run import run

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
+from quorate.checking.linearizability import Verdict, check
+from quorate.checking.models import KV
+from quorate.checking.zookeeper.operations import to_kv_operations
 from quorate.consensus.api.replica import NodeId
-from quorate.lab.checking.linearizability import Verdict, check
-from quorate.lab.checking.models import KV
-from quorate.lab.checking.zookeeper.operations import to_kv_operations
 from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
 from quorate.lab.simulation.harness.workload import Scenario, Workload
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker

@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from quorate.lab.checking.history import JsonValue, Operation
+from quorate.checking.history import JsonValue, Operation
 
 ObjectState = list[JsonValue]
 """The value of a register or key, the holder of a lock, or the items of a queue."""

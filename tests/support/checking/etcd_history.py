@@ -9,10 +9,10 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import Any
 
-from quorate.lab.checking.etcd.check import find_violations
-from quorate.lab.checking.etcd.model import VersionedKeyspace
-from quorate.lab.checking.etcd.order import apply_write
-from quorate.lab.checking.etcd.records import (
+from quorate.checking.etcd.check import find_violations
+from quorate.checking.etcd.model import VersionedKeyspace
+from quorate.checking.etcd.order import apply_write
+from quorate.checking.etcd.records import (
     ALL_KEYS,
     Call,
     EtcdViolation,
@@ -24,7 +24,7 @@ from quorate.lab.checking.etcd.records import (
     Watch,
     WatchDelivery,
 )
-from quorate.lab.checking.etcd.watches import expected_events
+from quorate.checking.etcd.watches import expected_events
 from quorate.net.wire.etcd import copying
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError

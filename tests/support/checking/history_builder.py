@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorate.lab.checking.history import JsonValue, Operation
+from quorate.checking.history import JsonValue, Operation
 
 
 def op(

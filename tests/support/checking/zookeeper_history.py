@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from quorate.lab.checking.zookeeper.check import find_violations
-from quorate.lab.checking.zookeeper.records import (
+from quorate.checking.zookeeper.check import find_violations
+from quorate.checking.zookeeper.records import (
     NO_NODE,
     OK,
     Call,

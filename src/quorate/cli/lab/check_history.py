@@ -11,13 +11,13 @@ from types import MappingProxyType
 
 import click
 
+from quorate.checking.history import HistoryError, Operation, format_value, read_json_lines
+from quorate.checking.jepsen import read_jepsen
+from quorate.checking.linearizability import DEFAULT_MAX_STEPS, CheckResult, check
+from quorate.checking.models import MODELS, Model
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.common.docs_links import docs_help
-from quorate.lab.checking.history import HistoryError, Operation, format_value, read_json_lines
-from quorate.lab.checking.jepsen import read_jepsen
-from quorate.lab.checking.linearizability import DEFAULT_MAX_STEPS, CheckResult, check
-from quorate.lab.checking.models import MODELS, Model
 
 EXIT_INVALID = 1
 EXIT_UNREADABLE = 2

@@ -209,7 +209,7 @@ SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.storage.wal.sync_policy",
         ),
         "quorate_simulator_zookeeper": (
-            "quorate.lab.checking.search",
+            "quorate.checking.search",
             "quorate.client.zookeeper.client",
             "quorate.client.zookeeper.connection",
             "quorate.services.common.expiry",
@@ -218,10 +218,10 @@ SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.net.wire.zookeeper.jute",
         ),
         "quorate_simulator_etcd": (
-            "quorate.lab.checking.etcd.model",
-            "quorate.lab.checking.etcd.order",
-            "quorate.lab.checking.etcd.revision_bounds",
-            "quorate.lab.checking.etcd.watches",
+            "quorate.checking.etcd.model",
+            "quorate.checking.etcd.order",
+            "quorate.checking.etcd.revision_bounds",
+            "quorate.checking.etcd.watches",
             "quorate.net.grpc.client.connection",
             "quorate.services.etcd.frontend",
             "quorate.services.etcd.store.checksum",

@@ -12,7 +12,7 @@ from functools import cache, partial
 from itertools import product
 from typing import Final, Literal
 
-from quorate.lab.checking.serializability import RecordedTransaction, find_cycle
+from quorate.checking.serializability import RecordedTransaction, find_cycle
 from quorate.lab.exercises.solution import BOOL, Instance, ReturnType, Solution, is_int
 from quorate.lab.exercises.trial import Exercise, Trial
 from quorate.lab.interactive.run import System, Write

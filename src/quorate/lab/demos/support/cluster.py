@@ -14,12 +14,12 @@ from typing import Final
 
 import msgspec
 
+from quorate.checking.history import Operation
+from quorate.checking.linearizability import Verdict, check
+from quorate.checking.models import KV
 from quorate.consensus.api.replica import Message, Role
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.checking.history import Operation
-from quorate.lab.checking.linearizability import Verdict, check
-from quorate.lab.checking.models import KV
 from quorate.lab.comparison.profiles import VARIANTS, NetworkProfile
 from quorate.lab.comparison.testbed import (
     BenchmarkConfig,

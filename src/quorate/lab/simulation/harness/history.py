@@ -3,7 +3,7 @@
     with world.history.operation("increment") as operation:
         operation.ok(int(await counter.call(b"increment")))
 
-The operations are those of `quorate.lab.checking.history`. An operation that definitely failed is omitted. If an
+The operations are those of `quorate.checking.history`. An operation that definitely failed is omitted. If an
 exception leaves the block, `Refused` counts as a definite failure, and any other exception as an unknown outcome. The
 exception propagates in both cases.
 """
@@ -16,8 +16,8 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Protocol
 
+from quorate.checking.history import JsonValue, Operation
 from quorate.errors import Refused
-from quorate.lab.checking.history import JsonValue, Operation
 from quorate.lab.simulation.runtime.machine import Machine
 
 

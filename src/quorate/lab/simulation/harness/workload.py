@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final, Protocol, TypeAlias
 
+from quorate.checking.history import HistoryError, Operation
+from quorate.checking.linearizability import Verdict, check
+from quorate.checking.models import Model
 from quorate.common.duration import Duration, to_seconds
 from quorate.consensus.api.replica import NodeId
-from quorate.lab.checking.history import HistoryError, Operation
-from quorate.lab.checking.linearizability import Verdict, check
-from quorate.lab.checking.models import Model
 from quorate.lab.simulation.harness.cluster import client_host
 from quorate.lab.simulation.harness.history import ClientHistory, RunHistory
 from quorate.lab.simulation.harness.probe import Probe

@@ -13,9 +13,9 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn
 
+from quorate.checking.history import Operation
+from quorate.checking.models import MODELS, Model
 from quorate.common.duration import Duration, to_seconds
-from quorate.lab.checking.history import Operation
-from quorate.lab.checking.models import MODELS, Model
 from quorate.lab.simulation.faults import FAULTS
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService
 from quorate.lab.simulation.runner import report

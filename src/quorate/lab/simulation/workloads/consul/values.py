@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
-from quorate.lab.checking.history import JsonValue
+from quorate.checking.history import JsonValue
 from quorate.lab.simulation.harness.history import OpenOperation
 from quorate.lab.simulation.workloads.activities import KEY_COUNT
 from quorate.lab.simulation.workloads.consul.client import STALE, Reply, WorkloadClient, kv_operation, value_of

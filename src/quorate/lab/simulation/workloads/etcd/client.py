@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorate.lab.checking.etcd.records import History, LockAcquisition, ResourceAccess
+from quorate.checking.etcd.records import History, LockAcquisition, ResourceAccess
 from quorate.lab.simulation.harness.workload import ClientWorld, Workload
 from quorate.lab.simulation.workloads.activities import KEY_COUNT, ActivityClient, Recorder
 from quorate.lab.simulation.workloads.etcd.recorder import RecordedClient, RecordedWatch

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorate.lab.checking.etcd.records import LockAcquisition
+from quorate.checking.etcd.records import LockAcquisition
 from quorate.lab.simulation.workloads.etcd.client import GUARDED_PREFIX, LOCK_PREFIXES, WorkloadClient, prefix_end
 from quorate.lab.simulation.workloads.etcd.leases import ActiveLease, grant_lease
 from quorate.lab.simulation.workloads.etcd.values import put_op, range_op, use_register

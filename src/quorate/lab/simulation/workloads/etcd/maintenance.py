@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 from hashlib import sha256
 from typing import Final, TypeVar
 
+from quorate.checking.etcd.records import ALL_KEYS, Call, LockAcquisition
 from quorate.client.etcd.auth import Authenticator
-from quorate.lab.checking.etcd.records import ALL_KEYS, Call, LockAcquisition
 from quorate.lab.simulation.workloads.etcd.auth import ROOT
 from quorate.lab.simulation.workloads.etcd.client import LOCK_PREFIXES, WorkloadClient
 from quorate.lab.simulation.workloads.etcd.leases import grant_lease

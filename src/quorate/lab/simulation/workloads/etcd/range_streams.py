@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorate.lab.checking.etcd.records import Call
+from quorate.checking.etcd.records import Call
 from quorate.lab.simulation.workloads.etcd.client import WorkloadClient
 from quorate.lab.simulation.workloads.etcd.maintenance import call_random_member, record_read
 from quorate.lab.simulation.workloads.etcd.values import random_range

@@ -10,10 +10,8 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import assert_never
 
-from quorate.client.etcd.client import EtcdClient, EtcdClientError, NotExecuted
-from quorate.client.etcd.client import Watch as ClientWatch
-from quorate.lab.checking.etcd.descriptions import format_key_range, format_request
-from quorate.lab.checking.etcd.records import (
+from quorate.checking.etcd.descriptions import format_key_range, format_request
+from quorate.checking.etcd.records import (
     Call,
     History,
     KeepAlive,
@@ -22,6 +20,8 @@ from quorate.lab.checking.etcd.records import (
     Watch,
     WatchDelivery,
 )
+from quorate.client.etcd.client import EtcdClient, EtcdClientError, NotExecuted
+from quorate.client.etcd.client import Watch as ClientWatch
 from quorate.lab.simulation.workloads.activities import Recorder
 from quorate.net.wire.etcd import copying
 from quorate.net.wire.etcd.etcd_pb2 import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorate.lab.checking.etcd.records import Request
+from quorate.checking.etcd.records import Request
 from quorate.lab.simulation.workloads.etcd.client import (
     KEY_PREFIX,
     LEASED_PREFIX,

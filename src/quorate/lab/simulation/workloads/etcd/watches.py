@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorate.lab.checking.etcd.records import ALL_KEYS
+from quorate.checking.etcd.records import ALL_KEYS
 from quorate.lab.simulation.workloads.etcd.client import SharedState, WorkloadClient, prefix_end
 from quorate.lab.simulation.workloads.etcd.recorder import RecordedClient, RecordedWatch
 from quorate.lab.simulation.workloads.etcd.values import PREFIXES

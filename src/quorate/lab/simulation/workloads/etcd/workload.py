@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
-from quorate.lab.checking.etcd.check import find_violations
-from quorate.lab.checking.etcd.operations import to_kv_operations
-from quorate.lab.checking.etcd.records import ALL_KEYS, History
-from quorate.lab.checking.models import KV
+from quorate.checking.etcd.check import find_violations
+from quorate.checking.etcd.operations import to_kv_operations
+from quorate.checking.etcd.records import ALL_KEYS, History
+from quorate.checking.models import KV
 from quorate.lab.simulation.harness.probe import Probe
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, Workload, linearizability_violations
 from quorate.lab.simulation.runtime.violation import Violation

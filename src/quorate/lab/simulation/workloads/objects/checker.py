@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorate.lab.checking.serializability import DuplicateVersionError, RecordedTransaction, find_cycle
+from quorate.checking.serializability import DuplicateVersionError, RecordedTransaction, find_cycle
 from quorate.lab.simulation.invariants.losses import RecoveryLosses
 from quorate.lab.simulation.workloads.objects.chores import ChoreHistory
 from quorate.lab.simulation.workloads.objects.deletion_checker import DeletionHistory

@@ -3,5 +3,5 @@
 Start with `workload`, which runs the clients and lists their activities. `client` holds the state of one client, and
 `session` wraps a ZooKeeper session to record every call. `observed_store` checks invariants inside the servers. The
 other modules define the activities. The history format and its checks are in
-`quorate.lab.checking.zookeeper`.
+`quorate.checking.zookeeper`.
 """

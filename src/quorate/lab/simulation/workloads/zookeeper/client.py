@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorate.lab.checking.zookeeper.records import History, LockAcquisition, ResourceAccess, Session, WatchKind
+from quorate.checking.zookeeper.records import History, LockAcquisition, ResourceAccess, Session, WatchKind
 from quorate.lab.simulation.harness.cluster import client_host
 from quorate.lab.simulation.harness.workload import ClientWorld, Workload
 from quorate.lab.simulation.workloads.activities import KEY_COUNT, ActivityClient, Recorder

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from quorate.lab.checking.zookeeper.records import NO_NODE, Call
+from quorate.checking.zookeeper.records import NO_NODE, Call
 from quorate.lab.simulation.workloads.zookeeper.client import (
     CONTAINER_PATHS,
     EPHEMERALS_DIR,

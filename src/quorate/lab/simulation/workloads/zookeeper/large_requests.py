@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorate.lab.checking.zookeeper.records import CallType, MultiOp
+from quorate.checking.zookeeper.records import CallType, MultiOp
 from quorate.lab.simulation.workloads.zookeeper.client import (
     OPEN_TIMEOUT_S,
     PRIVATE_DIR,

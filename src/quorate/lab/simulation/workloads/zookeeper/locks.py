@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorate.lab.checking.zookeeper.records import LockAcquisition
+from quorate.checking.zookeeper.records import LockAcquisition
 from quorate.lab.simulation.workloads.zookeeper.client import LOCK_DIRS, WorkloadClient
 from quorate.lab.simulation.workloads.zookeeper.session import RecordedSession
 from quorate.lab.simulation.workloads.zookeeper.values import use_register

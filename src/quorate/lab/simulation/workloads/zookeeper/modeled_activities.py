@@ -10,10 +10,9 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
-from quorate.client.zookeeper.client import SessionState
-from quorate.lab.checking.zookeeper.model import ADMIN, ALL, OPEN_ACL, READ
-from quorate.lab.checking.zookeeper.model_replay import QUOTA_ROOT, QUOTA_USAGE_NAME
-from quorate.lab.checking.zookeeper.records import (
+from quorate.checking.zookeeper.model import ADMIN, ALL, OPEN_ACL, READ
+from quorate.checking.zookeeper.model_replay import QUOTA_ROOT, QUOTA_USAGE_NAME
+from quorate.checking.zookeeper.records import (
     NO_AUTH,
     NODE_EXISTS,
     OK,
@@ -24,6 +23,7 @@ from quorate.lab.checking.zookeeper.records import (
     ModeledOp,
     Quota,
 )
+from quorate.client.zookeeper.client import SessionState
 from quorate.lab.simulation.harness.cluster import client_host
 from quorate.lab.simulation.workloads.zookeeper.client import WorkloadClient
 from quorate.lab.simulation.workloads.zookeeper.large_requests import ZNODE_COUNT_RANGE

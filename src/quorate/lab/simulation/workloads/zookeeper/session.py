@@ -10,17 +10,8 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
-from quorate.client.zookeeper.client import SessionState, ZooKeeperClient, ZooKeeperTransaction
-from quorate.client.zookeeper.errors import (
-    ConnectionLoss,
-    SessionExpired,
-    SessionMoved,
-    ZooKeeperClientClosed,
-    ZooKeeperError,
-)
-from quorate.client.zookeeper.watches import Watcher, WatchEvent
-from quorate.lab.checking.zookeeper.model import SUPERUSER
-from quorate.lab.checking.zookeeper.records import (
+from quorate.checking.zookeeper.model import SUPERUSER
+from quorate.checking.zookeeper.records import (
     NO_NODE,
     WRITE_TYPES,
     Call,
@@ -34,6 +25,15 @@ from quorate.lab.checking.zookeeper.records import (
     Watch,
     WatchKind,
 )
+from quorate.client.zookeeper.client import SessionState, ZooKeeperClient, ZooKeeperTransaction
+from quorate.client.zookeeper.errors import (
+    ConnectionLoss,
+    SessionExpired,
+    SessionMoved,
+    ZooKeeperClientClosed,
+    ZooKeeperError,
+)
+from quorate.client.zookeeper.watches import Watcher, WatchEvent
 from quorate.lab.simulation.workloads.activities import Recorder
 from quorate.lab.simulation.workloads.zookeeper.modeled.requests import send_read, send_write
 from quorate.lab.simulation.workloads.zookeeper.modeled.users import SUPER_USER, digest_id

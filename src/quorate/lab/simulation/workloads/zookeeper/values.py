@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from quorate.lab.checking.zookeeper.records import Call, CallType, MultiOp, WatchKind
+from quorate.checking.zookeeper.records import Call, CallType, MultiOp, WatchKind
 from quorate.lab.simulation.workloads.zookeeper.client import (
     EPHEMERALS_DIR,
     KEYS_DIR,

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
-from quorate.lab.checking.models import KV
-from quorate.lab.checking.zookeeper.check import find_violations
-from quorate.lab.checking.zookeeper.operations import to_kv_operations
-from quorate.lab.checking.zookeeper.records import History
+from quorate.checking.models import KV
+from quorate.checking.zookeeper.check import find_violations
+from quorate.checking.zookeeper.operations import to_kv_operations
+from quorate.checking.zookeeper.records import History
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, Workload, linearizability_violations
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.workloads.activities import Recorder

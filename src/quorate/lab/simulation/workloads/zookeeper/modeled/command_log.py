@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from quorate.lab.checking.zookeeper.records import History, LoggedCommand
+from quorate.checking.zookeeper.records import History, LoggedCommand
 from quorate.lab.simulation.workloads.activities import Recorder
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import EventType

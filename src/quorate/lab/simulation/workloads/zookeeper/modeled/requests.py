@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from quorate.checking.zookeeper.records import NO_NODE, Call, CallType, Grant, ModeledOp
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import MultiFailed, error_for
 from quorate.client.zookeeper.watches import Watcher
-from quorate.lab.checking.zookeeper.records import NO_NODE, Call, CallType, Grant, ModeledOp
 from quorate.net.wire.zookeeper.jute import JuteReader
 from quorate.net.wire.zookeeper.protocol import (
     MULTI_END,
