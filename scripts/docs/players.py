@@ -17,8 +17,8 @@ from mkdocs.structure.pages import Page
 from mkdocs.utils import get_relative_url
 
 from quorate.lab.demos.api import Outcome, load_demo
-from quorate.lab.player.frames import Recording
-from quorate.lab.player.page import player_script, player_style, render_recording
+from quorate.player.frames import Recording
+from quorate.player.page import player_script, player_style, render_recording
 
 DIAGRAM = re.compile(
     r'<p><img alt="(?P<title>[^"]*)" src="[./]*images/concepts/(?P<name>[\w-]+?)(?P<broken>-broken)?\.svg" ?/?></p>'

@@ -8,8 +8,8 @@ import pytest
 from playwright.sync_api import expect
 
 from quorate.lab.demos.api import load_demo
-from quorate.lab.player.frames import Recording
-from quorate.lab.player.page import render_page
+from quorate.player.frames import Recording
+from quorate.player.page import render_page
 from quorate.services.web import LOGO
 from tests.support.accessibility import assert_accessible
 from tests.support.e2e.browser import chromium

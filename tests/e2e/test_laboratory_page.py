@@ -15,9 +15,9 @@ from playwright.sync_api import Page, Route, ViewportSize
 from quorate.cli.lab.lab import lab
 from quorate.lab.demos.api import DEMO_NAMES, load_demo
 from quorate.lab.interactive.systems import PROTOCOLS
-from quorate.lab.player.frames import Frame, MessageView, NodeView, Recording, StateView, ViolationView
-from quorate.lab.player.page import render_page
-from quorate.lab.player.text import to_json
+from quorate.player.frames import Frame, MessageView, NodeView, Recording, StateView, ViolationView
+from quorate.player.page import render_page
+from quorate.player.text import to_json
 from tests.support.accessibility import assert_accessible
 from tests.support.deadlines import scaled
 from tests.support.e2e.browser import chromium

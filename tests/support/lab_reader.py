@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from quorate.lab.player.frames import Frame, MessageView, NodeView
 from quorate.lab.server import Laboratory
+from quorate.player.frames import Frame, MessageView, NodeView
 
 MAX_STEPS = 2_000
 

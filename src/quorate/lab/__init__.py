@@ -6,7 +6,6 @@ Start with `simulation`, which runs the production code under faults in virtual 
 - `textbook` implements single-decree Paxos, FloodSet and two-phase commit for teaching.
 - `interactive` runs a protocol step by step for `quorate lab`, whose HTTP API is in `server` and whose page
   is in `static/`.
-- `player` defines the frames that the browser draws, and has the script that draws them.
 - `demos` holds the scenarios of `quorate demo` and `quorate lab`.
 - `exercises` checks a reader's code for `quorate exercise`.
 """

@@ -23,8 +23,8 @@ from pygments.formatters.html import HtmlFormatter
 from pygments.lexers.python import PythonLexer
 
 from quorate.lab.demos.api import load_demo
-from quorate.lab.player.text import Text
 from quorate.net.http1.messages import Response, text_response
+from quorate.player.text import Text
 from quorate.services.web import CONTENT_TYPES, RESPONSE_HEADERS
 
 PACKAGE_DIR: Final = Path(__file__).resolve().parents[1]

@@ -35,14 +35,14 @@ from quorate.lab.interactive.link import (
 from quorate.lab.interactive.run import Rule
 from quorate.lab.interactive.session import Session
 from quorate.lab.interactive.systems import PROTOCOLS
-from quorate.lab.player.frames import Frame, TranscriptLine, digest_of
-from quorate.lab.player.page import PLAYER_DIR
-from quorate.lab.player.text import Text, to_json
 from quorate.lab.reading import ReadingLinks, read_page, reading_links
 from quorate.net.http1.messages import BadRequestError, HandlerResult, Request, Response, text_response
 from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http1.strict_input import parse_body, read_json_object, read_query
+from quorate.player.frames import Frame, TranscriptLine, digest_of
+from quorate.player.page import PLAYER_DIR
+from quorate.player.text import Text, to_json
 from quorate.services.web import RESPONSE_HEADERS, load_page
 
 LAB_DIR: Final = files("quorate.lab") / "static"

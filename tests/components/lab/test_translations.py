@@ -6,13 +6,15 @@ import ast
 from string import Formatter
 
 from quorate.lab.demos.api import DEMO_NAMES, load_demo
-from quorate.lab.player.text import chinese_templates
+from quorate.player.text import chinese_templates
 from tests.support.paths import ROOT
+
+PACKAGES = ("lab", "player")
 
 
 def test_every_text_has_a_translation() -> None:
     templates = {load_demo(name).summary.template for name in DEMO_NAMES}
-    for path in (ROOT / "src" / "quorate" / "lab").rglob("*.py"):
+    for path in (path for package in PACKAGES for path in (ROOT / "src" / "quorate" / package).rglob("*.py")):
         source = path.read_text()
         for node in ast.walk(ast.parse(source if "Text(" in source else "")):
             match node:

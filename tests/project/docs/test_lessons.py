@@ -16,9 +16,9 @@ from quorate.consensus.zab import messages as zab
 from quorate.lab.interactive.actions import parse_actions
 from quorate.lab.interactive.link import Settings
 from quorate.lab.interactive.session import Session
-from quorate.lab.player.text import Text
 from quorate.lab.textbook.single_decree_paxos import messages as paxos
 from quorate.lab.textbook.two_phase_commit import messages as two_phase_commit
+from quorate.player.text import Text
 from tests.support.paths import DOCS
 
 ENGLISH, CHINESE = DOCS / "concepts", DOCS / "zh" / "concepts"

@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 import pytest
 
 from quorate.lab.demos.api import DEMO_NAMES, load_demo
-from quorate.lab.player.text import to_json
+from quorate.player.text import to_json
 from tests.support.paths import DOCS
 
 MAX_EVENTS = 60

@@ -11,7 +11,7 @@ import click
 from quorate.cli.common.errors import EXIT_FAILURE, CliError
 from quorate.lab.exercises.check import EXERCISES, check_solution, starter_of
 from quorate.lab.exercises.solution import SolutionError
-from quorate.lab.player.page import render_page
+from quorate.player.page import render_page
 
 EPILOG = """\b
 Examples:

@@ -16,9 +16,9 @@ from quorate import crdt
 from quorate.lab.comparison.objects import call_eventual, objects_service, router_of
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.cluster import scripted_cluster
-from quorate.lab.player.text import Text
 from quorate.objects.model.eventual_object import EventualObject
 from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.player.text import Text
 
 ISOLATED_NODE: Final = 2
 

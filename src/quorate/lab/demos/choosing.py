@@ -11,7 +11,7 @@ from typing import Final
 from quorate.lab.comparison.profiles import CONTINENTS
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.cluster import scripted_cluster
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 BUDGET_MS: Final = 100
 

@@ -13,7 +13,7 @@ from unittest.mock import patch
 from quorate.consensus.raft.replica import RaftReplica
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.cluster import ScriptedCluster, Traffic, scripted_cluster
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 PARTITION_S: Final = 3.0
 """How long the old leader remains isolated after the failover."""

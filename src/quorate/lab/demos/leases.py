@@ -16,8 +16,8 @@ from quorate.client.async_client import AsyncClient
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.cluster import ScriptedCluster, scripted_cluster
 from quorate.lab.demos.support.narration import MessageText, NarratedTrace
-from quorate.lab.player.frames import StateView
-from quorate.lab.player.text import Text
+from quorate.player.frames import StateView
+from quorate.player.text import Text
 from quorate.services.etcd.store import commands
 
 TTL_S: Final = 2.0

@@ -12,7 +12,7 @@ from quorate.consensus.paxos.messages import Accept, Accepted, Prepare, Promise
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.log_script import LogScript
 from quorate.lab.interactive.systems.multi_paxos import INTERSECTING_QUORUMS
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

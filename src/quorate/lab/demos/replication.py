@@ -19,7 +19,7 @@ from quorate.lab.interactive.run import Envelope
 from quorate.lab.interactive.systems.replicated_log import (
     SYNCHRONOUS_REPLICATION,
 )
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 ORDER = "A"
 """The value of a run's first write."""

@@ -12,9 +12,9 @@ import msgspec
 
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.narration import MessageText, NarratedTrace
-from quorate.lab.player.frames import StateView
-from quorate.lab.player.text import Text
 from quorate.objects.protocol.messages import ObjectName
+from quorate.player.frames import StateView
+from quorate.player.text import Text
 from quorate.services.common.shard_map import SlotMove
 from quorate.services.objects.resharding.slot_index import SlotIndex
 from quorate.services.objects.store.commands import (

@@ -14,7 +14,7 @@ from quorate.lab.interactive.systems.replicated_log import (
     COMMAND_DEADLINE_MS,
     DETERMINISTIC_COMMANDS,
 )
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

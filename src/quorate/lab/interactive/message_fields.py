@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any, Final
 
 from quorate.consensus.paxos.ballots import describe_ballot
-from quorate.lab.player.frames import ContentView
+from quorate.player.frames import ContentView
 
 MAX_ITEMS: Final = 8
 """A longer collection is cut off, because each frame repeats all messages in flight."""

@@ -21,7 +21,9 @@ from typing import Any, Final, NamedTuple, ParamSpec
 
 from quorate.lab.interactive.actions import Action
 from quorate.lab.interactive.message_fields import view_content
-from quorate.lab.player.frames import (
+from quorate.lab.simulation.runtime.violation import Violation
+from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace
+from quorate.player.frames import (
     ContentView,
     Frame,
     MessageKind,
@@ -32,9 +34,7 @@ from quorate.lab.player.frames import (
     ViolationView,
     digest_of,
 )
-from quorate.lab.player.text import Text
-from quorate.lab.simulation.runtime.violation import Violation
-from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace
+from quorate.player.text import Text
 
 NETWORK_DELAY_MS: Final = (9, 12)
 FAR_DELAY_MS: Final = 20

@@ -12,7 +12,7 @@ from quorate.lab.interactive.actions import STEP, Action
 from quorate.lab.interactive.link import Settings
 from quorate.lab.interactive.run import Run
 from quorate.lab.interactive.systems import PROTOCOLS
-from quorate.lab.player.frames import TranscriptLine
+from quorate.player.frames import TranscriptLine
 
 
 class Session:

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from quorate.lab.interactive.systems import PROTOCOLS
-from quorate.lab.player.frames import Frame
 from quorate.lab.server import Laboratory
+from quorate.player.frames import Frame
 
 
 def frames_of(protocol: str, actions: str) -> Iterator[Frame]:

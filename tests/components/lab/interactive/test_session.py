@@ -8,8 +8,8 @@ import pytest
 
 from quorate.lab.demos.api import load_demo
 from quorate.lab.interactive.actions import InvalidLink
-from quorate.lab.player.text import Text
 from quorate.lab.server import Laboratory
+from quorate.player.text import Text
 
 
 @pytest.mark.parametrize("protocol", ["raft", "multi-paxos", "zab", "crdt", "paxos", "floodset"])

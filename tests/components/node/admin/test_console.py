@@ -12,7 +12,6 @@ from typing import Any, cast
 
 import pytest
 
-from quorate.lab.player.page import PLAYER_DIR
 from quorate.lab.server import LAB_DIR
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.net.http1.messages import BadRequestError, Request, Response, StreamingResponse
@@ -26,6 +25,7 @@ from quorate.node.replication.messages import StatusRequest, StatusResponse
 from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessionSigner, create_login_code
+from quorate.player.page import PLAYER_DIR
 from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.membership.commands import DropGroup
 from quorate.services.web import CONTENT_SECURITY_POLICY, WEB_DIR, load_page

@@ -9,8 +9,8 @@ from __future__ import annotations
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.script import Script
 from quorate.lab.interactive.systems.two_phase_commit import BLOCK_IN_DOUBT
-from quorate.lab.player.text import Text
 from quorate.lab.textbook.two_phase_commit.messages import Decision
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

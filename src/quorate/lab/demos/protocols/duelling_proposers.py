@@ -12,9 +12,9 @@ from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.script import Script
 from quorate.lab.interactive.run import Envelope
 from quorate.lab.interactive.systems.single_decree_paxos import KEEP_PROMISE, SingleDecreePaxos
-from quorate.lab.player.text import Text
 from quorate.lab.textbook.single_decree_paxos.messages import Accept, Accepted, Rejected
 from quorate.lab.textbook.single_decree_paxos.proposer import Phase
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

@@ -16,7 +16,7 @@ from quorate.consensus.raft.messages import (
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.log_script import LogScript
 from quorate.lab.interactive.systems.raft import COMMIT_OWN_TERM
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.script import Script
 from quorate.lab.interactive.systems.floodset import EXTRA_ROUND, SynchronousRounds
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.script import Script
 from quorate.lab.interactive.systems.single_decree_paxos import ADOPT_VALUE, SingleDecreePaxos
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

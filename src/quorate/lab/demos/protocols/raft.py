@@ -13,7 +13,7 @@ from quorate.consensus.raft.messages import (
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.log_script import LogScript
 from quorate.lab.interactive.systems.raft import UP_TO_DATE_LOG
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

@@ -16,7 +16,7 @@ from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.log_script import LogScript
 from quorate.lab.interactive.run import Envelope
 from quorate.lab.interactive.systems.raft import VOTE_ONCE
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.script import Script
 from quorate.lab.interactive.systems.two_phase_commit import ACCOUNT, AWAIT_DECISION, BALANCE, TwoPhaseCommit
-from quorate.lab.player.text import Text
 from quorate.lab.textbook.two_phase_commit.table import IntegerTable
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

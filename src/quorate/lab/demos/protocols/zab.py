@@ -12,7 +12,7 @@ from quorate.consensus.zab.messages import Leading, Notification, UpToDate
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.log_script import LogScript
 from quorate.lab.interactive.systems.zab import DISCARD_LEFTOVERS
-from quorate.lab.player.text import Text
+from quorate.player.text import Text
 
 
 def run(broken: bool) -> Outcome:

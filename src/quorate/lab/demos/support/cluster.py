@@ -30,8 +30,6 @@ from quorate.lab.comparison.testbed import (
     running_testbed,
 )
 from quorate.lab.demos.support.narration import MessageText, NarratedTrace
-from quorate.lab.player.frames import EntryState, EntryView, StateView
-from quorate.lab.player.text import Text
 from quorate.lab.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, node_host
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.lab.simulation.runtime.machine import Machine
@@ -43,6 +41,8 @@ from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError
 from quorate.net.wire.etcd.etcd_pb2 import RangeResponse
 from quorate.node.replication.messages import frame_decoder
+from quorate.player.frames import EntryState, EntryView, StateView
+from quorate.player.text import Text
 from quorate.services.sharded import AnyService
 
 NODES: Final = range(3)

@@ -13,8 +13,8 @@ from quorate.lab.interactive.actions import MAX_ACTIONS, parse_actions
 from quorate.lab.interactive.link import Link, Settings
 from quorate.lab.interactive.run import Envelope
 from quorate.lab.interactive.session import Session
-from quorate.lab.player.frames import Frame
-from quorate.lab.player.text import Text
+from quorate.player.frames import Frame
+from quorate.player.text import Text
 
 
 class Script:

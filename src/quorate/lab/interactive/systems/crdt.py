@@ -17,8 +17,8 @@ from quorate.crdt.context import context_of
 from quorate.crdt.entries import Element
 from quorate.lab.interactive.checkers import ConvergenceChecker
 from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
-from quorate.lab.player.frames import ContentView, EntryView, StateView
-from quorate.lab.player.text import Text
+from quorate.player.frames import ContentView, EntryView, StateView
+from quorate.player.text import Text
 
 ANTI_ENTROPY_INTERVAL_MS: Final = (150, 250)
 

@@ -13,11 +13,11 @@ from quorate.consensus.common.pre_vote import BaseCandidate
 from quorate.consensus.paxos.candidate import Candidate as PaxosCandidate
 from quorate.consensus.zab.discovery import Discovery
 from quorate.consensus.zab.looking import Looking
-from quorate.lab.player.frames import ProgressView, TallyView
-from quorate.lab.player.text import Text
 from quorate.lab.textbook.single_decree_paxos import Learner, Proposer
 from quorate.lab.textbook.single_decree_paxos.proposer import Phase
 from quorate.lab.textbook.two_phase_commit import Coordinator
+from quorate.player.frames import ProgressView, TallyView
+from quorate.player.text import Text
 
 
 def role_of(replica: Replica) -> object:

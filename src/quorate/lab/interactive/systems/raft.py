@@ -34,8 +34,8 @@ from quorate.lab.interactive.systems.replicated_log import (
     ReplicaFactory,
     ReplicatedLog,
 )
-from quorate.lab.player.frames import MessageKind
-from quorate.lab.player.text import Text
+from quorate.player.frames import MessageKind
+from quorate.player.text import Text
 
 VOTE_ONCE: Final = Rule("vote-once", Text("Vote only once per term"), "split-vote")
 UP_TO_DATE_LOG: Final = Rule("up-to-date-log", Text("Vote only for a candidate whose log is up to date"), "raft")

@@ -8,8 +8,8 @@ from typing import NamedTuple, TypeVar
 
 from quorate.consensus.api.records import Entry, TruncateFrom
 from quorate.consensus.api.replica import Effects, Message, Role, Status
-from quorate.lab.player.frames import MessageKind
-from quorate.lab.player.text import Text
+from quorate.player.frames import MessageKind
+from quorate.player.text import Text
 
 MessageT = TypeVar("MessageT", bound=Message)
 

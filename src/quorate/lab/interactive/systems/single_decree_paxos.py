@@ -16,8 +16,6 @@ from quorate.consensus.api.replica import Message, NodeId, Send
 from quorate.lab.interactive.checkers import ChosenValueChecker
 from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
 from quorate.lab.interactive.systems.inspection import paxos_tallies
-from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView
-from quorate.lab.player.text import Text
 from quorate.lab.textbook.single_decree_paxos import Acceptor, Learner, Proposer
 from quorate.lab.textbook.single_decree_paxos.messages import (
     NO_BALLOT,
@@ -33,6 +31,8 @@ from quorate.lab.textbook.single_decree_paxos.messages import (
     ToProposer,
 )
 from quorate.lab.textbook.single_decree_paxos.proposer import Phase
+from quorate.player.frames import EntryState, EntryView, MessageKind, StateView
+from quorate.player.text import Text
 
 ADOPT_VALUE: Final = Rule(
     "adopt-reported-value", Text("A proposer adopts the latest value that the acceptors report."), "paxos"

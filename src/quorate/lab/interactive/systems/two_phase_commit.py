@@ -13,8 +13,6 @@ from typing import Final, NamedTuple
 from quorate.lab.interactive.checkers import DecisionChecker
 from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
 from quorate.lab.interactive.systems.inspection import yes_votes
-from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView, TallyView
-from quorate.lab.player.text import Text
 from quorate.lab.textbook.two_phase_commit import (
     Coordinator,
     CoordinatorConfig,
@@ -36,6 +34,8 @@ from quorate.lab.textbook.two_phase_commit.messages import (
 )
 from quorate.lab.textbook.two_phase_commit.records import AnyRecord, Committed, Forgotten, Prepared, Resolved
 from quorate.lab.textbook.two_phase_commit.table import Add, Create, IntegerTable, encode_operation
+from quorate.player.frames import EntryState, EntryView, MessageKind, StateView, TallyView
+from quorate.player.text import Text
 
 COORDINATOR: Final = 1
 ACCOUNT: Final = "the balance"

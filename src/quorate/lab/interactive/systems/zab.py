@@ -22,8 +22,8 @@ from quorate.lab.interactive.systems.replicated_log import (
     ReplicaFactory,
     ReplicatedLog,
 )
-from quorate.lab.player.frames import MessageKind
-from quorate.lab.player.text import Text
+from quorate.player.frames import MessageKind
+from quorate.player.text import Text
 
 DISCARD_LEFTOVERS: Final = Rule(
     "discard-leftovers", Text("Discard proposals that the new leader's history lacks"), "zab"

@@ -12,13 +12,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from quorate.crdt.clocks import CausalOrder
-from quorate.lab.player.frames import Recording
-from quorate.lab.player.page import render_player
-from quorate.lab.player.text import Text
 from quorate.lab.simulation.tracing.diagram import DiagramLayout, lay_out
 from quorate.lab.simulation.tracing.diagram_svg import COLORS, SvgDiagram, escape
 from quorate.lab.simulation.tracing.recording import frames_of, places_of, view_violation
 from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
+from quorate.player.frames import Recording
+from quorate.player.page import render_player
+from quorate.player.text import Text
 
 MAX_PLAYER_PLACES: Final = 12
 """The player starts late enough in the run that it has at most this many nodes and clients to draw."""

@@ -13,10 +13,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from quorate.lab.player.frames import Frame, MessageKind, MessageView, NodeView, StateView, ViolationView
-from quorate.lab.player.text import Text
 from quorate.lab.simulation.tracing.diagram import Arrow, column_key, lay_out, printable, truncate
 from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, TraceEvent, is_noise
+from quorate.player.frames import Frame, MessageKind, MessageView, NodeView, StateView, ViolationView
+from quorate.player.text import Text
 
 MAX_LABEL_WIDTH: Final = 26
 MAX_QUOTE_WIDTH: Final = 200

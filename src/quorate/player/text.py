@@ -37,7 +37,7 @@ class Text:
 def chinese_templates() -> Mapping[str, str]:
     """Return the translation of each English template."""
     templates: dict[str, str] = {}
-    for file in sorted(files("quorate.lab.player").joinpath("zh").iterdir(), key=lambda file: file.name):
+    for file in sorted(files("quorate.player").joinpath("zh").iterdir(), key=lambda file: file.name):
         templates |= msgspec.json.decode(file.read_bytes(), type=dict[str, str])
     return templates
 

@@ -11,7 +11,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from quorate.lab.player.text import Text, to_json
+from quorate.player.text import Text, to_json
 
 EntryState: TypeAlias = Literal["volatile", "durable", "committed"]
 MessageKind: TypeAlias = Literal["request", "response", "rejection", "heartbeat"]

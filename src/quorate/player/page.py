@@ -12,11 +12,11 @@ import re
 from importlib.resources import files
 from typing import Final
 
-from quorate.lab.player.frames import Recording
-from quorate.lab.player.text import to_json
+from quorate.player.frames import Recording
+from quorate.player.text import to_json
 from quorate.services.web import LOGO
 
-PLAYER_DIR: Final = files("quorate.lab.player") / "static"
+PLAYER_DIR: Final = files("quorate.player") / "static"
 
 _MOUNT_SCRIPT: Final = """
 for (const element of document.querySelectorAll(".quorate-recording")) {

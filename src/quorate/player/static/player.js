@@ -1,4 +1,4 @@
-// Draws the frames of quorate.lab.player.frames. `Stage` draws one frame, and `mount` adds controls for a recording.
+// Draws the frames of quorate.player.frames. `Stage` draws one frame, and `mount` adds controls for a recording.
 //
 // This is a classic script with its own words and no imports, because it also runs in the documentation and in a single
 // HTML file that is opened from disk. It knows nothing about any protocol.
