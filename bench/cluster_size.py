@@ -25,12 +25,6 @@ from random import Random
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
-from quorate.lab.simulation.runtime.gc_control import isolated_run
-from quorate.lab.simulation.runtime.machine import EPOCH_MS, Machine
-from quorate.lab.simulation.runtime.plan import LARGE_CLUSTER_CORE_NODES
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.net.http1.client import HttpClient
 from quorate.node.config.config import ReplicationConfig, StorageConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
@@ -42,6 +36,12 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
+from quorate.simulation.runtime.gc_control import isolated_run
+from quorate.simulation.runtime.machine import EPOCH_MS, Machine
+from quorate.simulation.runtime.plan import LARGE_CLUSTER_CORE_NODES
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 
 MAX_GROWTH = 1.5
 WARM_UP_S = 0.2

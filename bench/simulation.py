@@ -29,8 +29,8 @@ from quorate.common.compilation.finder import loaded_target, use_compiled_for_si
 if "--source" not in sys.argv:  # This must precede the import of the simulator.
     use_compiled_for_simulator()
 
-from quorate.lab.simulation.runner.campaign import CampaignTotals, Summary, run_and_summarize, run_campaign
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.simulation.runner.campaign import CampaignTotals, Summary, run_and_summarize, run_campaign
+from quorate.simulation.runner.run import PlanOptions, generate_plan, run
 
 SERVICES = ("zookeeper", "etcd", "objects")
 

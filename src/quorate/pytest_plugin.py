@@ -16,7 +16,7 @@ import pytest
 
 if TYPE_CHECKING:
     from quorate.client.objects.client import Objects
-    from quorate.lab.simulation.user.runner import Simulate
+    from quorate.simulation.user.runner import Simulate
     from quorate.testing.cluster import Cluster
     from quorate.testing.server import Server
 
@@ -43,7 +43,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.fixture
 def simulate(request: pytest.FixtureRequest) -> Simulate:
     """Return a callable that runs your state machine or client code in the deterministic simulator."""
-    from quorate.lab.simulation.user.runner import Simulate
+    from quorate.simulation.user.runner import Simulate
 
     config = request.config
     file = os.path.relpath(request.path, config.invocation_params.dir)

@@ -19,8 +19,6 @@ from quorate.consensus.zab import messages as zab_messages
 from quorate.crdt import context as crdt_context
 from quorate.crdt import entries as crdt_entries
 from quorate.crdt import replica as crdt_replica
-from quorate.lab.simulation.runtime import plan
-from quorate.lab.simulation.tracing import trace
 from quorate.lab.textbook.single_decree_paxos import messages as single_decree_messages
 from quorate.lab.textbook.two_phase_commit import messages as two_phase_commit_messages
 from quorate.lab.textbook.two_phase_commit import records as two_phase_commit_records
@@ -63,6 +61,8 @@ from quorate.services.objects.store import state as objects_state
 from quorate.services.objects.store import two_phase as objects_two_phase
 from quorate.services.zookeeper.store import session as zookeeper_session
 from quorate.services.zookeeper.store import snapshot as zookeeper_snapshot
+from quorate.simulation.runtime import plan
+from quorate.simulation.tracing import trace
 from quorate.statemachine import store as statemachine_store
 from quorate.storage import backup
 from quorate.storage.datadir import atomic_rename, metadata

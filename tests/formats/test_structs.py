@@ -16,7 +16,7 @@ import quorate
 from quorate.node.replication.messages import OpenedEnvelope
 from tests.formats.structs import GOLDEN_STRUCTS, SAMPLES, encode_samples
 
-SIMULATOR_PACKAGE = "quorate.lab.simulation."
+SIMULATOR_PACKAGE = "quorate.simulation."
 """Simulator structs need no sample, because they stay within one process. Those in plan and trace files do have
 samples.
 """

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from tests.mutation.mutant import is_test
 
 if TYPE_CHECKING:
-    from quorate.lab.simulation.runtime.violation import Violation
+    from quorate.simulation.runtime.violation import Violation
 
 SHOP_CAMPAIGN: Final = "two_phase_commit/shop"
 """The campaign that runs `tests.support.two_phase_commit.shop`."""
@@ -49,7 +49,7 @@ def load(campaign: str) -> None:
     if campaign == SHOP_CAMPAIGN:
         import tests.support.two_phase_commit.shop  # noqa: F401
     elif not is_test(campaign):
-        import quorate.lab.simulation.runner.run  # noqa: F401
+        import quorate.simulation.runner.run  # noqa: F401
 
 
 def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
@@ -60,7 +60,7 @@ def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
         failure = run_test(campaign)
         return None if failure is None else to_finding(seed, campaign, failure)
 
-    from quorate.lab.simulation.runtime.violation import Violation
+    from quorate.simulation.runtime.violation import Violation
 
     try:
         violation = _run_shop(seed) if campaign == SHOP_CAMPAIGN else _simulate(campaign, seed, duration_s)
@@ -83,8 +83,8 @@ def to_finding(seed: int, check: str, error: BaseException) -> Finding:
 
 
 def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation | None:
-    from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
-    from quorate.lab.simulation.runtime.plan import choose_size
+    from quorate.simulation.runner.run import PlanOptions, generate_plan, run
+    from quorate.simulation.runtime.plan import choose_size
 
     protocol, service = campaign.split("/")
     options = PlanOptions(protocol=protocol, service=service)

@@ -72,7 +72,7 @@ def test_lint_reports_code_that_does_not_fit(statement: str) -> None:
 
 
 def test_every_mutant_names_an_existing_check() -> None:
-    packages = ("quorate.checking.", "quorate.lab.")
+    packages = ("quorate.checking.", "quorate.lab.", "quorate.simulation.")
     checkers = [module for name, module in MODULES.items() if name.startswith(packages)]
     checkers += read_modules(ROOT / "tests/support/two_phase_commit").values()
     strings = {part for module in checkers for part in module.text.split('"')}
@@ -107,7 +107,7 @@ def test_import_loads_mutated_module(name: str) -> None:
     result = run_python(
         f"mutant = catalog.MUTANTS[{name!r}]",
         "apply.apply(mutant)",
-        "import quorate.lab.simulation.runner.run",  # imports all node and service modules
+        "import quorate.simulation.runner.run",  # imports all node and service modules
         "apply.check_applied(mutant)",
         "from quorate.services.zookeeper.store import store",
         "print(hasattr(store, '_is_gone'))",

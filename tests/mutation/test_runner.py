@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.runtime.violation import Violation
 from tests.mutation import report
 from tests.mutation.__main__ import EXIT_NOT_FINISHED, exit_status, journal_path, run_until_stopped
 from tests.mutation.campaign import to_finding

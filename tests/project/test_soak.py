@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.lab.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
-from quorate.lab.simulation.runner.fault_generator import RARE_SCENARIO_MIN_RUN_S
-from quorate.lab.simulation.runner.run import FAULTS_START_S
+from quorate.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
+from quorate.simulation.runner.fault_generator import RARE_SCENARIO_MIN_RUN_S
+from quorate.simulation.runner.run import FAULTS_START_S
 from scripts.benchmarks.run import RunError
 from scripts.soak.__main__ import main
 from scripts.soak.catalog import CAMPAIGNS, OUTSIDE_SUITES, SEEDS, Campaign, Step

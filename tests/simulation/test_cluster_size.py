@@ -7,7 +7,7 @@ import runpy
 
 import pytest
 
-from quorate.lab.simulation.runtime.gc_control import isolated_run
+from quorate.simulation.runtime.gc_control import isolated_run
 from tests.support.paths import ROOT
 
 

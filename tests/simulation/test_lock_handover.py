@@ -17,14 +17,6 @@ from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.lock import AsyncZnodeLock
 from quorate.errors import LockLost
-from quorate.lab.simulation.harness.cluster import (
-    CLIENT_PORT,
-    ClusterSettings,
-    SimulatedCluster,
-    client_host,
-    node_host,
-)
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError
 from quorate.net.wire.etcd import etcd_pb2 as pb
@@ -32,6 +24,14 @@ from quorate.services.api import Service
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.service import create_service
 from quorate.services.zookeeper.service import ZOOKEEPER
+from quorate.simulation.harness.cluster import (
+    CLIENT_PORT,
+    ClusterSettings,
+    SimulatedCluster,
+    client_host,
+    node_host,
+)
+from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 ETCD = create_service(EtcdConfig())

@@ -23,8 +23,6 @@ from quorate.lab.comparison.testbed import (
     range_request,
     running_testbed,
 )
-from quorate.lab.simulation.harness.cluster import CLIENT_PORT, node_host
-from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.net.wire.etcd.etcd_pb2 import RangeRequest, RequestOp, TxnRequest
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.indexes import COUNT_PATH
@@ -36,6 +34,8 @@ from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.service import make_service
 from quorate.services.zookeeper import service as zookeeper
 from quorate.services.zookeeper.config import ZooKeeperConfig
+from quorate.simulation.harness.cluster import CLIENT_PORT, node_host
+from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.statemachine.frontend import InProcessFrontend
 from quorate.statemachine.store import MachineDefinition, StateMachineStore
 from tests.support.consul.acl_helpers import ENFORCED, ROOT_SECRET, TOKENS

@@ -13,11 +13,11 @@ import pytest
 from quorate.client.async_client import AsyncClient
 from quorate.client.etcd.client import EtcdClient
 from quorate.errors import CannotStart, Unavailable
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.workloads.twophase.database import Database, ModelParticipant
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.service import create_service
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.workloads.twophase.database import Database, ModelParticipant
 from quorate.twophase import AsyncTransactionManager, TransactionAborted
 
 T = TypeVar("T")

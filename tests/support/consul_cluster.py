@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.messages import Request, Response
 from quorate.services.api import Service
 from quorate.services.common.table import Table
@@ -19,6 +17,8 @@ from quorate.services.consul.frontend import ConsulFrontend
 from quorate.services.consul.service import create_service
 from quorate.services.consul.store.catalog_rows import NODE_PREFIX, Node, data_of, decode_node, keys_under
 from quorate.services.consul.store.store import ConsulStore
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster
+from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 

@@ -10,8 +10,8 @@ from typing import Any, TypeAlias, TypeVar
 import pytest
 import uvloop
 
-from quorate.lab.simulation.runtime.loop import SimulatedLoop
-from quorate.lab.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.loop import SimulatedLoop
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.deadlines import scaled
 
 T = TypeVar("T")

@@ -9,12 +9,12 @@ from typing import Any
 
 import quorate
 from quorate import crdt
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.execution.result import await_result
+from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import Cell, Cluster
 
 

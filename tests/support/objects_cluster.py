@@ -9,15 +9,6 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import quorate
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster
-from quorate.lab.simulation.runtime.machine import EPOCH_MS
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.workloads.objects.worker_process import (
-    METHOD_TIMEOUT_S,
-    ProcessBehavior,
-    current_process,
-    simulated_worker,
-)
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName, OutboundRequest
 from quorate.objects.worker.outbound import OutboundResponse
@@ -28,6 +19,15 @@ from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
 from quorate.services.objects.shard import ShardFrontend
 from quorate.services.sharded import RouterHost
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster
+from quorate.simulation.runtime.machine import EPOCH_MS
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.workloads.objects.worker_process import (
+    METHOD_TIMEOUT_S,
+    ProcessBehavior,
+    current_process,
+    simulated_worker,
+)
 
 T = TypeVar("T")
 APPLES, PEARS = ObjectName("cell", "apples"), ObjectName("cell", "pears")

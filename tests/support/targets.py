@@ -52,7 +52,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def _uses_simulated_cluster(module: str) -> bool:
     """Return whether a module imports the simulator's harness or runner, directly or through test helpers."""
     if not module.startswith("tests."):
-        return module.startswith(("quorate.lab.simulation.harness.", "quorate.lab.simulation.runner."))
+        return module.startswith(("quorate.simulation.harness.", "quorate.simulation.runner."))
     imported = {each.__module__ for each in vars(sys.modules[module]).values() if isclass(each) or isfunction(each)}
     return any(map(_uses_simulated_cluster, filter(None, imported - {module})))
 

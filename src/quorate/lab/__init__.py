@@ -1,6 +1,6 @@
-"""Tools for testing, comparing and teaching distributed protocols. A server never imports them.
+"""Tools for comparing and teaching distributed protocols. A server never imports them.
 
-Start with `simulation`, which runs the production code under faults in virtual time.
+They build on `quorate.simulation` and `quorate.player`. Start with `demos`.
 
 - `comparison` measures the protocols against each other in the simulator.
 - `textbook` implements single-decree Paxos, FloodSet and two-phase commit for teaching.

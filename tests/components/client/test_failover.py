@@ -16,8 +16,6 @@ from quorate.client.zookeeper.client import SessionState, ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss, ServerError
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.grpc.api import ServerOptions, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code, GrpcError
@@ -26,6 +24,8 @@ from quorate.services.etcd import service as etcd_service
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.zookeeper import service as zookeeper_service
 from quorate.services.zookeeper.config import ZooKeeperConfig
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
+from quorate.simulation.runtime.scheduler import Simulation
 
 CLIENT = client_host(0)
 

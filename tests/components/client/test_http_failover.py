@@ -21,8 +21,6 @@ from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import find_node
 from quorate.client.consul.kv_adapter import ConsulKVClient
-from quorate.lab.simulation.runtime.gc_control import isolated_run
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.client import HttpClient
 from quorate.net.resolver import AddressOrder
 from quorate.net.wire.consul import DISK_FULL_PREFIX
@@ -30,6 +28,8 @@ from quorate.node.config.address import Address
 from quorate.services.consul.agent.protocol import PATH_PREFIX
 from quorate.services.consul.client_agent.servers import Call, ServerPool
 from quorate.services.consul.errors import OutcomeUnknownError, ServerError
+from quorate.simulation.runtime.gc_control import isolated_run
+from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 HOSTS = [f"10.0.0.{node + 1}" for node in range(5)]

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 from quorate.client.objects.watch import AsyncObjectWatch, EventReceiver
 from quorate.errors import Unavailable
-from quorate.lab.simulation.runtime.gc_control import isolated_run
+from quorate.simulation.runtime.gc_control import isolated_run
 
 
 def test_failed_watch_is_collected() -> None:

@@ -16,7 +16,7 @@ from quorate.consensus.api.replica import (
 )
 from quorate.consensus.paxos import flexible
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.invariants.leader_reads import READ_REQUESTS, READ_RESPONSES, ROUND_ACKS
+from quorate.simulation.invariants.leader_reads import READ_REQUESTS, READ_RESPONSES, ROUND_ACKS
 from tests.support.consensus.group_setup import elect, make_cluster, settle
 from tests.support.consensus.sim_cluster import Envelope
 

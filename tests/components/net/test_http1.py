@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 import pytest
 
 from quorate.common.runtime.scheduler import Scheduler
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.fast_path import SimpleRequestParser, encode_head
 from quorate.net.http1.messages import (
@@ -29,6 +28,7 @@ from quorate.net.http1.messages import (
     text_response,
 )
 from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.deadlines import scaled
 
 T = TypeVar("T")

@@ -16,8 +16,6 @@ import pytest
 from quorate.common.runtime.format_version import NEWEST
 from quorate.consensus.api.records import SaveState
 from quorate.consensus.common.base_replica import BaseReplica
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.node import main
 from quorate.node.config.address import Address
 from quorate.node.config.config import ListenConfig, NodeConfig, StorageConfig, TlsConfig
@@ -26,6 +24,8 @@ from quorate.node.main import EXIT_BAD_CONFIG, EXIT_CORRUPT_DATA, EXIT_FAILED, E
 from quorate.node.membership.peer_admission import SINGLE_NODE_WAIT_MS
 from quorate.node.security.tls_reloader import load_tls_files
 from quorate.services.registry import SERVICES
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.scheduler import Simulation
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.wal.log import WriteAheadLog
 from tests.support.deadlines import scaled

@@ -8,13 +8,13 @@ import msgspec
 import pytest
 
 from quorate.common.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.replication.messages import Batch, Forward
 from quorate.services.membership.commands import Add
 from quorate.services.objects.store.commands import Commit
 from quorate.services.objects.store.state import Aborted, AbortReason
+from quorate.simulation.runtime.disk import SimulatedDisk
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.zookeeper_clients import make_client
 from tests.support.objects_cluster import Cluster

@@ -12,8 +12,8 @@ from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.consensus import paxos, raft, zab
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.consensus.paxos.ballots import round_of
-from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.config.protocols import CLUSTER_GROUP, parse_protocols
+from quorate.simulation.harness.cluster import SERVICE_GROUP
 from quorate.storage.disk.api import DiskFullError
 from tests.support.marks import soak
 from tests.support.node.simulated_cluster import PROTOCOL, ZooKeeperCluster, endpoint_of

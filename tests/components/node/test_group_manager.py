@@ -10,7 +10,6 @@ from collections.abc import Iterator
 import pytest
 
 from quorate.consensus.api.replica import Message, Role
-from quorate.lab.simulation.harness.cluster import CLIENT_PORT, SERVICE_GROUP, node_host
 from quorate.node.admin.health import health, readyz
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import HostedService
@@ -19,6 +18,7 @@ from quorate.services.api import Service
 from quorate.services.membership.commands import Add, AnyCommand, CreateGroup, DropGroup, Promote, Remove, SetReplicas
 from quorate.services.membership.store import MembershipResult
 from quorate.services.zookeeper.service import ZOOKEEPER
+from quorate.simulation.harness.cluster import CLIENT_PORT, SERVICE_GROUP, node_host
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.snapshots import SnapshotStore
 from tests.support.marks import soak

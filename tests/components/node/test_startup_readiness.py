@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import CLIENT_PORT, node_host
 from quorate.services.membership.commands import Add
+from quorate.simulation.harness.cluster import CLIENT_PORT, node_host
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.zookeeper_clients import make_client
 

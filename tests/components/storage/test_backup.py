@@ -12,7 +12,7 @@ import pytest
 
 from quorate.common.runtime import format_version
 from quorate.common.runtime.format_version import UnknownFormatError
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.backup import (
     CHUNK_BYTES,
     BackupEncoder,

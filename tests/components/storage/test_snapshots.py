@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.lab.simulation.runtime.disk import SimulatedDisk, SimulatedFile
+from quorate.simulation.runtime.disk import SimulatedDisk, SimulatedFile
 from quorate.storage import snapshots as snapshots_module
 from quorate.storage.disk.api import DiskFullError
 from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotStore

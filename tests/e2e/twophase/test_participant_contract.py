@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError
 from quorate.client.twophase.calls import call_directly, run_blocking
 from quorate.client.twophase.sql import SqlParticipant
 from quorate.errors import Refused, Unavailable
-from quorate.lab.simulation.workloads.twophase.database import Database, ModelParticipant
+from quorate.simulation.workloads.twophase.database import Database, ModelParticipant
 from quorate.twophase import Branch, Participant, create_table
 from tests.support.databases import DatabaseServer, MariaDbServer, run_sql
 from tests.support.deadlines import scaled

@@ -87,7 +87,7 @@ import json, sys
 if sys.argv[1] == "compiled":
     from quorate.common.compilation.finder import use_compiled_for_simulator
     use_compiled_for_simulator()
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.simulation.runner.run import PlanOptions, generate_plan, run
 outcome = run(generate_plan(5, PlanOptions(service="all", duration_s=8.0)))
 print(json.dumps([outcome.digest, sys.modules["quorate.node.replication.driver"].__file__]))
 """
@@ -131,10 +131,10 @@ def test_simulate_falls_back_to_the_build_for_nodes() -> None:
 WORKER_SCRIPT = """
 import sys
 from quorate.common.compilation.finder import TARGETS, use_compiled
-from quorate.lab.simulation.runner.process_pool import ProcessPool
+from quorate.simulation.runner.process_pool import ProcessPool
 use_compiled(TARGETS["simulator"])
 with ProcessPool(1, eval) as pool:
-    pool.submit(0, "__import__('importlib').import_module('quorate.lab.simulation.runtime.loop').__file__", 60)
+    pool.submit(0, "__import__('importlib').import_module('quorate.simulation.runtime.loop').__file__", 60)
     print(pool.wait(60)[0][2])
 """
 

@@ -9,8 +9,8 @@ import pytest
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ServerError
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.harness.cluster import client_host
 from quorate.node.replication.admission import LARGE_COMMAND_BYTES, MAX_APPLY_WAIT_MS
+from quorate.simulation.harness.cluster import client_host
 from tests.support.simulation.fault_cluster import FaultHarness
 
 pytestmark = pytest.mark.integration

@@ -7,10 +7,10 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from quorate.lab.simulation.faults.groups import choose_late_service
-from quorate.lab.simulation.runner.run import run
-from quorate.lab.simulation.runtime.plan import Injection, Plan
 from quorate.node.groups.replica_runner import ReplicaRunner
+from quorate.simulation.faults.groups import choose_late_service
+from quorate.simulation.runner.run import run
+from quorate.simulation.runtime.plan import Injection, Plan
 from quorate.storage.snapshots import SnapshotStore
 
 pytestmark = pytest.mark.integration

@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
-from quorate.lab.simulation.runtime.plan import Injection, RunResult
 from quorate.node.admin.health import readyz
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.monitoring.stall_detector import StallDetector
+from quorate.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.simulation.runtime.plan import Injection, RunResult
 from tests.support.simulation.fault_cluster import FaultHarness
 
 pytestmark = pytest.mark.integration

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.faults import members
 from quorate.services.membership.commands import Remove
+from quorate.simulation.faults import members
 from tests.support.simulation.fault_cluster import FaultHarness
 
 pytestmark = pytest.mark.integration

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import client_host, node_host
-from quorate.lab.simulation.runtime.network import DEFAULT_DELAY_S, RETRANSMISSION_TIMEOUT_S
+from quorate.simulation.harness.cluster import client_host, node_host
+from quorate.simulation.runtime.network import DEFAULT_DELAY_S, RETRANSMISSION_TIMEOUT_S
 from tests.support.simulation.fault_cluster import FaultHarness, host_pairs
 
 

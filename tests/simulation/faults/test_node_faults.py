@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.faults import FAULTS
-from quorate.lab.simulation.faults.disks import corruptible_bits
-from quorate.lab.simulation.harness.cluster import client_host, node_host
-from quorate.lab.simulation.runtime.disk import SYNC_LATENCY_S
-from quorate.lab.simulation.runtime.plan import Injection
+from quorate.simulation.faults import FAULTS
+from quorate.simulation.faults.disks import corruptible_bits
+from quorate.simulation.harness.cluster import client_host, node_host
+from quorate.simulation.runtime.disk import SYNC_LATENCY_S
+from quorate.simulation.runtime.plan import Injection
 from quorate.storage.wal.errors import CorruptWalError
 from quorate.storage.wal.recovery import read_wal_contents
 from quorate.storage.wal.segments import segment_path

@@ -7,16 +7,16 @@ from random import Random
 
 import pytest
 
-from quorate.lab.simulation.faults import FAULTS, FaultContext
-from quorate.lab.simulation.faults.scenarios.rare_paths import LOSS_S, PAXOS_GAP_SEQUENCE, RARE_PATH_SEQUENCES
-from quorate.lab.simulation.runner.run import (
+from quorate.simulation.faults import FAULTS, FaultContext
+from quorate.simulation.faults.scenarios.rare_paths import LOSS_S, PAXOS_GAP_SEQUENCE, RARE_PATH_SEQUENCES
+from quorate.simulation.runner.run import (
     RARE_SCENARIO_COVERAGE,
     SNAPSHOT_TRUNCATION_KEY,
     PlanOptions,
     generate_plan,
     run,
 )
-from quorate.lab.simulation.runtime.plan import Injection, Plan
+from quorate.simulation.runtime.plan import Injection, Plan
 
 BEGIN_S = 2.0
 QUIET_S = 1.0

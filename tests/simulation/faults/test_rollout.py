@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.harness.release_operator import (
+from quorate.services.objects.schemas.registrar import SchemaRegistrar
+from quorate.services.objects.schemas.release_policy import ReleaseAction
+from quorate.simulation.harness.release_operator import (
     ADDED_FIELD,
     COVERAGE_KEYS,
     HANDED_OVER_KEY,
@@ -15,10 +17,8 @@ from quorate.lab.simulation.harness.release_operator import (
     UNSET_FIELD,
     ReleaseOperator,
 )
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
-from quorate.lab.simulation.runtime.plan import Injection, Plan, RunResult
-from quorate.services.objects.schemas.registrar import SchemaRegistrar
-from quorate.services.objects.schemas.release_policy import ReleaseAction
+from quorate.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.simulation.runtime.plan import Injection, Plan, RunResult
 
 
 @pytest.mark.integration

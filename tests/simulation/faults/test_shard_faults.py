@@ -9,22 +9,22 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from quorate.lab.simulation.faults.shards import SHARD_FAULTS, ZONE_ISOLATION, ZONE_POWER_LOSS, ZONE_SURVIVED_KEY
-from quorate.lab.simulation.invariants.shards import (
-    RECOVERIES_KEY,
-    SHARDS_RECOVERED_KEY,
-    ShardInvariants,
-    find_leftover,
-)
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
-from quorate.lab.simulation.runtime.plan import Injection, Plan, find_plan_error
-from quorate.lab.simulation.runtime.violation import Violation
-from quorate.lab.simulation.workloads.objects import restores
 from quorate.services.common.shard_map import ShardMap
 from quorate.services.objects.store.commands import Attempt, Command, Commit, Decide, Forget, Prepare, Resolve
 from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.store.state import Aborted, AbortReason
 from quorate.services.objects.store.store import ObjectsStore
+from quorate.simulation.faults.shards import SHARD_FAULTS, ZONE_ISOLATION, ZONE_POWER_LOSS, ZONE_SURVIVED_KEY
+from quorate.simulation.invariants.shards import (
+    RECOVERIES_KEY,
+    SHARDS_RECOVERED_KEY,
+    ShardInvariants,
+    find_leftover,
+)
+from quorate.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.simulation.runtime.plan import Injection, Plan, find_plan_error
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.workloads.objects import restores
 from tests.support.marks import soak
 from tests.support.simulation.seeds import run_seed
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.liveness.shard_outages import SHARD_OUTAGE_S, SHARD_OUTAGE_WEIGHTS
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
-from quorate.lab.simulation.runtime.plan import Outage, OutageKind, Plan
+from quorate.simulation.liveness.shard_outages import SHARD_OUTAGE_S, SHARD_OUTAGE_WEIGHTS
+from quorate.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.simulation.runtime.plan import Outage, OutageKind, Plan
 
 
 def check_outage(outage: Outage) -> None:

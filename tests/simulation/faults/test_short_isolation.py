@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
-from quorate.lab.simulation.faults import FaultContext
-from quorate.lab.simulation.faults.scenarios.storage import SHORT_ISOLATION_SEQUENCE
-from quorate.lab.simulation.runner.run import run
-from quorate.lab.simulation.runtime.plan import Plan
+from quorate.simulation.faults import FaultContext
+from quorate.simulation.faults.scenarios.storage import SHORT_ISOLATION_SEQUENCE
+from quorate.simulation.runner.run import run
+from quorate.simulation.runtime.plan import Plan
 
 BEGIN_S = 3.0
 END_S = BEGIN_S + SHORT_ISOLATION_SEQUENCE.duration_range_s[1]

@@ -12,9 +12,9 @@ from quorate.consensus.api.records import Entry, RecoveredState, SaveEntry, Save
 from quorate.consensus.api.replica import Effects, Leadership, Persisted, ReplicaConfig, Role, Status, Tick
 from quorate.consensus.raft.hard_state import encode_hard_state
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.invariants.common import GroupInvariants
-from quorate.lab.simulation.invariants.raft import RaftInvariants
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.invariants.common import GroupInvariants
+from quorate.simulation.invariants.raft import RaftInvariants
+from quorate.simulation.runtime.violation import Violation
 
 INITIAL = Configuration.make(1, {0: "a", 1: "b", 2: "c"})
 ENTRY = Entry(1, 1, b"entry")

@@ -24,7 +24,7 @@ from quorate.consensus.zab import state as zab_state
 from quorate.consensus.zab.discovery import Discovery
 from quorate.consensus.zab.leader import Leader as ZabLeader
 from quorate.consensus.zab.messages import AckLeader
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.runtime.violation import Violation
 from tests.support.consensus import paxos_walk, zab_walk
 
 STEPS = 2000

@@ -31,8 +31,8 @@ from quorate.consensus.raft.messages import (
 from quorate.consensus.raft.replica import RaftReplica
 from quorate.consensus.raft.state import RaftState
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.invariants.raft import RaftInvariants
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.invariants.raft import RaftInvariants
+from quorate.simulation.runtime.violation import Violation
 from tests.support.consensus.random_walk import RandomWalk
 from tests.support.consensus.sim_cluster import Server
 

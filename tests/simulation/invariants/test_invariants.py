@@ -28,9 +28,9 @@ from quorate.consensus.api.replica import (
     SnapshotSent,
     Tick,
 )
-from quorate.lab.simulation.invariants.common import GroupInvariants
-from quorate.lab.simulation.invariants.durable_log import LogModel
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.invariants.common import GroupInvariants
+from quorate.simulation.invariants.durable_log import LogModel
+from quorate.simulation.runtime.violation import Violation
 
 
 def entry(index: int, term: int = 1, payload: bytes = b"") -> Entry:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from quorate.consensus.api.membership import Configuration
-from quorate.lab.simulation.invariants.membership import ConfigurationHistory, MembershipChangeCounts
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.invariants.membership import ConfigurationHistory, MembershipChangeCounts
+from quorate.simulation.runtime.violation import Violation
 
 INITIAL = Configuration.make(1, {0: "a", 1: "b", 2: "c"})
 WITH_LEARNER = Configuration.make(1, INITIAL.voters, {3: "d"})

@@ -18,18 +18,6 @@ from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import RecoveredState, SaveState
 from quorate.consensus.api.replica import ConsensusProtocol, Message, Receive, ReplicaConfig, Tick
 from quorate.consensus.raft.messages import RaftMessage, RequestVote
-from quorate.lab.simulation.harness.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host
-from quorate.lab.simulation.invariants.membership import MembershipChangeCounts
-from quorate.lab.simulation.invariants.observer import InvariantObserver
-from quorate.lab.simulation.invariants.state_hash import StateHashChecker
-from quorate.lab.simulation.runtime.message_faults import MessageFaultRates, MessageFaults
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.runtime.violation import Violation
-from quorate.lab.simulation.workloads.zookeeper.observed_store import (
-    ObservedStore,
-    SmallChunkStore,
-    make_observed_zookeeper,
-)
 from quorate.net.wire.zookeeper.protocol import PASSWORD_BYTES, Create, Op
 from quorate.node.config.config import ReplicationConfig, StorageConfig
 from quorate.services.api import Service
@@ -37,6 +25,18 @@ from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.services.zookeeper.store.commands import create_session, write
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import EPHEMERAL, Result
+from quorate.simulation.harness.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host
+from quorate.simulation.invariants.membership import MembershipChangeCounts
+from quorate.simulation.invariants.observer import InvariantObserver
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runtime.message_faults import MessageFaultRates, MessageFaults
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.workloads.zookeeper.observed_store import (
+    ObservedStore,
+    SmallChunkStore,
+    make_observed_zookeeper,
+)
 from quorate.storage.wal.log import WriteAheadLog
 from tests.support.marks import soak
 

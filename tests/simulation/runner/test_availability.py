@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.runner.availability import FailureState, is_available, sample_states
-from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.lab.textbook.availability import Graph
 from quorate.services.zookeeper.service import ZOOKEEPER
+from quorate.simulation.runner.availability import FailureState, is_available, sample_states
+from quorate.simulation.runtime.gc_control import isolated_run
 
 NODE_1_REACHES_MAJORITY = FailureState(5, frozenset({0, 1, 4}), frozenset({(0, 4)}))
 """A protocol that prefers the highest node ID must discover that node 4 can reach only node 1."""

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorate.lab.simulation.runner.campaign import CampaignTotals, PlanRunner, Summary, run_campaign, time_limit_s
-from quorate.lab.simulation.runner.process_pool import HANG
-from quorate.lab.simulation.runtime.plan import Plan
+from quorate.simulation.runner.campaign import CampaignTotals, PlanRunner, Summary, run_campaign, time_limit_s
+from quorate.simulation.runner.process_pool import HANG
+from quorate.simulation.runtime.plan import Plan
 from tests.support.simulation.fake_runs import (
     run_blocking,
     run_exiting,

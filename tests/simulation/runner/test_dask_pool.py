@@ -19,12 +19,12 @@ from click.testing import CliRunner
 
 from quorate.cli.main import main
 from quorate.common.compilation.finder import PACKAGE_DIR
-from quorate.lab.simulation.runner import dask_pool
-from quorate.lab.simulation.runner.campaign import run_campaign
-from quorate.lab.simulation.runner.code_identity import code_identity
-from quorate.lab.simulation.runner.dask_pool import ClusterError, DaskPool
-from quorate.lab.simulation.runner.process_pool import HANG
-from quorate.lab.simulation.runtime.plan import Plan
+from quorate.simulation.runner import dask_pool
+from quorate.simulation.runner.campaign import run_campaign
+from quorate.simulation.runner.code_identity import code_identity
+from quorate.simulation.runner.dask_pool import ClusterError, DaskPool
+from quorate.simulation.runner.process_pool import HANG
+from quorate.simulation.runtime.plan import Plan
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.paths import ROOT
@@ -183,7 +183,7 @@ def test_closing_a_campaign_frees_the_worker(cluster: DaskCluster) -> None:
 @pytest.mark.integration
 def test_worker_with_different_source_is_refused(cluster: DaskCluster, tmp_path: Path) -> None:
     copy = shutil.copytree(PACKAGE_DIR, tmp_path / "source/quorate", ignore=shutil.ignore_patterns("built"))
-    with (copy / "lab/simulation/runtime/loop.py").open("a") as file:
+    with (copy / "simulation/runtime/loop.py").open("a") as file:
         file.write("ITERATION_COST_S *= 2\n")
     cluster.start_worker(source=copy.parent)
     with pytest.raises(ClusterError, match=r"the Dask worker at .* runs CPython .*, but this command runs CPython"):

@@ -10,14 +10,14 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.lab.simulation.faults import FAULTS, FaultContext
-from quorate.lab.simulation.faults.scenarios.general import SEQUENCES
-from quorate.lab.simulation.faults.scenarios.rare_paths import BACKLOG_S
-from quorate.lab.simulation.faults.shards import SHARD_FAULTS
-from quorate.lab.simulation.harness.cluster import client_host
-from quorate.lab.simulation.runner.fault_generator import generate_injections
-from quorate.lab.simulation.runtime.disk import SYNC_LATENCY_S
-from quorate.lab.simulation.runtime.plan import Injection
+from quorate.simulation.faults import FAULTS, FaultContext
+from quorate.simulation.faults.scenarios.general import SEQUENCES
+from quorate.simulation.faults.scenarios.rare_paths import BACKLOG_S
+from quorate.simulation.faults.shards import SHARD_FAULTS
+from quorate.simulation.harness.cluster import client_host
+from quorate.simulation.runner.fault_generator import generate_injections
+from quorate.simulation.runtime.disk import SYNC_LATENCY_S
+from quorate.simulation.runtime.plan import Injection
 from tests.support.marks import soak
 from tests.support.simulation.fault_cluster import FaultHarness
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from quorate.lab.simulation.runner import journal as journal_module
-from quorate.lab.simulation.runner.campaign import Summary
-from quorate.lab.simulation.runner.journal import Journal, JournalError, open_journal
-from quorate.lab.simulation.runner.process_pool import DIED
-from quorate.lab.simulation.runtime.plan import Plan
+from quorate.simulation.runner import journal as journal_module
+from quorate.simulation.runner.campaign import Summary
+from quorate.simulation.runner.journal import Journal, JournalError, open_journal
+from quorate.simulation.runner.process_pool import DIED
+from quorate.simulation.runtime.plan import Plan
 
 SUMMARIES = (
     Summary(Plan(seed=1), coverage={"elections": 2}, digest="a", simulated_s=0.1 + 0.2),

@@ -10,20 +10,20 @@ import msgspec
 import pytest
 
 from quorate.client.async_client import AsyncClient
-from quorate.lab.simulation.harness.fault_state import Undo
-from quorate.lab.simulation.harness.probe import Probe
-from quorate.lab.simulation.harness.workload import Scenario
-from quorate.lab.simulation.liveness.outages import LONG_OUTAGE_PERIOD, OUTAGE_KINDS, OutageFaults, generate_outages
-from quorate.lab.simulation.liveness.readiness import CatchUpChecker
-from quorate.lab.simulation.runner.campaign import CampaignTotals, Summary, run_and_summarize
-from quorate.lab.simulation.runner.report import command_for_seed, totals_to_json
-from quorate.lab.simulation.runner.run import run
-from quorate.lab.simulation.runner.shrink import ShrinkProgress, shrink
-from quorate.lab.simulation.runtime.plan import Injection, Outage, OutageKind, Plan, RunResult, find_plan_error
-from quorate.lab.simulation.runtime.violation import Violation
-from quorate.lab.simulation.workloads.registry import SERVICES
 from quorate.node.config.config import PlacementConfig
 from quorate.node.monitoring.stall_detector import MAX_TRANSFER_COOLDOWN_MS
+from quorate.simulation.harness.fault_state import Undo
+from quorate.simulation.harness.probe import Probe
+from quorate.simulation.harness.workload import Scenario
+from quorate.simulation.liveness.outages import LONG_OUTAGE_PERIOD, OUTAGE_KINDS, OutageFaults, generate_outages
+from quorate.simulation.liveness.readiness import CatchUpChecker
+from quorate.simulation.runner.campaign import CampaignTotals, Summary, run_and_summarize
+from quorate.simulation.runner.report import command_for_seed, totals_to_json
+from quorate.simulation.runner.run import run
+from quorate.simulation.runner.shrink import ShrinkProgress, shrink
+from quorate.simulation.runtime.plan import Injection, Outage, OutageKind, Plan, RunResult, find_plan_error
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.workloads.registry import SERVICES
 
 QUIET = Plan(seed=0, service="etcd", clients=1, operations_per_s=10, duration_s=1, zones=3)
 
@@ -124,9 +124,9 @@ def test_the_core_includes_a_replica_that_was_rebuilt_before_the_outage(monkeypa
             assert self.crashed not in voters
             assert len(set(voters).intersection(self.core)) == 2
 
-    monkeypatch.setattr("quorate.lab.simulation.harness.cluster.REBUILD_DELAYS_S", (1,))
-    monkeypatch.setattr("quorate.lab.simulation.harness.cluster.ZONE_COUNTS", (0,))
-    monkeypatch.setattr("quorate.lab.simulation.liveness.phase.OutageFaults", RebuildOutsideCore)
+    monkeypatch.setattr("quorate.simulation.harness.cluster.REBUILD_DELAYS_S", (1,))
+    monkeypatch.setattr("quorate.simulation.harness.cluster.ZONE_COUNTS", (0,))
+    monkeypatch.setattr("quorate.simulation.liveness.phase.OutageFaults", RebuildOutsideCore)
     outage = Outage("isolation", 5, core_faults_s=4)
     result = run(msgspec.structs.replace(QUIET, service="objects", nodes=4, shards=2, outages=(outage,)))
     assert result.violation is None
@@ -138,7 +138,7 @@ def test_a_node_that_is_ready_before_catching_up_is_reported(monkeypatch: pytest
     plan = msgspec.structs.replace(QUIET, outages=(Outage("slow-restart", 14, "follower"),))
     result = run(plan)
     assert result.violation is None and result.coverage["catch-ups checked"]
-    monkeypatch.setattr("quorate.lab.simulation.liveness.readiness.readyz", lambda status: (True, {"reasons": []}))
+    monkeypatch.setattr("quorate.simulation.liveness.readiness.readyz", lambda status: (True, {"reasons": []}))
     violation = run(plan).violation
     assert violation is not None and violation.check == "readiness"
 

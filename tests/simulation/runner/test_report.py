@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.lab.simulation.runner.campaign import CampaignTotals, Summary
-from quorate.lab.simulation.runner.report import (
+from quorate.simulation.runner.campaign import CampaignTotals, Summary
+from quorate.simulation.runner.report import (
     RecordingOptions,
     command_for_plan_file,
     command_for_seed,
@@ -24,8 +24,8 @@ from quorate.lab.simulation.runner.report import (
     render_violation,
     totals_to_json,
 )
-from quorate.lab.simulation.runtime.plan import Injection, Plan
-from quorate.lab.simulation.tracing.trace import Trace
+from quorate.simulation.runtime.plan import Injection, Plan
+from quorate.simulation.tracing.trace import Trace
 from tests.support.simulation.fake_runs import CULPRIT, run_failing_final_check, run_passing, run_poisoned, run_raising
 
 ALL_FAULTS = ("crash", "delay", "packet-loss")

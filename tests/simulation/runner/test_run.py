@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.faults import FAULTS
-from quorate.lab.simulation.runner.campaign import run_and_summarize
-from quorate.lab.simulation.runner.report import render_violation
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run
-from quorate.lab.simulation.runtime.plan import Injection, Plan
-from quorate.lab.simulation.workloads.registry import SERVICES
 from quorate.node.replication.group import ReplicatedGroup
+from quorate.simulation.faults import FAULTS
+from quorate.simulation.runner.campaign import run_and_summarize
+from quorate.simulation.runner.report import render_violation
+from quorate.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run
+from quorate.simulation.runtime.plan import Injection, Plan
+from quorate.simulation.workloads.registry import SERVICES
 from tests.support.deadlines import scaled
 from tests.support.simulation.seeds import run_seed
 
@@ -126,7 +126,7 @@ def test_run_is_independent_of_earlier_runs_in_process() -> None:
 @pytest.mark.integration
 def test_run_is_independent_of_hash_seed() -> None:
     script = (
-        "from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run; "
+        "from quorate.simulation.runner.run import PlanOptions, generate_plan, run; "
         "print(run(generate_plan(5, PlanOptions(duration_s=8.0, operations_per_s=50))).digest)"
     )
     digests = {

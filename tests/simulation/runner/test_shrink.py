@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.runner.campaign import PlanRunner, Summary, summarize_result
-from quorate.lab.simulation.runner.shrink import ShrinkProgress, shrink
-from quorate.lab.simulation.runtime.plan import Injection, Plan
+from quorate.simulation.runner.campaign import PlanRunner, Summary, summarize_result
+from quorate.simulation.runner.shrink import ShrinkProgress, shrink
+from quorate.simulation.runtime.plan import Injection, Plan
 from tests.support.simulation.fake_runs import (
     CULPRIT,
     POISON,

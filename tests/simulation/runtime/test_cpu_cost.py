@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from quorate.lab.simulation.runtime.cpu_cost import CHANGE_COST_S, MAX_CHANGES_PER_ITERATION, CpuCostModel
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.runtime.cpu_cost import CHANGE_COST_S, MAX_CHANGES_PER_ITERATION, CpuCostModel
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.violation import Violation
 
 
 def violations_of(*iterations: tuple[int, ...]) -> tuple[list[Violation], float]:

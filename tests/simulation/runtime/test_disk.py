@@ -13,15 +13,15 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quorate.lab.simulation.runtime.disk import (
+from quorate.simulation.runtime.disk import (
     GROW_LATENCY_S,
     SECTOR_BYTES,
     SYNC_LATENCY_S,
     WRITE_LATENCY_S,
     SimulatedDisk,
 )
-from quorate.lab.simulation.runtime.machine import MachineLost
-from quorate.lab.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.machine import MachineLost
+from quorate.simulation.runtime.scheduler import Simulation
 from quorate.storage.disk.api import DiskFullError
 from tests.support.storage.crashed_disks import after_kill, after_power_loss
 

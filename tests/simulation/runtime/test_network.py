@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.runtime.network import DEFAULT_DELAY_S, RETRANSMISSION_TIMEOUT_S
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.runtime.sockets import MAX_PROBE_DELAY_S, SOCKET_BUFFER_BYTES
+from quorate.simulation.runtime.network import DEFAULT_DELAY_S, RETRANSMISSION_TIMEOUT_S
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.sockets import MAX_PROBE_DELAY_S, SOCKET_BUFFER_BYTES
 from tests.support.event_loops import Recorder
 
 SERVER, CLIENT, OTHER = "10.0.0.1", "10.0.1.1", "10.0.1.2"

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.lab.simulation.faults import find_injection_error
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan
-from quorate.lab.simulation.runtime.plan import Injection, Plan, find_plan_error, read_plan, write_plan
+from quorate.simulation.faults import find_injection_error
+from quorate.simulation.runner.run import PlanOptions, generate_plan
+from quorate.simulation.runtime.plan import Injection, Plan, find_plan_error, read_plan, write_plan
 
 VALID_PLAN: dict[str, object] = {"seed": 3, "clients": 5, "injections": [{"fault": "crash", "at_s": 2, "for_s": 1}]}
 

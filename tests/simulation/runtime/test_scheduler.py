@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
-from quorate.lab.simulation.runtime.machine import EPOCH_MS, MachineLost
-from quorate.lab.simulation.runtime.scheduler import DeadlockError, Simulation, UnhandledError
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.machine import EPOCH_MS, MachineLost
+from quorate.simulation.runtime.scheduler import DeadlockError, Simulation, UnhandledError
 from tests.support.event_loops import Recorder
 from tests.support.marks import soak
 

@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.crdt.clocks import CausalOrder
-from quorate.lab.simulation.tracing.diagram import display_width, lay_out, printable, truncate
-from quorate.lab.simulation.tracing.diagram_html import RunSummary, render_html
-from quorate.lab.simulation.tracing.diagram_svg import MARK_RADIUS_PX, render_svg
-from quorate.lab.simulation.tracing.diagram_text import ASCII, render_demo_text, render_text
-from quorate.lab.simulation.tracing.trace import Trace, TraceEvent, relevant
+from quorate.simulation.tracing.diagram import display_width, lay_out, printable, truncate
+from quorate.simulation.tracing.diagram_html import RunSummary, render_html
+from quorate.simulation.tracing.diagram_svg import MARK_RADIUS_PX, render_svg
+from quorate.simulation.tracing.diagram_text import ASCII, render_demo_text, render_text
+from quorate.simulation.tracing.trace import Trace, TraceEvent, relevant
 from tests.support.simulation.random_traces import runs
 
 GOLDEN_DIR = Path(__file__).parent / "golden"

@@ -9,7 +9,7 @@ from quorate.consensus.api.replica import Message
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.zab import messages as zab
-from quorate.lab.simulation.tracing.labels import message_label, term_label
+from quorate.simulation.tracing.labels import message_label, term_label
 
 ENTRIES = (Entry(7, 3, b"a"), Entry(8, 3, b"b"))
 BALLOT = 4_000_000_002

@@ -6,11 +6,11 @@ import json
 from typing import Any
 from xml.etree import ElementTree
 
-from quorate.lab.simulation.tracing.diagram_html import MAX_PLAYER_PLACES, RunSummary, render_html
-from quorate.lab.simulation.tracing.recording import frames_of
-from quorate.lab.simulation.tracing.trace import Trace
 from quorate.player.frames import Recording
 from quorate.player.page import render_page
+from quorate.simulation.tracing.diagram_html import MAX_PLAYER_PLACES, RunSummary, render_html
+from quorate.simulation.tracing.recording import frames_of
+from quorate.simulation.tracing.trace import Trace
 
 FAILED = RunSummary(7, "linearizability", "stale read", "quorate simulate")
 

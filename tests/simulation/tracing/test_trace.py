@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.crdt.clocks import CausalOrder
-from quorate.lab.simulation.tracing.trace import Trace, TraceError, TraceEvent, is_noise, relevant
+from quorate.simulation.tracing.trace import Trace, TraceError, TraceEvent, is_noise, relevant
 from tests.support.simulation.random_traces import play, runs, steps
 
 

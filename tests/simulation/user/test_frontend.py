@@ -14,7 +14,10 @@ from quorate.common.runtime.framing import FrameDecoder
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.errors import OutcomeUnknown, Refused
-from quorate.lab.simulation.harness.framed_wire import (
+from quorate.net.wire.admin import GroupStatus
+from quorate.services.api import FrontendConfig, RejectReason
+from quorate.services.settings import ClientLimits
+from quorate.simulation.harness.framed_wire import (
     REPLY_HEADER,
     REQUEST_HEADER,
     ReplyStatus,
@@ -22,15 +25,12 @@ from quorate.lab.simulation.harness.framed_wire import (
     encode_reply,
     encode_request,
 )
-from quorate.lab.simulation.harness.state_machine_client import StateMachineClient
-from quorate.lab.simulation.invariants.state_hash import StateHashChecker
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.runtime.violation import Violation
-from quorate.lab.simulation.user.frontend import StateMachineFrontend
-from quorate.lab.simulation.user.statemachine import ReplicaComparator, StateMachineStore
-from quorate.net.wire.admin import GroupStatus
-from quorate.services.api import FrontendConfig, RejectReason
-from quorate.services.settings import ClientLimits
+from quorate.simulation.harness.state_machine_client import StateMachineClient
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.user.frontend import StateMachineFrontend
+from quorate.simulation.user.statemachine import ReplicaComparator, StateMachineStore
 from tests.support.fake_groups import FakeGroupBase
 
 HOST, PORT = "10.0.0.1", 2181

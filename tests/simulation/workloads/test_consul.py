@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.runner.run import PlanOptions
-from quorate.lab.simulation.workloads.consul.checker import ConsulHistory, Hold, IndexedRead, SessionRecord
 from quorate.services.consul.api.request import _Read
+from quorate.simulation.runner.run import PlanOptions
+from quorate.simulation.workloads.consul.checker import ConsulHistory, Hold, IndexedRead, SessionRecord
 from tests.support.marks import integration
 from tests.support.simulation.seeds import run_seed
 

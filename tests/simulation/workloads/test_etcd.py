@@ -12,13 +12,13 @@ from quorate.checking.etcd.operations import to_kv_operations
 from quorate.checking.etcd.records import Call
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
-from quorate.lab.simulation.faults import FAULTS
-from quorate.lab.simulation.harness.workload import Scenario, Workload
-from quorate.lab.simulation.runner.run import run
-from quorate.lab.simulation.runtime.plan import Injection, Plan, RunResult
-from quorate.lab.simulation.workloads.etcd.workload import EtcdClients
-from quorate.lab.simulation.workloads.registry import SERVICES
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.simulation.faults import FAULTS
+from quorate.simulation.harness.workload import Scenario, Workload
+from quorate.simulation.runner.run import run
+from quorate.simulation.runtime.plan import Injection, Plan, RunResult
+from quorate.simulation.workloads.etcd.workload import EtcdClients
+from quorate.simulation.workloads.registry import SERVICES
 
 pytestmark = pytest.mark.integration
 

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorate.lab.simulation.invariants.state_hash import StateHashChecker
-from quorate.lab.simulation.runtime.violation import Violation
-from quorate.lab.simulation.workloads.etcd.observed_store import ObservedStore
 from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest, RangeRequest
 from quorate.services.api import SnapshotChunks
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import EtcdStore
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.workloads.etcd.observed_store import ObservedStore
 
 
 def stores() -> tuple[ObservedStore, ObservedStore, list[Violation]]:

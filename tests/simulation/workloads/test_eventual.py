@@ -6,16 +6,16 @@ from collections import Counter
 
 import pytest
 
-from quorate.lab.simulation.runner.run import PlanOptions
-from quorate.lab.simulation.workloads.eventual.fixtures import Receipt, View
-from quorate.lab.simulation.workloads.eventual.history import (
+from quorate.services.objects.eventual.requests import Replicas
+from quorate.simulation.runner.run import PlanOptions
+from quorate.simulation.workloads.eventual.fixtures import Receipt, View
+from quorate.simulation.workloads.eventual.history import (
     DataDirectory,
     EventualHistory,
     Execution,
     Outcome,
     RequestRecord,
 )
-from quorate.services.objects.eventual.requests import Replicas
 from tests.support.marks import soak
 from tests.support.simulation.seeds import run_seed
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.runner.run import PlanOptions
-from quorate.lab.simulation.runtime import machine
-from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory, RequestRecord
-from quorate.lab.simulation.workloads.objects.deletion_checker import DeletionHistory
-from quorate.lab.simulation.workloads.objects.journals import JournalHistory
+from quorate.simulation.runner.run import PlanOptions
+from quorate.simulation.runtime import machine
+from quorate.simulation.workloads.objects.checker import ObjectsHistory, RequestRecord
+from quorate.simulation.workloads.objects.deletion_checker import DeletionHistory
+from quorate.simulation.workloads.objects.journals import JournalHistory
 from tests.support.simulation.seeds import run_seed
 
 

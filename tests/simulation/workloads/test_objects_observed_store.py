@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from quorate.lab.simulation.invariants.state_hash import StateHashChecker
-from quorate.lab.simulation.runtime.violation import Violation
-from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
 from quorate.objects.protocol.messages import TaskSpec
 from quorate.services.objects.store.commands import AttemptFailure, Commit, Postpone, RetryTask, Task
 from quorate.services.objects.store.task_commands import postpone
 from quorate.services.objects.store.task_index import task_key
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.workloads.objects.observed_store import ObservedStore
 
 
 def _run_at(due_ms: int, predecessor: bytes = b"") -> Task:

@@ -19,21 +19,21 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.lab.simulation.faults import FAULTS
-from quorate.lab.simulation.faults.shards import RecoverShards
-from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
-from quorate.lab.simulation.invariants.state_hash import StateHashChecker
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
-from quorate.lab.simulation.tracing.labels import describe_http
-from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
-from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
-from quorate.lab.simulation.workloads.objects_transport import SimulatedObjects
 from quorate.objects.model.loader import UserCode
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.execution.quota import row_bytes
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.service import make_service
 from quorate.services.sharded import RouterHost, ShardedService
+from quorate.simulation.faults import FAULTS
+from quorate.simulation.faults.shards import RecoverShards
+from quorate.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.simulation.tracing.labels import describe_http
+from quorate.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
+from quorate.simulation.workloads.objects_transport import SimulatedObjects
 
 pytestmark = pytest.mark.integration
 

@@ -11,9 +11,9 @@ import pytest
 import quorate
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.shared.session import open_session
-from quorate.lab.simulation.runner.run import PlanOptions
 from quorate.net.wire.etcd.etcd_pb2 import LeaseKeepAliveResponse
 from quorate.simulation import ClientWorld, Simulate
+from quorate.simulation.runner.run import PlanOptions
 from tests.support.simulation import user_code
 from tests.support.simulation.seeds import run_seed
 from tests.support.simulation.user_code import Failed

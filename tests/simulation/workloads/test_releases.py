@@ -8,12 +8,12 @@ import pytest
 from click.testing import CliRunner
 
 from quorate.cli.lab.simulate import simulate
-from quorate.lab.simulation.runner.run import run
-from quorate.lab.simulation.runtime.plan import Plan
-from quorate.lab.simulation.workloads.releases.deployments import DEPLOYMENT_COVERAGE, Deployments, Steps
-from quorate.lab.simulation.workloads.releases.shop import CLOSED
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.services.membership.commands import AnyCommand
+from quorate.simulation.runner.run import run
+from quorate.simulation.runtime.plan import Plan
+from quorate.simulation.workloads.releases.deployments import DEPLOYMENT_COVERAGE, Deployments, Steps
+from quorate.simulation.workloads.releases.shop import CLOSED
 
 
 @pytest.mark.integration

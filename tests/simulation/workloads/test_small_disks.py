@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.runner.run import PlanOptions
+from quorate.simulation.runner.run import PlanOptions
 from tests.support.simulation.seeds import run_seed
 
 pytestmark = pytest.mark.integration

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.runner.run import PlanOptions
-from quorate.lab.simulation.workloads.recipes.small_quota import REQUIRED_COVERAGE
+from quorate.simulation.runner.run import PlanOptions
+from quorate.simulation.workloads.recipes.small_quota import REQUIRED_COVERAGE
 from tests.support.simulation.seeds import run_seed
 
 pytestmark = pytest.mark.integration

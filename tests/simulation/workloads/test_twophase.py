@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.lab.simulation.runner.run import PlanOptions
+from quorate.simulation.runner.run import PlanOptions
 from tests.support.simulation.seeds import run_seed
 
 pytestmark = pytest.mark.integration

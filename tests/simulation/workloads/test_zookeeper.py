@@ -11,16 +11,16 @@ from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
 from quorate.checking.zookeeper.operations import to_kv_operations
 from quorate.consensus.api.replica import NodeId
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
-from quorate.lab.simulation.harness.workload import Scenario, Workload
-from quorate.lab.simulation.invariants.state_hash import StateHashChecker
-from quorate.lab.simulation.runtime.plan import Plan
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.tracing.trace import Trace
-from quorate.lab.simulation.workloads.registry import SERVICES
-from quorate.lab.simulation.workloads.zookeeper.observed_store import make_observed_zookeeper
-from quorate.lab.simulation.workloads.zookeeper.workload import ZooKeeperClients
 from quorate.services.api import Service
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
+from quorate.simulation.harness.workload import Scenario, Workload
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runtime.plan import Plan
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.tracing.trace import Trace
+from quorate.simulation.workloads.registry import SERVICES
+from quorate.simulation.workloads.zookeeper.observed_store import make_observed_zookeeper
+from quorate.simulation.workloads.zookeeper.workload import ZooKeeperClients
 
 CLIENTS = 10
 EXPECTED_COVERAGE = (

@@ -9,8 +9,8 @@ from __future__ import annotations
 from quorate.consensus.api.membership import Configuration, is_configuration
 from quorate.consensus.api.records import Entry, RecoveredState, SaveEntry
 from quorate.consensus.api.replica import Effects, Event, Leadership, NodeId, Role
-from quorate.lab.simulation.invariants.common import GroupInvariants
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.invariants.common import GroupInvariants
+from quorate.simulation.runtime.violation import Violation
 from tests.support.consensus.sim_cluster import Server, SimCluster
 
 

@@ -6,8 +6,8 @@ from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Effects, Event, NodeId, Send
 from quorate.consensus.common.state import QuorumFactory
-from quorate.lab.simulation.invariants.paxos import PaxosInvariants
-from quorate.lab.simulation.invariants.paxos_common import PaxosGroupInvariants
+from quorate.simulation.invariants.paxos import PaxosInvariants
+from quorate.simulation.invariants.paxos_common import PaxosGroupInvariants
 from tests.support.consensus.invariants import InvariantChecker
 from tests.support.consensus.sim_cluster import Server, SimCluster
 

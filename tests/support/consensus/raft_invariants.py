@@ -5,7 +5,7 @@ from __future__ import annotations
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Effects, Event, NodeId, Send
 from quorate.consensus.raft.messages import AppendEntriesResponse
-from quorate.lab.simulation.invariants.raft import RaftInvariants
+from quorate.simulation.invariants.raft import RaftInvariants
 from tests.support.consensus.invariants import InvariantChecker
 from tests.support.consensus.sim_cluster import Server, SimCluster
 

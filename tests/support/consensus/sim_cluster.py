@@ -33,7 +33,7 @@ from quorate.consensus.api.replica import (
     SnapshotSent,
     Tick,
 )
-from quorate.lab.simulation.invariants.durable_log import LogModel
+from quorate.simulation.invariants.durable_log import LogModel
 
 
 @dataclass(frozen=True, slots=True)

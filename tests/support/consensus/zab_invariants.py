@@ -5,7 +5,7 @@ from __future__ import annotations
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Effects, Event, NodeId, Send
 from quorate.consensus.zab.messages import Ack
-from quorate.lab.simulation.invariants.zab import ZabInvariants, entry_acked_by
+from quorate.simulation.invariants.zab import ZabInvariants, entry_acked_by
 from tests.support.consensus.invariants import InvariantChecker
 from tests.support.consensus.sim_cluster import Server, SimCluster
 

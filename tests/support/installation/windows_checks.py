@@ -28,7 +28,7 @@ import quorate
 from quorate import crdt, simulation, testing
 from quorate.cli.main import COMMANDS, WINDOWS_COMMANDS, main
 from quorate.lab.demos.api import DEMO_NAMES
-from quorate.lab.simulation.user.runner import Simulate
+from quorate.simulation.user.runner import Simulate
 from quorate.testing.cluster import Cluster
 
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.grpc.api import ServerOptions
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.framing import encode_message
@@ -18,6 +17,7 @@ from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.events import DataReceived, Event, ResponseReceived, TrailersReceived
 from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Http2Limits
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.net.grpc_echo_service import EchoService
 
 SERVER, GOOD_HOST, BAD_HOST = "10.0.0.1", "10.0.0.2", "10.0.0.3"

@@ -10,11 +10,11 @@ import msgspec
 
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.peer.connection import Direction
 from quorate.net.peer.listener import PeerListener
 from quorate.net.peer.transport import PeerTransport
 from quorate.net.server.input_scheduler import InputScheduler
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
 
 PORT = 7400

@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import Sequence
 from typing import Any
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
 from quorate.node.groups.catalog import HostedService
@@ -17,6 +16,7 @@ from quorate.services.frontends import NoFrontend
 from quorate.services.membership.commands import AnyCommand, CreateGroup, SetReplicas
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
 from quorate.services.membership.store import ClusterStore, MembershipResult
+from quorate.simulation.harness.cluster import node_host
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.recovery import read_wal_contents
 from tests.support.node.simulated_cluster import ZooKeeperCluster

@@ -9,14 +9,6 @@ from collections.abc import Awaitable, Callable, Coroutine
 from random import Random
 from typing import Any, TypeVar
 
-from quorate.lab.simulation.harness.cluster import (
-    CLIENT_PORT,
-    ClusterSettings,
-    SimulatedCluster,
-    client_host,
-    node_host,
-)
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.node.config.config import ReplicationConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols
 from quorate.node.membership.peer_admission import RemovedFromClusterError
@@ -27,6 +19,14 @@ from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnk
 from quorate.services.membership.safety_check import assess_change
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.services.zookeeper.store.store import ZooKeeperStore
+from quorate.simulation.harness.cluster import (
+    CLIENT_PORT,
+    ClusterSettings,
+    SimulatedCluster,
+    client_host,
+    node_host,
+)
+from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 PROTOCOL = os.environ.get("QUORATE_TEST_PROTOCOL") or format_protocols(parse_protocols(None, [ZOOKEEPER.name]))

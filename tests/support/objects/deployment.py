@@ -8,9 +8,6 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, node_host
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.net.http1.client import HttpClient
 from quorate.net.wire.admin import SchemaCheck, SchemaStatus
 from quorate.objects.model.loader import UserCode
@@ -20,6 +17,9 @@ from quorate.services.common.schema_registry import SchemaRegistry
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.service import make_service
 from quorate.services.sharded import Router, RouterHost
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, node_host
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from tests.support.objects_cluster import NullHttpServer, SynchronizedCluster
 
 FIRST = """

@@ -10,9 +10,9 @@ import threading
 from collections import Counter
 from random import Random
 
-from quorate.lab.simulation.runtime.plan import Injection, Plan, RunResult
-from quorate.lab.simulation.runtime.violation import Violation
-from quorate.lab.simulation.tracing.trace import Trace
+from quorate.simulation.runtime.plan import Injection, Plan, RunResult
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.tracing.trace import Trace
 
 POISON = "poison"
 CULPRIT = Injection(POISON, 21.5, 4.0, "leader", 2.0)

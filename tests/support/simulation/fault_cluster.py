@@ -10,15 +10,15 @@ from typing import ClassVar
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ZooKeeperError
 from quorate.consensus.api.replica import ConsensusProtocol
-from quorate.lab.simulation.faults import FAULTS
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
-from quorate.lab.simulation.harness.world import World
-from quorate.lab.simulation.invariants.observer import InvariantObserver
-from quorate.lab.simulation.runtime.message_faults import MessageFaults
-from quorate.lab.simulation.runtime.plan import Injection
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.services.zookeeper.service import ZOOKEEPER
+from quorate.simulation.faults import FAULTS
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
+from quorate.simulation.harness.world import World
+from quorate.simulation.invariants.observer import InvariantObserver
+from quorate.simulation.runtime.message_faults import MessageFaults
+from quorate.simulation.runtime.plan import Injection
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.violation import Violation
 
 
 class FaultHarness:

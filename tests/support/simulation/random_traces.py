@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from quorate.lab.simulation.tracing.trace import Trace
+from quorate.simulation.tracing.trace import Trace
 
 PLACES = ("node-0", "node-1", "client-0", "faults")
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
-from quorate.lab.simulation.runtime.plan import RunResult
+from quorate.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.simulation.runtime.plan import RunResult
 
 
 def run_seed(seed: int, options: PlanOptions) -> RunResult:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from quorate.consensus.api.replica import NodeId
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.runtime.violation import Violation
 from tests.support.single_decree_paxos.environment import CORRECT_ROLES, Environment, RandomFaults, Roles
 
 FAULT_PHASE_MS = 1_000

@@ -6,7 +6,7 @@ import copy
 from random import Random
 from typing import TypeVar
 
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.disk import SimulatedDisk
 
 DiskT = TypeVar("DiskT", bound=SimulatedDisk)
 

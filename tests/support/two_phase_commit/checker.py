@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 
 from quorate.lab.interactive.checkers import DecisionChecker
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.two_phase_commit.messages import Address, Outcome, TransactionId
 from quorate.lab.textbook.two_phase_commit.records import AnyRecord, Committed, Prepared, Resolved
 from quorate.lab.textbook.two_phase_commit.table import IntegerTable
+from quorate.simulation.runtime.violation import Violation
 from tests.support.two_phase_commit.environment import COORDINATOR, Environment, require
 
 

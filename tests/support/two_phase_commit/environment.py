@@ -18,7 +18,6 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.two_phase_commit.coordinator import Coordinator, CoordinatorConfig
 from quorate.lab.textbook.two_phase_commit.effects import (
     Begin,
@@ -35,6 +34,7 @@ from quorate.lab.textbook.two_phase_commit.participant import Participant, Parti
 from quorate.lab.textbook.two_phase_commit.records import AnyRecord, decode_record, encode_record
 from quorate.lab.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
 from quorate.lab.textbook.two_phase_commit.table import IntegerTable
+from quorate.simulation.runtime.violation import Violation
 
 COORDINATOR = "coordinator"
 CLIENT = "client"

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.wire.admin import GroupStatus
 from quorate.services.api import AuditSink, FrontendConfig
 from quorate.services.common.quota import StorageQuota
@@ -17,6 +16,7 @@ from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.services.zookeeper.server.write_batcher import PendingExpiry
 from quorate.services.zookeeper.store.commands import expire_session
 from quorate.services.zookeeper.store.store import ZooKeeperStore
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.deadlines import scaled
 from tests.support.fake_log import FakeGroup, FakeLog
 from tests.support.node.status_documents import group_status

@@ -13,7 +13,7 @@ import click
 from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import supports_unicode
 from quorate.lab.demos.api import DEMO_NAMES, load_demo
-from quorate.lab.simulation.tracing.diagram_text import render_demo_text
+from quorate.simulation.tracing.diagram_text import render_demo_text
 
 DEFAULT_WIDTH = 120
 MAX_PROSE_WIDTH = 100

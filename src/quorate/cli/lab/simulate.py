@@ -28,8 +28,10 @@ from quorate.cli.common.progress import REDRAW_INTERVAL_S, ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import supports_unicode
 from quorate.common.docs_links import docs_help
-from quorate.lab.simulation.runner import report
-from quorate.lab.simulation.runner.campaign import (
+from quorate.node.config.config import MAX_MEMBERS
+from quorate.node.config.protocols import PROTOCOL_NAMES
+from quorate.simulation.runner import report
+from quorate.simulation.runner.campaign import (
     COVERAGE_MIN_NODES,
     COVERAGE_MIN_RUNS,
     COVERAGE_MIN_SIMULATED_S,
@@ -41,12 +43,12 @@ from quorate.lab.simulation.runner.campaign import (
     run_campaign,
     time_limit_s,
 )
-from quorate.lab.simulation.runner.dask_pool import ClusterError, DaskPool
-from quorate.lab.simulation.runner.journal import Journal, JournalError, open_journal
-from quorate.lab.simulation.runner.process_pool import HANG, ProcessPool, TaskFailure
-from quorate.lab.simulation.runner.report import RecordedRun, RecordingOptions
-from quorate.lab.simulation.runner.shrink import ShrinkProgress, shrink
-from quorate.lab.simulation.runtime.plan import (
+from quorate.simulation.runner.dask_pool import ClusterError, DaskPool
+from quorate.simulation.runner.journal import Journal, JournalError, open_journal
+from quorate.simulation.runner.process_pool import HANG, ProcessPool, TaskFailure
+from quorate.simulation.runner.report import RecordedRun, RecordingOptions
+from quorate.simulation.runner.shrink import ShrinkProgress, shrink
+from quorate.simulation.runtime.plan import (
     MAX_CLIENTS,
     MAX_DURATION_S,
     MAX_OPERATIONS_PER_S,
@@ -59,8 +61,6 @@ from quorate.lab.simulation.runtime.plan import (
     service_names,
     write_plan,
 )
-from quorate.node.config.config import MAX_MEMBERS
-from quorate.node.config.protocols import PROTOCOL_NAMES
 
 EXIT_WRITE_FAILED = 2
 """An output file could not be written. This is the code for a usage error, since the path was an option."""
@@ -144,9 +144,9 @@ def load_simulator() -> SimulatorApi:
 
     This is done lazily, because `quorate --help` imports every command and should not load the server code.
     """
-    from quorate.lab.simulation.faults import FAULTS, find_injection_error
-    from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, impossible_faults, required_coverage, run
-    from quorate.lab.simulation.workloads.registry import SERVICES
+    from quorate.simulation.faults import FAULTS, find_injection_error
+    from quorate.simulation.runner.run import PlanOptions, generate_plan, impossible_faults, required_coverage, run
+    from quorate.simulation.workloads.registry import SERVICES
 
     def generate(seed: int, settings: Plan) -> Plan:
         options = PlanOptions(

@@ -1,6 +1,6 @@
 """Benchmarks that compare Raft, Multi-Paxos, ZAB and Flexible Paxos on simulated networks.
 
-Each benchmark runs complete nodes in `quorate.lab.simulation`, and all but `objects` use the etcd frontend and etcd
+Each benchmark runs complete nodes in `quorate.simulation`, and all but `objects` use the etcd frontend and etcd
 clients. Read `profiles` first.
 
 - `profiles`: the network profiles and the protocol variants

@@ -20,10 +20,10 @@ from quorate.lab.comparison.testbed import (
     send_concurrently,
     send_sequentially,
 )
-from quorate.lab.simulation.runtime.machine import Machine
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.wire.etcd.etcd_pb2 import LeaseGrantRequest
+from quorate.simulation.runtime.machine import Machine
 
 LEADER: NodeId = 0
 IDLE_SAMPLE_S = 8.0

@@ -13,7 +13,7 @@ from quorate.lab.comparison.objects import NO_PARTITION, OBJECT_PARTITIONS, WRIT
 from quorate.lab.comparison.partitions import PartitionResult, PartitionScenario, measure_partition, scenarios_for
 from quorate.lab.comparison.profiles import PROFILES, STEPS, VARIANTS, parse_variant
 from quorate.lab.comparison.testbed import BenchmarkConfig
-from quorate.lab.simulation.runner.process_pool import ProcessPool, TaskFailure
+from quorate.simulation.runner.process_pool import ProcessPool, TaskFailure
 
 TASK_TIMEOUT_S: Final = 300.0
 """In wall-clock time. A task normally takes a few seconds."""

@@ -21,8 +21,6 @@ from quorate.consensus.api.replica import NodeId
 from quorate.lab.comparison.commits import Latencies, summarize_latencies
 from quorate.lab.comparison.partitions import PARTITIONS, PartitionScenario, PartitionSide
 from quorate.lab.comparison.testbed import BenchmarkConfig, ClusterTestbed, deterministic, running_testbed
-from quorate.lab.simulation.harness.cluster import node_host
-from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.objects.model.eventual_object import EventualObject
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
@@ -31,6 +29,8 @@ from quorate.services.objects.eventual.requests import EventualOptions, Eventual
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
 from quorate.services.sharded import ShardedService
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 
 STRONG: Final = "strong"
 LEVELS: Final = (STRONG, *(replicas.value for replicas in Replicas))

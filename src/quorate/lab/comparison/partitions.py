@@ -25,9 +25,9 @@ from quorate.lab.comparison.testbed import (
     range_request,
     running_testbed,
 )
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.grpc.status import GrpcError
 from quorate.net.wire.etcd.etcd_pb2 import RangeResponse
+from quorate.simulation.harness.cluster import node_host
 
 SETTLE_TIME_S = 15.0
 REQUEST_TIMEOUT_S = 10.0

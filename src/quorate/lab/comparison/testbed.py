@@ -19,7 +19,13 @@ from quorate.consensus.api.replica import ConsensusProtocol, NodeId
 from quorate.consensus.registry import PROTOCOLS
 from quorate.lab.comparison.profiles import NetworkProfile, ProtocolVariant
 from quorate.lab.comparison.recorder import ConsensusRecorder
-from quorate.lab.simulation.harness.cluster import (
+from quorate.net.grpc.client.channel import Channel
+from quorate.net.wire.etcd.etcd_pb2 import PutRequest, RangeRequest
+from quorate.node.config.config import ReplicationConfig, StorageConfig
+from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.etcd.service import create_service
+from quorate.services.sharded import AnyService
+from quorate.simulation.harness.cluster import (
     CLIENT_PORT,
     PEER_PORT,
     ClusterSettings,
@@ -27,15 +33,9 @@ from quorate.lab.simulation.harness.cluster import (
     client_host,
     node_host,
 )
-from quorate.lab.simulation.runtime.gc_control import isolated_run
-from quorate.lab.simulation.runtime.machine import Machine
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.net.grpc.client.channel import Channel
-from quorate.net.wire.etcd.etcd_pb2 import PutRequest, RangeRequest
-from quorate.node.config.config import ReplicationConfig, StorageConfig
-from quorate.services.etcd.common.config import EtcdConfig
-from quorate.services.etcd.service import create_service
-from quorate.services.sharded import AnyService
+from quorate.simulation.runtime.gc_control import isolated_run
+from quorate.simulation.runtime.machine import Machine
+from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -14,10 +14,10 @@ from typing import Final
 
 from quorate.lab.interactive.link import Link
 from quorate.lab.interactive.session import Session
-from quorate.lab.simulation.tracing.diagram_svg import render_svg
-from quorate.lab.simulation.tracing.trace import TraceEvent
 from quorate.player.frames import Frame, digest_of
 from quorate.player.text import Text
+from quorate.simulation.tracing.diagram_svg import render_svg
+from quorate.simulation.tracing.trace import TraceEvent
 
 DEMO_NAMES: Final = (
     "consistency-models",

@@ -10,9 +10,9 @@ from typing import Final
 
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.cluster import scripted_cluster
-from quorate.lab.simulation.harness.cluster import node_host
-from quorate.lab.simulation.tracing.trace import FAULTS_PLACE
 from quorate.player.text import Text
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.tracing.trace import FAULTS_PLACE
 
 SLOW_LINK_S: Final = 0.05
 

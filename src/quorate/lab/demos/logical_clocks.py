@@ -14,10 +14,10 @@ from typing import Final
 from quorate.crdt.clocks import CausalOrder, LamportClock, LamportStamp
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.narration import MessageText, NarratedTrace
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
 from quorate.player.frames import StateView
 from quorate.player.text import Text
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
 
 CLOCK_OFFSETS_MS: Final = MappingProxyType({"node-0": 0, "node-1": -300, "node-2": 0})
 DELAY_S: Final = 0.01

@@ -11,10 +11,10 @@ from typing import Final
 
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.narration import MessageText, NarratedTrace
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.objects.model.object import Object
 from quorate.player.frames import StateView
 from quorate.player.text import Text
+from quorate.simulation.runtime.scheduler import Simulation
 from quorate.testing.local_objects import ScheduledTask, scheduled_tasks
 
 PROVIDER_URL: Final = "https://pay.example/"

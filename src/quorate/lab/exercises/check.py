@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from quorate.lab.exercises import fenced_lock, paxos_acceptor, raft_rules, two_phase_participant
 from quorate.lab.exercises.solution import Solution, SolutionError
 from quorate.lab.exercises.trial import Exercise, Move, Trial
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.player.frames import Frame, Recording, ViolationView
 from quorate.player.text import Text
+from quorate.simulation.runtime.violation import Violation
 
 EXERCISES: Final = MappingProxyType(
     {each.EXERCISE.name: each.EXERCISE for each in (paxos_acceptor, raft_rules, two_phase_participant, fenced_lock)}

@@ -16,9 +16,9 @@ from quorate.checking.serializability import RecordedTransaction, find_cycle
 from quorate.lab.exercises.solution import BOOL, Instance, ReturnType, Solution, is_int
 from quorate.lab.exercises.trial import Exercise, Trial
 from quorate.lab.interactive.run import System, Write
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.player.frames import EntryView, MessageKind, StateView
 from quorate.player.text import Text
+from quorate.simulation.runtime.violation import Violation
 
 LOCK, STORAGE, ANN, BOB = 1, 2, 3, 4
 TTL_MS: Final = 2_000

@@ -12,7 +12,6 @@ from quorate.consensus.api.replica import Send
 from quorate.lab.exercises.solution import BOOL, Instance, ReturnType, Solution, is_int
 from quorate.lab.exercises.trial import Exercise, Trial, of_type
 from quorate.lab.interactive.systems.single_decree_paxos import PAXOS, SingleDecreePaxos
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.single_decree_paxos import Acceptor
 from quorate.lab.textbook.single_decree_paxos.messages import (
     Accept,
@@ -27,6 +26,7 @@ from quorate.lab.textbook.single_decree_paxos.messages import (
 )
 from quorate.lab.textbook.single_decree_paxos.proposer import Phase
 from quorate.player.text import Text
+from quorate.simulation.runtime.violation import Violation
 
 
 def _is_promise(value: object) -> bool:

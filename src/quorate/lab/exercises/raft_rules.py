@@ -19,10 +19,10 @@ from quorate.lab.exercises.trial import Exercise, Trial, of_type
 from quorate.lab.interactive.run import Envelope
 from quorate.lab.interactive.systems.raft import RaftLog
 from quorate.lab.interactive.systems.replicated_log import EXPLANATIONS
-from quorate.lab.simulation.invariants.common import GroupInvariants, NodeView
-from quorate.lab.simulation.invariants.raft import RaftInvariants
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.player.text import Text
+from quorate.simulation.invariants.common import GroupInvariants, NodeView
+from quorate.simulation.invariants.raft import RaftInvariants
+from quorate.simulation.runtime.violation import Violation
 
 
 class Node(NamedTuple):

@@ -26,7 +26,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.runtime.violation import Violation
 
 CALL_CPU_LIMIT_S: Final = 2
 CALL_LIMIT_S: Final = 15

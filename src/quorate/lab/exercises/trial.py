@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from quorate.lab.exercises.solution import Solution
 from quorate.lab.interactive.actions import Action, parse_actions
 from quorate.lab.interactive.run import Envelope, LabProtocol, Run, System
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.player.text import Text
+from quorate.simulation.runtime.violation import Violation
 
 MAX_SETTLE_STEPS: Final = 200
 

@@ -9,7 +9,6 @@ from typing import Any, Final
 from quorate.lab.exercises.solution import BOOL, NOTHING, Instance, ReturnType, Solution
 from quorate.lab.exercises.trial import Exercise, Trial, of_type
 from quorate.lab.interactive.systems.two_phase_commit import BALANCE, TwoPhaseCommit
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.two_phase_commit import Participant, ParticipantConfig, ParticipantState
 from quorate.lab.textbook.two_phase_commit.messages import (
     Acknowledgement,
@@ -22,6 +21,7 @@ from quorate.lab.textbook.two_phase_commit.messages import (
 from quorate.lab.textbook.two_phase_commit.records import Prepared, Resolved
 from quorate.lab.textbook.two_phase_commit.resource import OperationRejectedError
 from quorate.player.text import Text
+from quorate.simulation.runtime.violation import Violation
 
 _STATE: Final = ReturnType(
     '"unknown", "prepared", "committed" or "aborted"',

@@ -1,6 +1,6 @@
 """Safety checkers for single-decree Paxos, two-phase commit and a replicated set. Each raises `Violation`.
 
-The checkers of Raft, Multi-Paxos and ZAB are in `quorate.lab.simulation.invariants`.
+The checkers of Raft, Multi-Paxos and ZAB are in `quorate.simulation.invariants`.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from collections.abc import Collection
 
 from quorate.consensus.api.quorums import Majority
 from quorate.consensus.api.replica import NodeId
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.single_decree_paxos.messages import Proposal
 from quorate.lab.textbook.two_phase_commit.messages import Address
+from quorate.simulation.runtime.violation import Violation
 
 
 class ChosenValueChecker:

@@ -21,8 +21,6 @@ from typing import Any, Final, NamedTuple, ParamSpec
 
 from quorate.lab.interactive.actions import Action
 from quorate.lab.interactive.message_fields import view_content
-from quorate.lab.simulation.runtime.violation import Violation
-from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace
 from quorate.player.frames import (
     ContentView,
     Frame,
@@ -35,6 +33,8 @@ from quorate.player.frames import (
     digest_of,
 )
 from quorate.player.text import Text
+from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.tracing.trace import FAULTS_PLACE, Trace
 
 NETWORK_DELAY_MS: Final = (9, 12)
 FAR_DELAY_MS: Final = 20

@@ -9,8 +9,8 @@ from quorate.cli.common.admin_client import StatusResponse
 from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
 from quorate.cli.doctor.stop_safety import reasons_not_to_stop
 from quorate.cli.doctor.survey import Survey
-from quorate.lab.simulation.harness.cluster import SimulatedCluster
 from quorate.net.wire.admin import NodeStatus
+from quorate.simulation.harness.cluster import SimulatedCluster
 from tests.support.cli.surveys import FakeCluster
 from tests.support.eventual_cluster import EventualCluster
 from tests.support.objects_cluster import APPLES, Cluster

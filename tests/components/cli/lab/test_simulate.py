@@ -20,11 +20,11 @@ from click.testing import CliRunner, Result
 from quorate.cli.lab import simulate as command
 from quorate.cli.lab.simulate import SimulatorApi
 from quorate.cli.main import main
-from quorate.lab.simulation.runner.campaign import PlanRunner, Summary
-from quorate.lab.simulation.runner.dask_pool import ClusterError
-from quorate.lab.simulation.runner.shrink import ShrinkProgress
-from quorate.lab.simulation.runtime.plan import Injection, Plan, read_plan, write_plan
-from quorate.lab.simulation.tracing.trace import Trace
+from quorate.simulation.runner.campaign import PlanRunner, Summary
+from quorate.simulation.runner.dask_pool import ClusterError
+from quorate.simulation.runner.shrink import ShrinkProgress
+from quorate.simulation.runtime.plan import Injection, Plan, read_plan, write_plan
+from quorate.simulation.tracing.trace import Trace
 from tests.support.deadlines import scaled
 from tests.support.paths import ROOT
 from tests.support.simulation.fake_runs import (

@@ -14,10 +14,10 @@ from click.testing import CliRunner, Result
 import quorate
 from quorate.cli.main import main
 from quorate.cli.ops import shard as shard_module
-from quorate.lab.simulation.workloads.objects.worker_process import current_process
 from quorate.net.http1.messages import Response
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.execution.quota import Quota
+from quorate.simulation.workloads.objects.worker_process import current_process
 from tests.support.cli.fake_admin_servers import fake_listener, http_response, make_node_status
 from tests.support.objects_cluster import Cluster, SynchronizedCluster, sharded_cluster
 

@@ -44,11 +44,11 @@ from quorate.cli.run.local_cluster import (
 from quorate.cli.run.supervisor import Supervisor
 from quorate.cli.run.up import format_next_steps
 from quorate.common.runtime.log_config import LogConfig
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import load_config
 from quorate.node.config.security import AdminConfig
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.cli.fake_admin_servers import make_node_status
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually

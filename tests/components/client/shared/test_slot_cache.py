@@ -8,7 +8,6 @@ from collections.abc import Iterable
 import pytest
 
 from quorate.client.objects.client import AsyncObjects
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.messages import HandlerResult, Request
 from quorate.objects.protocol.messages import Catalogue
@@ -17,6 +16,7 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.http.common import CallOptions, RequestToken
 from quorate.services.objects.http.listener import HttpListener
+from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import Cell, Cluster, sharded_cluster
 
 pytestmark = pytest.mark.integration

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.common.runtime.deadlines import MAX_STALE_SLOTS, DeadlineQueue
-from quorate.lab.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.scheduler import Simulation
 
 
 def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -38,7 +38,7 @@ from quorate.consensus.raft.messages import (
     TimeoutNow,
 )
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.invariants.durable_log import LogModel
+from quorate.simulation.invariants.durable_log import LogModel
 from tests.support.consensus.group_setup import (
     NUMBERS,
     assert_handles_events,

@@ -53,7 +53,7 @@ from quorate.consensus.zab.messages import (
 from quorate.consensus.zab.messages import (
     Propose as ProposeMessage,
 )
-from quorate.lab.simulation.invariants.durable_log import LogModel
+from quorate.simulation.invariants.durable_log import LogModel
 from tests.support.consensus.group_setup import (
     NUMBERS,
     assert_handles_events,

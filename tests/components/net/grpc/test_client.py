@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.grpc.api import Call, Method, ServerOptions, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.server.connection import ServerConnection
@@ -24,6 +23,7 @@ from quorate.net.http2.flow_control import ResponseTemplate
 from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Http2Limits
 from quorate.net.server.errors import ContainedError
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.event_loops import LOCALHOST, LoopFactory, on_every_loop, run
 from tests.support.net.grpc_echo_service import EchoService
 

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from quorate._version import __version__
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, Direction
 from quorate.net.peer.handshake import WIRE_VERSION, LocalIdentity
 from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeError, NodeInfo, RejectionCode
 from quorate.net.peer.probe import probe
 from quorate.net.resolver import resolve
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 from tests.support.net.socket_peers import (
     HOST,

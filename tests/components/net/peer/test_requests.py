@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.peer.requests import AwaitedRequests
+from quorate.simulation.runtime.scheduler import Simulation
 
 
 def test_request_ends_with_its_response_its_link_or_its_deadline() -> None:

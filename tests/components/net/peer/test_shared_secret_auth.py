@@ -12,8 +12,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.common.runtime.framing import FrameEncoder
-from quorate.lab.simulation.runtime.machine import Machine
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.peer.handshake import Handshake, make_hello
 from quorate.net.peer.handshake_messages import ANY_NODE, ConnectionPurpose, HandshakeError
 from quorate.net.peer.probe import probe
@@ -24,6 +22,8 @@ from quorate.net.peer.shared_secret_auth import (
     ServerAuthenticator,
     SharedSecret,
 )
+from quorate.simulation.runtime.machine import Machine
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
 from tests.support.net.simulated_peers import HOSTS, PORT, PeerEndpoint, start, wait
 

@@ -14,8 +14,6 @@ from quorate.common.runtime.format_version import OLDEST
 from quorate.common.runtime.framing import FrameEncoder
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HelloAck
@@ -28,6 +26,8 @@ from quorate.net.peer.snapshot_transfer import (
     send_snapshot,
 )
 from quorate.net.server.input_scheduler import InputScheduler
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.scheduler import Simulation
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 

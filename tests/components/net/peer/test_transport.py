@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from quorate.common.runtime.log_throttle import MAX_CATEGORIES, RejectionLogThrottle
-from quorate.lab.simulation.runtime.scheduler import Simulation, UnhandledError
 from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake_messages import RejectionCode
 from quorate.net.peer.listener import MAX_PENDING_HANDSHAKES
+from quorate.simulation.runtime.scheduler import Simulation, UnhandledError
 from tests.support.net.fake_peer_admission import incarnation
 from tests.support.net.simulated_peers import HOSTS, PORT, PeerEndpoint, start, wait
 

@@ -13,7 +13,6 @@ from typing import Any, cast
 import pytest
 
 from quorate.lab.server import LAB_DIR
-from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.net.http1.messages import BadRequestError, Request, Response, StreamingResponse
 from quorate.node.config.config import make_config
 from quorate.node.monitoring import event_log
@@ -29,6 +28,7 @@ from quorate.player.page import PLAYER_DIR
 from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.membership.commands import DropGroup
 from quorate.services.web import CONTENT_SECURITY_POLICY, WEB_DIR, load_page
+from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 

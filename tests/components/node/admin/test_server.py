@@ -15,7 +15,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.messages import AnyResponse, BadRequestError, Request, Response, StreamingResponse, json_response
 from quorate.net.wire.admin import MAX_SCHEMA_CHECK_BYTES, NodeStatus
 from quorate.node.admin.health import health, livez, readyz, readyz_eventual
@@ -23,6 +22,7 @@ from quorate.node.admin.server import HTTP_OPTIONS, AdminListener, AdminRouter, 
 from quorate.node.config.config import make_config
 from quorate.node.monitoring.conditions import MAX_LAG_ENTRIES
 from quorate.node.security.authorizer import Authorizer
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.status_documents import FORMING, group, member, status
 

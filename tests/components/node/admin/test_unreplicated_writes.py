@@ -15,7 +15,6 @@ import pytest
 import quorate
 from quorate import crdt
 from quorate.common.runtime.format_version import UnknownFormatError
-from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.messages import StreamingResponse
 from quorate.node.admin.operations import MembershipChangeResult
 from quorate.node.disaster_recovery import inspect_backup
@@ -27,6 +26,7 @@ from quorate.services.membership.commands import Add, Remove
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult
 from quorate.services.objects.eventual.table import ObjectTable
+from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.storage.backup import open_local_records
 from tests.support.objects_cluster import Cluster
 

@@ -15,7 +15,6 @@ import pytest
 from click.testing import CliRunner
 
 from quorate.cli.ops.snapshot import backup_to_dict, describe_backup, snapshot
-from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.messages import StreamingResponse
 from quorate.node.backup.shard_recovery import ShardSummary, find_slot_problem, replace_omitted_shards, revision_bumps
 from quorate.node.disaster_recovery import (
@@ -37,6 +36,7 @@ from quorate.services.membership.sharding import ShardingState
 from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import ObjectsStore
+from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.storage.backup import inspect
 from tests.support.marks import soak
 from tests.support.objects_cluster import Cluster

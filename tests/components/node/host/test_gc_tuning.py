@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.node.host.gc_tuning import (
     FREEZE_AFTER_S,
     GEN0_THRESHOLD,
@@ -24,6 +23,7 @@ from quorate.node.host.gc_tuning import (
     collect_young_if_large,
     tune_collector,
 )
+from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.interpreters import needs_tested_interpreter, simulate_untested_interpreter
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 

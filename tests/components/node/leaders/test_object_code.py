@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 import quorate
-from quorate.lab.simulation.harness.cluster import SimulatedCluster, node_host
-from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.node.config.config import PlacementConfig
 from quorate.objects.model.loader import UserCode
+from quorate.simulation.harness.cluster import SimulatedCluster, node_host
+from quorate.simulation.runtime.gc_control import isolated_run
 from tests.support.objects_cluster import APPLES, Cluster
 
 pytestmark = pytest.mark.integration

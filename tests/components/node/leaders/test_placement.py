@@ -9,11 +9,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import NodeConfig, PlacementConfig
 from quorate.node.leaders import placement
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.membership.commands import SetLeaderZone
+from quorate.simulation.harness.cluster import node_host
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 pytestmark = pytest.mark.integration

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
-from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.node.config.address import Address
 from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.membership.peer_admission import ADDRESS_ROTATION_MS, SINGLE_NODE_WAIT_MS, JoinState, PeerAdmission
 from quorate.services.membership.commands import Add, FormCluster, Member, Promote
 from quorate.services.membership.store import ClusterStore
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity
 from quorate.storage.snapshots import SnapshotStore
 from tests.support.membership_store import RECORDS

@@ -9,8 +9,8 @@ import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ZooKeeperError
-from quorate.lab.simulation.harness.cluster import client_host
 from quorate.services.membership.commands import Add, Promote, Remove
+from quorate.simulation.harness.cluster import client_host
 from quorate.storage.wal.segments import segment_path
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 

@@ -10,13 +10,13 @@ import msgspec
 import pytest
 
 from quorate.common.runtime.framing import FrameEncoder
-from quorate.lab.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, node_host
 from quorate.net.peer.connection import IDLE_TIMEOUT_S, MAX_HANDSHAKE_FRAME_BYTES, read_frame
 from quorate.net.peer.handshake import make_hello
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HelloAck, HelloReject, RejectionCode
 from quorate.net.peer.listener import MAX_NON_MEMBER_FRAME_BYTES
 from quorate.node.replication.messages import Batch, Forward
 from quorate.services.zookeeper.store.commands import close_session
+from quorate.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, node_host
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 NON_MEMBER, UNKNOWN_INCARNATION = 9, "f" * 32

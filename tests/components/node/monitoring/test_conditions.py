@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.wire.admin import HealthCheck, NodeStatus
 from quorate.node.config.address import parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring import conditions
 from quorate.services.monitoring import ConditionType
+from quorate.simulation.harness.cluster import node_host
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.status_documents import group, member, router_status, status
 

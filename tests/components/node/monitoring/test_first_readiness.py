@@ -8,9 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import LATE_SERVICE_GROUP, SimulatedCluster, client_port, node_host
-from quorate.lab.simulation.liveness.readiness import unready_reason
-from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.messages import StreamingResponse
 from quorate.node.cluster_restore import plan_cluster, restore_cluster
 from quorate.node.config.protocols import CLUSTER_GROUP
@@ -18,6 +15,9 @@ from quorate.node.disaster_recovery import inspect_backup
 from quorate.node.groups.catalog import HostedService
 from quorate.services.membership.commands import Add, AnyCommand, CreateGroup, Member, NodeLabels
 from quorate.services.zookeeper.service import ZOOKEEPER
+from quorate.simulation.harness.cluster import LATE_SERVICE_GROUP, SimulatedCluster, client_port, node_host
+from quorate.simulation.liveness.readiness import unready_reason
+from quorate.simulation.runtime.gc_control import isolated_run
 from tests.support.objects_cluster import APPLES, Cluster, sharded_cluster
 
 pytestmark = pytest.mark.integration

@@ -7,11 +7,11 @@ from itertools import permutations, product
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
-from quorate.lab.simulation.liveness.readiness import is_partitioned_away
-from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.wire.admin import HealthCheck
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.liveness.readiness import is_partitioned_away
+from quorate.simulation.runtime.gc_control import isolated_run
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
 pytestmark = pytest.mark.integration

@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.storage.snapshotter import CorruptDataError
 from quorate.services.objects.store.store import ObjectsStore
+from quorate.simulation.harness.cluster import node_host
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 from tests.support.objects_cluster import APPLES, Cluster
 

@@ -18,7 +18,6 @@ from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
-from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.net.wire.zookeeper.protocol import Op
 from quorate.node.replication.messages import (
     MAX_CACHED_PAYLOADS,
@@ -37,6 +36,7 @@ from quorate.node.replication.messages import (
     ServiceMessage,
 )
 from quorate.services.zookeeper.store.commands import write
+from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 GROUPS = {0: PROTOCOLS["raft"], 1: PROTOCOLS["zab"], 2: PROTOCOLS["paxos"]}

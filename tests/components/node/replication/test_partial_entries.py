@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster
-from quorate.lab.simulation.harness.scratch_service import ScratchStore
-from quorate.lab.simulation.invariants.state_hash import StateHashChecker
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.services.api import Service
 from quorate.services.frontends import NoFrontend
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster
+from quorate.simulation.harness.scratch_service import ScratchStore
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runtime.scheduler import Simulation
 
 STEP_SIZES = (1, 0, 2, 0, 0, 1, 0, 0, 0, 1)
 """The number of commands that each call of `apply` completes."""

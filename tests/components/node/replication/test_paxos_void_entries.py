@@ -18,10 +18,10 @@ from quorate.consensus.paxos.ballots import make_ballot
 from quorate.consensus.paxos.hard_state import decode_hard_state, encode_hard_state
 from quorate.consensus.paxos.messages import Accept
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.services.membership.commands import Add, Promote
 from quorate.services.zookeeper.store.commands import create_session
+from quorate.simulation.harness.cluster import SERVICE_GROUP
 from quorate.storage.wal.log import WriteAheadLog
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 

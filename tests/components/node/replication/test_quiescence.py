@@ -7,10 +7,10 @@ from collections.abc import Callable
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.membership.commands import Remove
+from quorate.simulation.harness.cluster import node_host
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
 pytestmark = pytest.mark.integration

@@ -9,10 +9,10 @@ from unittest.mock import patch
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.stall_detector import WINDOW_MS
 from quorate.services.membership.commands import Remove
+from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
 pytestmark = pytest.mark.integration

@@ -11,12 +11,12 @@ import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.common.runtime.scheduler import Priority
-from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.config.config import ReplicationConfig
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.pinned_snapshot import PinnedSnapshot
 from quorate.node.storage import snapshotter
 from quorate.node.storage.snapshot_transfers import SnapshotTransfers
+from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
 VALUE_BYTES = 4_000

@@ -14,9 +14,9 @@ import pytest
 
 from quorate.common.security.ca import load_certificate
 from quorate.common.security.revocation import format_serial
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.node.config.config import make_config
 from quorate.node.security.context import SecurityContext
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.disk.api import Disk
 from quorate.storage.disk.memory import MemoryDisk
 from tests.support.cli.certs import certs, certs_error

@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import NodeConfig, PlacementConfig, ReplicationConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import HostedService
@@ -23,6 +22,7 @@ from quorate.services.membership.directory import ReplicaSet
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.sharded import ShardedService
+from quorate.simulation.harness.cluster import node_host
 from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 

@@ -11,8 +11,6 @@ from random import Random
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import SimulatedCluster
-from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.messages import StreamingResponse
 from quorate.node.cluster_restore import plan_cluster, restore_cluster
 from quorate.node.config.config import PlacementConfig
@@ -22,6 +20,8 @@ from quorate.services.api import ClusterChangeError
 from quorate.services.membership.commands import Member, NodeLabels
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.objects.resharding import slot_index
+from quorate.simulation.harness.cluster import SimulatedCluster
+from quorate.simulation.runtime.gc_control import isolated_run
 from tests.support.marks import soak
 from tests.support.objects_cluster import Cluster
 

@@ -11,8 +11,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from quorate.lab.simulation.harness.cluster import node_host
-from quorate.lab.simulation.invariants.shards import find_leftover
 from quorate.node.config.config import StorageConfig
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.replication.group import ReplicatedGroup
@@ -28,6 +26,8 @@ from quorate.services.objects.eventual.requests import Replicas
 from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOptions, RequestResult
 from quorate.services.objects.routing.listing import ScanFailed
 from quorate.services.objects.routing.messages import ScanKeys
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.invariants.shards import find_leftover
 from tests.support.eventual_cluster import EventualCluster
 from tests.support.objects_cluster import Cluster, sharded_cluster
 

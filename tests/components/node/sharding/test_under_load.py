@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import SimulatedCluster
 from quorate.node.config.config import PlacementConfig
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.membership.sharding import replica_sets
+from quorate.simulation.harness.cluster import SimulatedCluster
 from tests.support.marks import soak
 from tests.support.objects_cluster import sharded_cluster
 

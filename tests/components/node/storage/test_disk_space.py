@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.peer.snapshot_transfer import SnapshotOffer
 from quorate.node.config.config import StorageConfig
 from quorate.node.replication.snapshot_header import SnapshotHeader
@@ -17,6 +16,7 @@ from quorate.node.storage.space_policy import SpaceState
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import RejectReason
+from quorate.simulation.harness.cluster import node_host
 from quorate.storage.snapshots import SnapshotStore
 from tests.support.objects_cluster import Cluster, sharded_cluster
 

@@ -7,13 +7,13 @@ import json
 import msgspec
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.acl.permissions import RuleAuthorizer
 from quorate.services.consul.agent import protocol
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store import acl, acl_rows, kv
 from quorate.services.consul.store.acl_rows import Rule
+from quorate.simulation.harness.cluster import node_host
 from tests.support.consul.acl_helpers import ENFORCED, ROOT, TOKENS, create_token, secured_cluster
 from tests.support.consul_cluster import Cluster
 

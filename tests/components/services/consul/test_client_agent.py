@@ -10,10 +10,6 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.harness.agent_host import AgentHost
-from quorate.lab.simulation.harness.cluster import node_host
-from quorate.lab.simulation.harness.fault_state import FaultState, Undo
-from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.client import HttpClient
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.agent import client_liveness, protocol
@@ -21,6 +17,10 @@ from quorate.services.consul.api.discovery import client_agents
 from quorate.services.consul.client_agent import agent, servers
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.acl_rows import Mode
+from quorate.simulation.harness.agent_host import AgentHost
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.harness.fault_state import FaultState, Undo
+from quorate.simulation.runtime.gc_control import isolated_run
 from tests.support.consul_cluster import Cluster, Reply
 
 NAME = "host"

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from quorate.lab.simulation.harness.agent_host import AgentHost
 from quorate.net.http1.client import HttpClient
 from quorate.services.consul.client_agent.config import AgentConfig
 from quorate.services.consul.client_agent.settings import AclSettings, TokenSettings
+from quorate.simulation.harness.agent_host import AgentHost
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
 from tests.support.consul.random_requests import catalog_operation as operation
 from tests.support.consul_cluster import Cluster

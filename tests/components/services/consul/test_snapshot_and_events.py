@@ -9,12 +9,12 @@ import tarfile
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.services.consul.api.snapshot import FORMAT_LINE
 from quorate.services.consul.archive import write_archive
 from quorate.services.consul.store import events, restore
 from quorate.services.consul.store.state import encode
 from quorate.services.consul.store.store import ConsulStore
+from quorate.simulation.harness.cluster import node_host
 from tests.support.consul_cluster import Cluster
 
 

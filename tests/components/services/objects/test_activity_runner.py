@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.runtime.machine import EPOCH_MS
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.objects.protocol.task_info import TaskInfo, TaskPage
 from quorate.services.objects.store.state import SWEEP_BATCH_SIZE
+from quorate.simulation.runtime.machine import EPOCH_MS
 from tests.support.objects.releases import load_source
 from tests.support.objects_cluster import Cluster
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.integration
 
 SOURCE = """
 import asyncio
-from quorate.lab.simulation.workloads.objects.worker_process import current_process
+from quorate.simulation.workloads.objects.worker_process import current_process
 
 @quorate.activity(attempts=2, timeout=100, concurrency=4)
 async def work(key: str, takes_s: float, size: int) -> str:

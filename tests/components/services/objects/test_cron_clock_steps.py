@@ -10,11 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 import quorate
-from quorate.lab.simulation.workloads.objects.worker_process import current_process
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.services.objects.store.commands import Task
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.store.task_index import task_key
+from quorate.simulation.workloads.objects.worker_process import current_process
 from tests.support.objects.tasks import list_tasks
 from tests.support.objects_cluster import SynchronizedCluster
 

@@ -12,7 +12,6 @@ from functools import partial
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.api import ConsistencyLevel
@@ -29,6 +28,7 @@ from quorate.services.objects.routing.messages import ForwardRequest, PeerMessag
 from quorate.services.objects.store.state import MAX_CLOCK_SKEW_MS
 from quorate.services.objects.tasks.activity_runner import MAX_POSTS_PER_HOST
 from quorate.services.objects.transactions import attempt
+from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster
 
 

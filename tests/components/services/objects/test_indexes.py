@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import HttpClient
 from quorate.objects.protocol.indexes import with_entries
 from quorate.objects.protocol.messages import ObjectName
@@ -18,6 +17,7 @@ from quorate.services.objects.routing import listing
 from quorate.services.objects.store import indexes
 from quorate.services.objects.store.commands import Commit
 from quorate.services.objects.store.state import Aborted, AbortReason
+from quorate.simulation.harness.cluster import node_host
 from tests.support.objects.releases import load_source
 from tests.support.objects_cluster import Cluster
 

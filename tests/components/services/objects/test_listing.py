@@ -7,12 +7,12 @@ import json
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import HttpClient
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.http.common import LIST_READ_BATCH_SIZE, MAX_CONCURRENT_LISTS
 from quorate.services.objects.http.listener import HttpListener
+from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import Cluster
 
 

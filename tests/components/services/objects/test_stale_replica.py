@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.services.objects.execution.result import RequestResult
+from quorate.simulation.harness.cluster import node_host
 from tests.components.services.objects.transactions.bank import Bank
 from tests.support.objects_cluster import APPLES, PEARS
 

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.lab.simulation.workloads.objects.worker_process import current_process
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.membership.commands import Add, Remove
 from quorate.services.objects.store.task_table import MAX_FAILED_RUNS
 from quorate.services.objects.tasks.activity_runner import MAX_ISOLATED
+from quorate.simulation.workloads.objects.worker_process import current_process
 from tests.support.objects.tasks import change, list_tasks
 from tests.support.objects_cluster import SynchronizedCluster
 

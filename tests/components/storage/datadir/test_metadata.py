@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.common.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
-from quorate.lab.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.scheduler import Simulation
 from quorate.storage.datadir.metadata import (
     IDENTITY_FILE_NAME,
     CorruptIdentityError,

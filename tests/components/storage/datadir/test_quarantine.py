@@ -11,7 +11,7 @@ from typing import TypeVar
 import pytest
 
 from quorate.consensus.api.records import SaveState
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.datadir.atomic_rename import PLAN_FILE_NAME, RenamePlan, RenamePurpose, save_plan
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, CorruptIdentityError, Identity, UnfinishedRecoveryError
 from quorate.storage.datadir.quarantine import has_quarantined_member, quarantine, quarantine_at_next_start

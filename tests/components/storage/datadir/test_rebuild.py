@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState, SaveState
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.backup import BackupEncoder, BackupHeader, unpack
 from quorate.storage.datadir.atomic_rename import PLAN_FILE_NAME, RenamePlan, RenamePurpose, save_plan
 from quorate.storage.datadir.metadata import CorruptIdentityError, Identity, UnfinishedRecoveryError

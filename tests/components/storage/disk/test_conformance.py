@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.disk.api import Disk
 from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.disk.posix import LOCK_FILE_NAME, PosixDisk

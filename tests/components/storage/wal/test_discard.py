@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState, SaveEntry, SaveState, TruncateFrom
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.wal.format import AppliedThrough, DiscardGroup, SaveMetadata
 from quorate.storage.wal.log import WriteAheadLog

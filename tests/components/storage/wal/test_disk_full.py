@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from quorate.consensus.api.records import CompactedThrough, RecoveredState, SaveState
-from quorate.lab.simulation.runtime.disk import SimulatedDisk, SimulatedFile
-from quorate.lab.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.disk import SimulatedDisk, SimulatedFile
+from quorate.simulation.runtime.scheduler import Simulation
 from quorate.storage.disk.api import DiskFullError
 from quorate.storage.disk.posix import PosixDisk
 from quorate.storage.wal.errors import WalSyncError

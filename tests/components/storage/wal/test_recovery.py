@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.consensus.api.records import CompactedThrough, RecoveredState, SaveState
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.wal.errors import CorruptWalError, WalSyncError
 from quorate.storage.wal.format import (
     BLOCK_HEADER_BYTES,

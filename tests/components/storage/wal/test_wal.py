@@ -17,7 +17,7 @@ from quorate.consensus.api.records import (
     SaveState,
     TruncateFrom,
 )
-from quorate.lab.simulation.runtime.disk import SimulatedDisk
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.wal.errors import WalSyncError
 from quorate.storage.wal.log import WriteAheadLog
 from tests.support.storage.crashed_disks import after_kill, after_power_loss

@@ -30,13 +30,6 @@ from quorate.lab.comparison.testbed import (
     running_testbed,
 )
 from quorate.lab.demos.support.narration import MessageText, NarratedTrace
-from quorate.lab.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, node_host
-from quorate.lab.simulation.runtime.gc_control import isolated_run
-from quorate.lab.simulation.runtime.machine import Machine
-from quorate.lab.simulation.runtime.network import Address
-from quorate.lab.simulation.tracing.labels import describe_http2, split_frames
-from quorate.lab.simulation.tracing.recording import ROLE_VIEWS
-from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError
 from quorate.net.wire.etcd.etcd_pb2 import RangeResponse
@@ -44,6 +37,13 @@ from quorate.node.replication.messages import frame_decoder
 from quorate.player.frames import EntryState, EntryView, StateView
 from quorate.player.text import Text
 from quorate.services.sharded import AnyService
+from quorate.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, node_host
+from quorate.simulation.runtime.gc_control import isolated_run
+from quorate.simulation.runtime.machine import Machine
+from quorate.simulation.runtime.network import Address
+from quorate.simulation.tracing.labels import describe_http2, split_frames
+from quorate.simulation.tracing.recording import ROLE_VIEWS
+from quorate.simulation.tracing.trace import FAULTS_PLACE, Trace
 
 NODES: Final = range(3)
 NETWORK: Final = NetworkProfile(

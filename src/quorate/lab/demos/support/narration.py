@@ -9,10 +9,10 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 
 from quorate.lab.demos.api import Outcome
-from quorate.lab.simulation.tracing.recording import Annotation, frames_of
-from quorate.lab.simulation.tracing.trace import Trace, TraceEvent
 from quorate.player.frames import MessageKind, StateView
 from quorate.player.text import Text
+from quorate.simulation.tracing.recording import Annotation, frames_of
+from quorate.simulation.tracing.trace import Trace, TraceEvent
 
 
 @dataclass(frozen=True, slots=True)

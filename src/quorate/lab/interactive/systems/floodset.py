@@ -13,10 +13,10 @@ from string import ascii_lowercase
 from typing import Final, NamedTuple
 
 from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.floodset.floodset import FloodSet
 from quorate.player.frames import EntryView, StateView
 from quorate.player.text import Text
+from quorate.simulation.runtime.violation import Violation
 
 ROUND_MS: Final = 40
 """The bound on the message delay that the algorithm assumes."""

@@ -32,10 +32,10 @@ from quorate.lab.interactive.systems.replicated_log import (
     ReplicaFactory,
     ReplicatedLog,
 )
-from quorate.lab.simulation.invariants.paxos_common import PaxosGroupInvariants
-from quorate.lab.simulation.invariants.registry import CLOCK_SLACK_S
 from quorate.player.frames import MessageKind
 from quorate.player.text import Text
+from quorate.simulation.invariants.paxos_common import PaxosGroupInvariants
+from quorate.simulation.invariants.registry import CLOCK_SLACK_S
 
 INTERSECTING_QUORUMS: Final = Rule(
     "intersecting-quorums", Text("Every write quorum shares a node with every election quorum"), "quorums"

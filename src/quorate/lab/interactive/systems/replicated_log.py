@@ -37,13 +37,13 @@ from quorate.consensus.api.replica import (
 from quorate.lab.interactive.run import Rule, Run, System, Write
 from quorate.lab.interactive.systems.inspection import election_tallies, replication_progress, role_of
 from quorate.lab.interactive.systems.replica_step import Command, ReplicaStep, label_entry
-from quorate.lab.simulation.invariants.common import GroupInvariants, NodeView
-from quorate.lab.simulation.invariants.durable_log import LogModel
-from quorate.lab.simulation.invariants.registry import CLOCK_SLACK_S, ProtocolInvariants, create_checkers
-from quorate.lab.simulation.invariants.state_hash import StateHashChecker, checksum_of
-from quorate.lab.simulation.runtime.violation import Violation
 from quorate.player.frames import EntryState, EntryView, MessageKind, StateView, TallyView
 from quorate.player.text import Text
+from quorate.simulation.invariants.common import GroupInvariants, NodeView
+from quorate.simulation.invariants.durable_log import LogModel
+from quorate.simulation.invariants.registry import CLOCK_SLACK_S, ProtocolInvariants, create_checkers
+from quorate.simulation.invariants.state_hash import StateHashChecker, checksum_of
+from quorate.simulation.runtime.violation import Violation
 
 ReplicaFactory: TypeAlias = Callable[[ReplicaConfig, RecoveredState, RandomSource, int], Replica]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.runtime.violation import Violation
+from quorate.simulation.runtime.violation import Violation
 from tests.support.marks import soak
 from tests.support.single_decree_paxos.environment import Roles
 from tests.support.single_decree_paxos.mutants import MUTANTS

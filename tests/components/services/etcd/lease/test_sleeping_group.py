@@ -7,13 +7,13 @@ from random import Random
 import pytest
 
 from quorate.client.etcd.client import EtcdClient
-from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
-from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.wire.etcd.etcd_pb2 import LeaseTimeToLiveRequest
 from quorate.node.replication import quiescence
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.lease.time_to_live import RETRY_INTERVAL_MS
 from quorate.services.etcd.service import create_service
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
+from quorate.simulation.runtime.scheduler import Simulation
 
 
 @pytest.mark.integration

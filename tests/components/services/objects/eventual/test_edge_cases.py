@@ -10,7 +10,6 @@ from unittest.mock import Mock
 import pytest
 
 from quorate.crdt.entries import Tally
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.objects.protocol.eventual import Changes, encode_entries
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.services.objects.eventual.records import LoadRows
@@ -18,6 +17,7 @@ from quorate.services.objects.eventual.requests import EventualOptions, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.eventual.writer import Writer
 from quorate.services.objects.execution.result import await_result
+from quorate.simulation.harness.cluster import node_host
 from tests.support.eventual_cluster import EventualCluster
 
 

@@ -15,7 +15,6 @@ import quorate
 from quorate import crdt
 from quorate.client.objects.errors import parse_problem
 from quorate.crdt.context import CausalContext
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.net.http1.messages import HandlerResult, Request
 from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, ClientToken, parse_client_token
@@ -28,6 +27,7 @@ from quorate.services.objects.eventual.requests import EventualResult, outcome_u
 from quorate.services.objects.http.common import CallOptions, RequestToken
 from quorate.services.objects.http.large_tokens import MAX_IN_FLIGHT_PER_CLIENT
 from quorate.services.objects.http.listener import HttpListener
+from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import Cell, Cluster, move
 
 T = TypeVar("T")

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel
 from quorate.services.objects.execution.result import ObjectReadOptions
@@ -16,6 +15,7 @@ from quorate.services.objects.resharding import slot_index
 from quorate.services.objects.resharding.mover import SlotMover
 from quorate.services.objects.store.commands import Adopt, Attempt, Commit, Prepare, object_key
 from quorate.services.objects.transactions.resolution import Resolver
+from quorate.simulation.harness.cluster import node_host
 from tests.support.objects.resharding import CELLS, MOVING, STAYING, counts, new_cluster, stores, submit
 from tests.support.objects_cluster import Cluster, sharded_cluster
 

@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import HttpClient
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.session_token import parse_token
@@ -35,6 +34,7 @@ from quorate.services.objects.store.commands import (
 )
 from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.transactions.resolution import Resolver
+from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import Cluster
 
 pytestmark = pytest.mark.integration

@@ -9,8 +9,6 @@ from contextlib import contextmanager
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import SimulatedCluster, node_host
-from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.client import HttpClient
 from quorate.node.config.config import PlacementConfig
 from quorate.objects.protocol.messages import ObjectName
@@ -21,6 +19,8 @@ from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOpt
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.routing.messages import ReadObjects
 from quorate.services.objects.routing.watches import is_failure
+from quorate.simulation.harness.cluster import SimulatedCluster, node_host
+from quorate.simulation.runtime.gc_control import isolated_run
 from tests.components.services.objects.transactions.bank import Bank
 from tests.support.eventual_cluster import EventualCluster
 from tests.support.objects_cluster import APPLES, Cluster

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.lab.simulation.harness.cluster import client_host, node_host
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
@@ -22,6 +21,7 @@ from quorate.services.objects.store.commands import Commit, object_key
 from quorate.services.objects.store.locks import locks_of
 from quorate.services.objects.store.recent_writes import MAX_RECENT_WRITES, RecentWrites
 from quorate.services.settings import ClientLimits
+from quorate.simulation.harness.cluster import client_host, node_host
 from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster, roll
 
 pytestmark = pytest.mark.integration

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorate.lab.simulation.runtime.gc_control import isolated_run
+from quorate.simulation.runtime.gc_control import isolated_run
 
 
 @pytest.fixture(autouse=True)

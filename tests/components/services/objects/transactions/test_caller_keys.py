@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.batch import BATCH_PATH
 from quorate.net.http1.client import HttpClient
 from quorate.objects.protocol.request_id import id_of_key, naming_slot
@@ -17,6 +16,7 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.transactions.executor import TransactionExecutor
+from quorate.simulation.harness.cluster import node_host
 from tests.components.services.objects.transactions.bank import Bank, transfer
 
 

@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 
-from quorate.lab.simulation.harness.cluster import node_host
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel
@@ -16,6 +15,7 @@ from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.transactions.coordinator import AttemptFailed, Coordinator
 from quorate.services.objects.transactions.participant import Participant
 from quorate.services.objects.transactions.resolution import Resolver
+from quorate.simulation.harness.cluster import node_host
 from tests.components.services.objects.transactions.bank import Bank, Gate
 
 

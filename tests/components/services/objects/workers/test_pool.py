@@ -11,8 +11,6 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, current_process, simulated_worker
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.pipe import WorkerPipe
@@ -20,6 +18,8 @@ from quorate.services.common.table import Row
 from quorate.services.objects.workers import pool
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.objects.workers.supervisor import ChildProcess, Spawn, WorkerOptions
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, current_process, simulated_worker
 
 EXECUTIONS: list[str] = []
 

@@ -1,0 +1,95 @@
+"""Workload activities for the counter, rate limiter and transaction recipes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from quorate.client.async_client import AsyncClient
+from quorate.errors import Conflict, Refused
+from quorate.simulation.harness.workload import ClientWorld
+from quorate.simulation.workloads.recipes.client import RecipeActor
+
+COUNTER_NAME: Final = "pages"
+LIMITER_NAME: Final = "login"
+HITS_PER_WINDOW: Final = 4
+WINDOW_S: Final = 3.0
+
+
+@dataclass(slots=True)
+class CounterHistory:
+    """The results of simulated clients' counter increments and rate limiter hits, recorded for checking."""
+
+    totals: dict[int, None] = field(default_factory=dict)
+    """The value that each increment returned, as an ordered set."""
+    max_total: int = 0
+    unknown_outcomes: int = 0
+    """The number of increments that may have been applied, or may still be."""
+    hits: list[tuple[float, float]] = field(default_factory=list)
+    """The (request, response) times of each accepted hit."""
+
+
+async def increment_counter(actor: RecipeActor) -> None:
+    """Add 1 to the counter, and check that the result is unique and greater than all results known before the call."""
+    history, world = actor.shared.history(CounterHistory), actor.world
+    max_before = history.max_total
+    # Count the increment as unknown before sending it, because this client may be killed during the call.
+    history.unknown_outcomes += 1
+    try:
+        total = await actor.client.counter(COUNTER_NAME).add()
+    except Refused:
+        history.unknown_outcomes -= 1
+        raise
+    history.unknown_outcomes -= 1
+    if total in history.totals:
+        world.fail("counter", f"two increments returned the same value {total}")
+    if total <= max_before:
+        world.fail(
+            "counter", f"an increment returned {total}, but the counter was already {max_before} when it started"
+        )
+    history.totals[total] = None
+    history.max_total = max(history.max_total, total)
+    world.coverage["counter increments"] += 1
+
+
+async def check_counter(history: CounterHistory, world: ClientWorld, client: AsyncClient) -> None:
+    """Check that the counter's final value includes every confirmed increment, and no more than were attempted."""
+    value = await client.counter(COUNTER_NAME).value()
+    minimum, maximum = len(history.totals), len(history.totals) + history.unknown_outcomes
+    if not minimum <= value <= maximum:
+        world.fail("counter", f"the counter is {value}, expected between {minimum} and {maximum}")
+
+
+async def hit_limiter(actor: RecipeActor) -> None:
+    """Hit the rate limiter, and check that the accepted hits entirely within one window never exceed the limit."""
+    history, world = actor.shared.history(CounterHistory), actor.world
+    sent_s = world.now_s()
+    if not await actor.client.limiter(LIMITER_NAME, limit=HITS_PER_WINDOW, per=WINDOW_S).hit():
+        world.coverage["hits rejected"] += 1
+        return
+    returned_s = world.now_s()
+    history.hits.append((sent_s, returned_s))
+    for start_s, _ in history.hits:
+        in_window = [
+            interval for interval in history.hits if start_s <= interval[0] and interval[1] < start_s + WINDOW_S
+        ]
+        if len(in_window) > HITS_PER_WINDOW:
+            world.fail("limiter", f"{len(in_window)} hits were accepted within {WINDOW_S:g} s: {in_window}")
+            return
+    world.coverage["hits accepted"] += 1
+
+
+async def transfer(actor: RecipeActor) -> None:
+    """Move money between two accounts in a transaction, and check that the balances still add up to zero."""
+    client, amount = actor.client, actor.random.randint(1, 10)
+    try:
+        async with client.transaction() as transaction:
+            left, right = await transaction.get("accounts/left"), await transaction.get("accounts/right")
+            transaction.put("accounts/left", (left.json() if left else 0) - amount)
+            transaction.put("accounts/right", (right.json() if right else 0) + amount)
+    except Conflict:
+        actor.world.coverage["transaction conflicts"] += 1
+        return
+    total_balance = sum([entry.json() async for entry in client.scan("accounts/")])
+    if total_balance:
+        actor.world.fail("transaction", f"the account balances add up to {total_balance}, expected 0")
