@@ -15,13 +15,13 @@ from quorate import crdt, errors
 from quorate.client.etcd import errors as etcd_errors
 from quorate.client.objects import errors as objects_errors
 from quorate.client.shared import exactly_once
-from quorate.common.serialization import pydantic_json, type_codecs
-from quorate.common.serialization.layout_builder import DeclaredField, JsonLayoutBuilder
-from quorate.common.serialization.schema import describe_hint
 from quorate.objects.model import base, reflection
 from quorate.objects.model.errors import problem_from_exception, wrong_base_class
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.model.schema import describe_code
+from quorate.values import pydantic_json, type_codecs
+from quorate.values.layout_builder import DeclaredField, JsonLayoutBuilder
+from quorate.values.schema import describe_hint
 
 CLASS_NAMES = "class_names.txt"
 

@@ -450,7 +450,7 @@ class Gift(Item):
 
 @dataclass
 class Values:
-    """A sample that covers the plain types and the extension types of `quorate.common.serialization`."""
+    """A sample that covers the plain types and the extension types of `quorate.values`."""
 
     items: list[Item]
     large: int

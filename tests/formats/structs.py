@@ -10,7 +10,6 @@ from pathlib import Path
 import msgspec
 
 from quorate.common.retry_policy import Backoff
-from quorate.common.serialization import layout
 from quorate.consensus.api import membership
 from quorate.consensus.api import records as consensus_records
 from quorate.consensus.paxos import messages as paxos_messages
@@ -66,6 +65,7 @@ from quorate.simulation.tracing import trace
 from quorate.statemachine import store as statemachine_store
 from quorate.storage import backup
 from quorate.storage.datadir import atomic_rename, metadata
+from quorate.values import layout
 from tests.formats.consul_acl_structs import ACL_SAMPLES
 from tests.formats.consul_catalog_structs import CATALOG_SAMPLES
 from tests.formats.consul_kv_structs import KV_SAMPLES

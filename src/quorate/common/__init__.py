@@ -2,7 +2,6 @@
 
 - `runtime` has format versions, scheduling, memory limits and logging.
 - `security` has certificates and the identities of clients.
-- `serialization` encodes the values of user-defined classes.
 - `cron` computes the times of cron schedules.
 - `compilation` builds and loads the optional mypyc extensions.
 - `docs_links` links messages to the documentation.

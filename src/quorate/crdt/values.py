@@ -23,9 +23,9 @@ from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get
 import msgspec
 
 from quorate._stored_names import stored_as
-from quorate.common.serialization.declared_types import has_non_finite_decimal
-from quorate.common.serialization.schema import CONSTRAINT_NAMES, CodecBuilder, describe_hint
-from quorate.common.serialization.type_codecs import MAX_INT, MIN_INT
+from quorate.values.declared_types import has_non_finite_decimal
+from quorate.values.schema import CONSTRAINT_NAMES, CodecBuilder, describe_hint
+from quorate.values.type_codecs import MAX_INT, MIN_INT
 
 _SELF_ENCODING_TYPES: Final = frozenset({NoneType, bool, int, float, str})
 _KEY_CLASS_NAMES: Final = frozenset({"builtins.str", "builtins.int", "uuid.UUID", "datetime.date"})

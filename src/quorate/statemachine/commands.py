@@ -15,11 +15,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.msgpack import Ext
 
-from quorate.common.serialization.codec import ArgumentsCodec
-from quorate.common.serialization.schema import resolve_hints
-from quorate.common.serialization.type_codecs import SerializationError, decode_marker
 from quorate.errors import InvalidCommand
 from quorate.statemachine.base import StateMachine, find_commands
+from quorate.values.codec import ArgumentsCodec
+from quorate.values.schema import resolve_hints
+from quorate.values.type_codecs import SerializationError, decode_marker
 
 MAX_DISPLAY_CHARS: Final = 200
 """The maximum length of a call's arguments when they are shown in a message."""

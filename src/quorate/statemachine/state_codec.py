@@ -1,4 +1,4 @@
-"""Serializes a state machine's annotated attributes, using the types that `quorate.common.serialization` supports."""
+"""Serializes a state machine's annotated attributes, using the types that `quorate.values` supports."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import inspect
 from collections.abc import Iterator
 from typing import Any, ClassVar, get_origin
 
-from quorate.common.serialization.codec import AttributesCodec
-from quorate.common.serialization.schema import resolve_hints
-from quorate.common.serialization.type_codecs import SerializationError
 from quorate.errors import StateMachineFailed
 from quorate.statemachine.base import StateMachine
+from quorate.values.codec import AttributesCodec
+from quorate.values.schema import resolve_hints
+from quorate.values.type_codecs import SerializationError
 
 
 class StateCodec:

@@ -6,8 +6,8 @@ import pytest
 from pydantic import BaseModel, Field, FutureDatetime, SecretBytes, SecretStr
 
 import quorate
-from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.loader import UserCode
+from quorate.values.type_codecs import SerializationError
 from tests.support.objects.releases import load_source
 from tests.support.objects.typed_fields import echo, holder, receiver
 

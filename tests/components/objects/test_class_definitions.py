@@ -18,10 +18,10 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.base import OWNER_ATTR, to_url_name
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import MAX_STATE_BYTES, NewerSchema, SchemaMismatchError, TooLarge, object_type_of
+from quorate.values.type_codecs import SerializationError
 
 
 class Basket(quorate.Object):

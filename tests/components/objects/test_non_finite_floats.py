@@ -13,10 +13,10 @@ import pytest
 
 import quorate
 from quorate.client.recipes.job import JobRecord
-from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.deferred_calls import encode_call
 from quorate.objects.model.errors import problem_from_exception
 from quorate.objects.model.reflection import object_type_of
+from quorate.values.type_codecs import SerializationError
 
 
 @dataclass

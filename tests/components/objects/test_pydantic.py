@@ -20,13 +20,13 @@ from pydantic import AfterValidator, AwareDatetime, BaseModel, ConfigDict, Field
 import quorate
 from quorate import crdt
 from quorate.client.shared.values import encode_value, from_json_value
-from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.deferred_calls import encode_arguments
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import object_type_of, result_decoder
 from quorate.objects.model.schema import incompatible_changes
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskQuery
+from quorate.values.type_codecs import SerializationError
 from tests.support.deadlines import scaled
 from tests.support.objects.typed_fields import echo, receiver
 from tests.support.objects_cluster import Cluster

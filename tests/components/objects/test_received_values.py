@@ -15,9 +15,9 @@ from pydantic import create_model
 import quorate
 from quorate import EventualObject, crdt
 from quorate.client.objects.errors import ProblemBody, error_from_problem
-from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.errors import problem_from_exception
 from quorate.objects.model.reflection import object_type_of, result_decoder
+from quorate.values.type_codecs import SerializationError
 from tests.support.objects.typed_fields import echo, holder
 
 

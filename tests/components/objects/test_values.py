@@ -19,11 +19,11 @@ from pydantic import BaseModel, Field, SecretStr
 
 import quorate
 from quorate import crdt
-from quorate.common.serialization.models import annotate
-from quorate.common.serialization.object_codecs import MAX_JSON_DEPTH
-from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import object_type_of, result_decoder
+from quorate.values.models import annotate
+from quorate.values.object_codecs import MAX_JSON_DEPTH
+from quorate.values.type_codecs import SerializationError
 from tests.support.objects.typed_fields import echo, holder
 
 NOON = datetime(2027, 3, 27, 12, tzinfo=ZoneInfo("Europe/Berlin"))

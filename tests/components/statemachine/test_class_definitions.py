@@ -324,9 +324,7 @@ def test_snapshot_is_verified_before_its_last_chunk(monkeypatch: pytest.MonkeyPa
     apply_command(store, Stock.add, "apples")
     chunks = iter(store.snapshot())
     next(chunks)
-    monkeypatch.setattr(
-        "quorate.common.serialization.type_codecs.DictCodec.decode_items", lambda self, plain, container: {}
-    )
+    monkeypatch.setattr("quorate.values.type_codecs.DictCodec.decode_items", lambda self, plain, container: {})
     with pytest.raises(
         StateMachineFailed, match="the state of Stock cannot be serialized: `items` would be decoded as"
     ):

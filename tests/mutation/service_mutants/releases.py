@@ -20,7 +20,7 @@ MUTANTS: Final = (
     _mutant(
         "old_code_drops_added_model_field",
         "A value arrives unchanged: a pydantic model ignores the fields that it does not know",
-        Change("quorate.common.serialization.pydantic_json", 'sets_extra else "forbid"', 'sets_extra else "ignore"'),
+        Change("quorate.values.pydantic_json", 'sets_extra else "forbid"', 'sets_extra else "ignore"'),
         check="values",
     ),
     _mutant(

@@ -15,9 +15,9 @@ from quorate.cli.common.admin_client import (
 )
 from quorate.cli.common.endpoints import find_node
 from quorate.cli.common.errors import CliError, OutcomeUnknownError, UnavailableError
-from quorate.common.serialization.json_members import reject_repeated_members
 from quorate.node.config.address import Address
 from quorate.objects.repair_messages import MAX_WRITE_BYTES, ObjectRecord, WriteResponse
+from quorate.values.json_members import reject_repeated_members
 
 T = TypeVar("T")
 TIMEOUT_S = 40.0

@@ -71,7 +71,7 @@ def to_json_value(value: object) -> Any:
             if isinstance(value, date | time):
                 return value.isoformat()
             raise
-    from quorate.common.serialization import pydantic_json
+    from quorate.values import pydantic_json
 
     if pydantic_json.needs_pydantic(type(value)):
         return pydantic_json.encode_stored(value)
@@ -82,7 +82,7 @@ def from_json_value(value: Any, as_type: Any) -> Any:
     """Convert a decoded JSON value to `as_type`. Raises `ValueError` if it does not match the type."""
     import msgspec
 
-    from quorate.common.serialization import pydantic_json
+    from quorate.values import pydantic_json
 
     def validate(hint: Any, item: Any) -> Any:
         if not pydantic_json.needs_pydantic(hint):

@@ -138,6 +138,7 @@ SOURCE_PATHS: Final = (
     "objects",
     "services",
     "storage",
+    "values",
 )
 """The files and subpackages that the build depends on. They include everything that the compiled modules import,
 because imported constants and types become part of the machine code.

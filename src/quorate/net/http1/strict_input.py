@@ -12,8 +12,8 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from quorate.common.serialization.json_members import reject_repeated_members
 from quorate.net.http1.messages import BadRequestError, Request
+from quorate.values.json_members import reject_repeated_members
 
 T = TypeVar("T", bound=msgspec.Struct)
 

@@ -17,7 +17,6 @@ import msgspec
 from quorate._stored_names import stored_as
 from quorate.common.cron import CronSchedule
 from quorate.common.duration import Duration, to_seconds
-from quorate.common.serialization.declared_types import DeclaredType
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import (
     ACTIVITY_NAME_ATTR,
@@ -38,6 +37,7 @@ from quorate.objects.model.outbound import Secret, encode_headers, host_of
 from quorate.objects.model.reflection import RemoteFunction, encode_outbound, function_type_hints, object_type_of
 from quorate.objects.protocol.messages import ACTIVITY_SCHEME, HIDDEN_ARGUMENTS, Callback, TaskSpec
 from quorate.objects.protocol.task_info import TaskFailure
+from quorate.values.declared_types import DeclaredType
 
 P = ParamSpec("P")
 O = TypeVar("O")  # noqa: E741

@@ -12,7 +12,6 @@ from typing import Any, Final
 import msgspec
 
 from quorate._stored_names import error_name
-from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.debugging import KEEPS_EXCEPTIONS, keep_exception
@@ -29,6 +28,7 @@ from quorate.objects.model.reflection import (
     encode_output,
 )
 from quorate.objects.protocol.messages import NEWER_SCHEMA, UNKNOWN_TARGET, VERSION_MISMATCH, ClassVersions, Problem
+from quorate.values.type_codecs import SerializationError
 
 _log = logging.getLogger(__name__)
 

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 import msgspec
 
 from quorate._stored_names import stored_as
-from quorate.common.serialization.constraints import pydantic_constraints
 from quorate.crdt.datatypes import Declaration, is_same_view, local_store
 from quorate.crdt.entry_store import EntryStore
 from quorate.objects.model.base import CALLER, NO_DEFAULT, ObjectBase, UnsupportedOperation, public_base
 from quorate.objects.model.object import Object, prepare_subclass, take_local_key
 from quorate.objects.model.read_only import check_writable, is_read_only, make_read_only
 from quorate.objects.model.reflection import ObjectType, class_attribute, object_type_of
+from quorate.values.constraints import pydantic_constraints
 
 
 class EventualType(ObjectType["EventualObject"]):

@@ -16,7 +16,6 @@ from typing import Annotated, Any, Final, get_args
 import msgspec
 
 from quorate._stored_names import error_name
-from quorate.common.serialization.pydantic_json import json_schemas, needs_pydantic
 from quorate.crdt.datatypes import is_crdt
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.model.base import OWNER_ATTR
@@ -27,6 +26,7 @@ from quorate.objects.protocol.indexes import COUNT_PATH, OPERATORS, PAGING_PARAM
 from quorate.objects.protocol.request_id import MAX_GENERATION
 from quorate.objects.protocol.task_info import TaskFilter, TaskPage
 from quorate.objects.protocol.watch_events import EVENT_STREAM
+from quorate.values.pydantic_json import json_schemas, needs_pydantic
 
 _UNION_ADVICE: Final = (
     "; use a separate field for each member, or make each a tagged Struct, as in `class Card(msgspec.Struct, tag=True)`"

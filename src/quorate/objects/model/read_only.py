@@ -20,10 +20,10 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from quorate.common.serialization.models import is_model
 from quorate.crdt.datatypes import CRDT
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import IN_OBJECT_CODE, OWNER_ATTR, ObjectBase
+from quorate.values.models import is_model
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 

@@ -26,26 +26,6 @@ from uuid import UUID
 import msgspec
 
 from quorate._stored_names import stored_as
-from quorate.common.serialization.accepted_types import Use, check_type, decorator_problems
-from quorate.common.serialization.codec import AttributesCodec
-from quorate.common.serialization.constraints import (
-    Constraints,
-    transforms_text,
-)
-from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, has_subclasses
-from quorate.common.serialization.models import (
-    aliased_type,
-    derives_from,
-    is_json_alias,
-    is_model,
-    map_arguments,
-    stored_type,
-)
-from quorate.common.serialization.object_codecs import ObjectCodecBuilder, convert_integers
-from quorate.common.serialization.plain_values import PlainState
-from quorate.common.serialization.pydantic_json import decode_argument, json_type, needs_pydantic
-from quorate.common.serialization.schema import resolve_hints
-from quorate.common.serialization.type_codecs import NotInLayout, SerializationError, decode_marker
 from quorate.crdt.datatypes import is_crdt
 from quorate.objects.model.base import (
     NO_DEFAULT,
@@ -67,6 +47,26 @@ from quorate.objects.model.json_values.encoder import (
 from quorate.objects.model.read_only import make_read_only
 from quorate.objects.protocol.indexes import MAX_INDEXES, Index, ValueKind, with_entries
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
+from quorate.values.accepted_types import Use, check_type, decorator_problems
+from quorate.values.codec import AttributesCodec
+from quorate.values.constraints import (
+    Constraints,
+    transforms_text,
+)
+from quorate.values.declared_types import UNDECLARED, DeclaredType, has_subclasses
+from quorate.values.models import (
+    aliased_type,
+    derives_from,
+    is_json_alias,
+    is_model,
+    map_arguments,
+    stored_type,
+)
+from quorate.values.object_codecs import ObjectCodecBuilder, convert_integers
+from quorate.values.plain_values import PlainState
+from quorate.values.pydantic_json import decode_argument, json_type, needs_pydantic
+from quorate.values.schema import resolve_hints
+from quorate.values.type_codecs import NotInLayout, SerializationError, decode_marker
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 Upgrade = Callable[[PlainState], PlainState]

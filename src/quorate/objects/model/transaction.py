@@ -12,7 +12,6 @@ import msgspec
 
 from quorate._stored_names import stored_as
 from quorate.common.duration import Duration
-from quorate.common.serialization.declared_types import UNDECLARED
 from quorate.errors import ObjectExists, ObjectNotFound
 from quorate.objects.model.base import (
     CALLER,
@@ -27,6 +26,7 @@ from quorate.objects.model.deferred_calls import TaskBuilder, validate_key
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import NewerSchema, ObjectType, StateFormats, object_type_of
 from quorate.objects.protocol.messages import ObjectName, ObjectState, ObjectWrite
+from quorate.values.declared_types import UNDECLARED
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -19,7 +19,6 @@ from typing import Any, Final
 import msgspec
 
 from quorate.common.security.outbound_policy import DestinationRefused
-from quorate.common.serialization.models import DEFAULTED_MEMBER
 from quorate.errors import ObjectError
 from quorate.objects.model.activity import CURRENT_ACTIVITY, ActivityInfo
 from quorate.objects.model.errors import SEE_LOG, describe_cause, problem_from_exception
@@ -37,6 +36,7 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.worker.outbound import OutboundError, OutboundResponse, check_host
 from quorate.objects.worker.threads import BUSY_THREADS, ActivityThreads
+from quorate.values.models import DEFAULTED_MEMBER
 
 _log = logging.getLogger(__name__)
 

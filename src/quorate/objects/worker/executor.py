@@ -32,7 +32,6 @@ import msgspec
 from quorate._stored_names import error_name
 from quorate.common.cron import CronSchedule
 from quorate.common.runtime.interpreter import is_tested_interpreter
-from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import TypeMismatchError
 from quorate.crdt.clocks import HybridClock
 from quorate.crdt.context import Dot
@@ -116,6 +115,7 @@ from quorate.objects.worker.outbound import OutboundResponse
 from quorate.objects.worker.repair.records import run_repair
 from quorate.objects.worker.threads import ActivityThreads
 from quorate.objects.worker.tracing import Respond, trace_call, trace_work
+from quorate.values.type_codecs import SerializationError
 
 _log = logging.getLogger(__name__)
 

@@ -19,14 +19,6 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.serialization.codec import AttributesCodec
-from quorate.common.serialization.layout import ROOT, Comparison, Field, Layout, Presence, canonical_json, has_key
-from quorate.common.serialization.layout_builder import LayoutBuilder
-from quorate.common.serialization.models import DEFAULTED_MEMBER, add_defaulted
-from quorate.common.serialization.object_codecs import ObjectCodecBuilder
-from quorate.common.serialization.plain_values import PlainState
-from quorate.common.serialization.struct_codecs import AddedField, Additions
-from quorate.common.serialization.type_codecs import NotInLayout, SerializationError
 from quorate.objects.model.reflection import NewerSchema, ObjectType, SchemaMismatchError, StateFormats, Upgrade
 from quorate.objects.model.schema import (
     Schema,
@@ -38,6 +30,14 @@ from quorate.objects.model.schema import (
 )
 from quorate.objects.protocol.messages import Callback, TaskSpec
 from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, called_function, result_part_name
+from quorate.values.codec import AttributesCodec
+from quorate.values.layout import ROOT, Comparison, Field, Layout, Presence, canonical_json, has_key
+from quorate.values.layout_builder import LayoutBuilder
+from quorate.values.models import DEFAULTED_MEMBER, add_defaulted
+from quorate.values.object_codecs import ObjectCodecBuilder
+from quorate.values.plain_values import PlainState
+from quorate.values.struct_codecs import AddedField, Additions
+from quorate.values.type_codecs import NotInLayout, SerializationError
 
 
 class SchemaHistory:

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, T
 
 import msgspec
 
-from quorate.common.serialization.codec import ArgumentsCodec
-from quorate.common.serialization.schema import resolve_hints
 from quorate.errors import CommandError, InvalidCommand, StateMachineFailed
 from quorate.simulation.harness.state_machine_client import StateMachineClient
 from quorate.simulation.user.byte_statemachine import ByteStateMachine
 from quorate.statemachine.base import StateMachine, is_command
 from quorate.statemachine.commands import CommandCodec
 from quorate.statemachine.store import CommandFailure, MachineDefinition
+from quorate.values.codec import ArgumentsCodec
+from quorate.values.schema import resolve_hints
 
 if TYPE_CHECKING:
     from quorate.simulation.harness.workload import ClientWorld

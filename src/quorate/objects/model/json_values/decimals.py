@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.serialization.declared_types import DeclaredType, json_names
 from quorate.objects.model.base import ObjectBase
+from quorate.values.declared_types import DeclaredType, json_names
 
 _FLOAT_PATTERN: Final = re.compile(rb"(?:^|[:,\[])\s*-?\d+[.eE]")
 _PARSER: Final = msgspec.json.Decoder(float_hook=msgspec.Raw)

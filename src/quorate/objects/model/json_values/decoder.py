@@ -16,30 +16,30 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.serialization import pydantic_json
-from quorate.common.serialization.declared_types import (
+from quorate.objects.model.base import ObjectBase
+from quorate.objects.model.json_values.decimals import may_have_decimals, quote_decimals
+from quorate.objects.model.json_values.encoder import EXACT_TYPES
+from quorate.values import pydantic_json
+from quorate.values.declared_types import (
     DeclaredType,
     has_non_finite_decimal,
     is_pydantic_class,
     is_wrapper,
     json_names,
 )
-from quorate.common.serialization.json_members import MemberChecker, parse_extended
-from quorate.common.serialization.models import (
+from quorate.values.json_members import MemberChecker, parse_extended
+from quorate.values.models import (
     annotate,
     derives_from,
     map_arguments,
     stored_type,
 )
-from quorate.common.serialization.plain_values import CLASS_MEMBER
-from quorate.common.serialization.pydantic_json import needs_pydantic
-from quorate.common.serialization.schema import required_keys
-from quorate.common.serialization.struct_codecs import blank_factory, field_setter, fields_of
-from quorate.common.serialization.type_codecs import find_subclass
-from quorate.common.serialization.zoned_times import may_have_zones, parse_zoned
-from quorate.objects.model.base import ObjectBase
-from quorate.objects.model.json_values.decimals import may_have_decimals, quote_decimals
-from quorate.objects.model.json_values.encoder import EXACT_TYPES
+from quorate.values.plain_values import CLASS_MEMBER
+from quorate.values.pydantic_json import needs_pydantic
+from quorate.values.schema import required_keys
+from quorate.values.struct_codecs import blank_factory, field_setter, fields_of
+from quorate.values.type_codecs import find_subclass
+from quorate.values.zoned_times import may_have_zones, parse_zoned
 
 _CLASS_MEMBER_JSON: Final = msgspec.json.encode(CLASS_MEMBER)
 _WHOLE_FLOAT_PATTERN: Final = re.compile(rb"\d\.0(?![\deE])")

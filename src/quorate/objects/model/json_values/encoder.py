@@ -16,9 +16,11 @@ import msgspec
 from msgspec import UNSET
 
 from quorate._stored_names import stored_name
-from quorate.common.serialization.accepted_types import Use, check_type
-from quorate.common.serialization.constraints import NOT_TEXT
-from quorate.common.serialization.declared_types import (
+from quorate.crdt.datatypes import CRDT
+from quorate.objects.model.base import ObjectBase, UnsupportedOperation
+from quorate.values.accepted_types import Use, check_type
+from quorate.values.constraints import NOT_TEXT
+from quorate.values.declared_types import (
     SECRET_MASK,
     SECRETS,
     UNDECLARED,
@@ -30,7 +32,7 @@ from quorate.common.serialization.declared_types import (
     is_wrapper,
     json_names,
 )
-from quorate.common.serialization.models import (
+from quorate.values.models import (
     DEFAULTED_MEMBER,
     add_defaulted,
     computed_members,
@@ -38,12 +40,10 @@ from quorate.common.serialization.models import (
     is_model,
     is_root_model,
 )
-from quorate.common.serialization.object_codecs import check_fits_float, check_json_value
-from quorate.common.serialization.plain_values import CLASS_MEMBER
-from quorate.common.serialization.type_codecs import sorted_items
-from quorate.common.serialization.zoned_times import format_zoned, is_zoned
-from quorate.crdt.datatypes import CRDT
-from quorate.objects.model.base import ObjectBase, UnsupportedOperation
+from quorate.values.object_codecs import check_fits_float, check_json_value
+from quorate.values.plain_values import CLASS_MEMBER
+from quorate.values.type_codecs import sorted_items
+from quorate.values.zoned_times import format_zoned, is_zoned
 
 if TYPE_CHECKING:
     JsonValue: TypeAlias = "dict[str, JsonValue] | list[JsonValue] | str | int | float | bool | None"

@@ -17,8 +17,8 @@ from uuid import UUID
 
 import msgspec
 
-from quorate.common.serialization.type_codecs import walk_subclasses
 from quorate.objects.model.json_values.decoder import OutputDecoder
+from quorate.values.type_codecs import walk_subclasses
 
 _TEXT_CLASSES: Final[Mapping[str, type]] = MappingProxyType(
     {cls.__name__: cls for cls in (Decimal, UUID, datetime, date, time, timedelta, bytes)}

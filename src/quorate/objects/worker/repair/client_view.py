@@ -14,19 +14,19 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.serialization.declared_types import (
+from quorate.objects.model.json_values.decimals import quote_decimals
+from quorate.objects.model.json_values.decoder import OutputDecoder
+from quorate.objects.model.reflection import ObjectType, decode_custom_type
+from quorate.objects.repair_messages import RepairRefused
+from quorate.values.declared_types import (
     SECRET_MASK,
     SECRETS,
     UNDECLARED,
     generic_origin,
     is_record,
 )
-from quorate.common.serialization.models import derives_from
-from quorate.common.serialization.struct_codecs import field_setter
-from quorate.objects.model.json_values.decimals import quote_decimals
-from quorate.objects.model.json_values.decoder import OutputDecoder
-from quorate.objects.model.reflection import ObjectType, decode_custom_type
-from quorate.objects.repair_messages import RepairRefused
+from quorate.values.models import derives_from
+from quorate.values.struct_codecs import field_setter
 
 _ABSENT: Final = object()
 _MASKS: Final = (SECRET_MASK, SECRET_MASK.encode())

@@ -9,8 +9,6 @@ from typing import Any
 
 import msgspec
 
-from quorate.common.serialization import pydantic_json
-from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, is_record
 from quorate.objects.model.deferred_calls import validate_key
 from quorate.objects.model.errors import is_user_file
 from quorate.objects.model.json_values.encoder import check_unchanged
@@ -26,6 +24,8 @@ from quorate.objects.repair_messages import (
     state_checksum,
 )
 from quorate.objects.worker.repair import client_view, stored_view
+from quorate.values import pydantic_json
+from quorate.values.declared_types import UNDECLARED, DeclaredType, is_record
 
 
 def run_repair(object_type: ObjectType[Any], formats: StateFormats, batch: CallBatch) -> BatchResult:

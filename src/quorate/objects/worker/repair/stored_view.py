@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.serialization.plain_values import PlainState
 from quorate.objects.model.reflection import ObjectType, StateFormats
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
 from quorate.objects.repair_messages import RepairRefused
 from quorate.objects.worker.repair.client_view import match_items
+from quorate.values.plain_values import PlainState
 
 BYTES_MEMBER: Final = "$base64"
 ITEMS_MEMBER: Final = "$items"

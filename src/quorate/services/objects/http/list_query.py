@@ -19,7 +19,6 @@ from urllib.parse import parse_qsl, quote, urlencode
 
 import msgspec
 
-from quorate.common.serialization.layout import ROOT
 from quorate.objects.model.schema import parse_schema
 from quorate.objects.protocol.indexes import (
     AFTER_VALUES,
@@ -40,6 +39,7 @@ from quorate.services.objects.eventual.requests import EventualPage, EventualRes
 from quorate.services.objects.execution.result import KeyPage, RequestResult
 from quorate.services.objects.http.common import LIST_READ_BATCH_SIZE, MAX_PAGE_JSON_BYTES, RequestError
 from quorate.services.objects.routing.listing import INDEX_NOT_READY, MAX_PAGE_SIZE
+from quorate.values.layout import ROOT
 
 _CHECKSUM_BYTES: Final = 8
 

@@ -15,8 +15,6 @@ from typing import Final
 
 import msgspec
 
-from quorate.common.serialization.plain_values import PlainState
-from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.base import to_url_name
 from quorate.objects.model.reflection import StoredObject
 from quorate.objects.protocol.indexes import Query
@@ -56,6 +54,8 @@ from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, Request
 from quorate.services.objects.store.commands import Commit, object_key, object_slot
 from quorate.services.objects.store.state import AbortReason
 from quorate.services.objects.workers.client import WorkerClient
+from quorate.values.plain_values import PlainState
+from quorate.values.type_codecs import SerializationError
 
 TIMEOUT_S: Final = 20.0
 MAX_SCAN_BYTES: Final = 2 << 20

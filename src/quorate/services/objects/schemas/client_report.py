@@ -10,9 +10,9 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from quorate.common.serialization.layout import ROOT, Comparison, Field, Layout, Presence, Record, Type
 from quorate.net.wire.admin import ClientProblem, ClientReport
 from quorate.objects.model.schema import Schema, StateSchema
+from quorate.values.layout import ROOT, Comparison, Field, Layout, Presence, Record, Type
 
 
 def client_report(running: Sequence[Schema], new: Schema) -> ClientReport:

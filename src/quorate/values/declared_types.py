@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, Literal, NotRequired, Required, TypeVa
 
 import msgspec
 
-from quorate.common.serialization.models import (
+from quorate.values.models import (
     Delegated,
     annotate,
     config_of,
@@ -26,7 +26,7 @@ from quorate.common.serialization.models import (
     is_root_model,
     stored_type,
 )
-from quorate.common.serialization.schema import TEXT_TYPES, field_hints
+from quorate.values.schema import TEXT_TYPES, field_hints
 
 SECRETS: Final = ("Secret", "SecretStr", "SecretBytes")
 SECRET_MASK: Final = "**********"

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from quorate._stored_names import stored_module, stored_name
-from quorate.common.serialization.layout import (
+from quorate.values.layout import (
     LITERAL,
     ROOT,
     UNION,
@@ -30,7 +30,7 @@ from quorate.common.serialization.layout import (
     Type,
     canonical_json,
 )
-from quorate.common.serialization.models import (
+from quorate.values.models import (
     annotate,
     config_of,
     derives_from,
@@ -40,10 +40,10 @@ from quorate.common.serialization.models import (
     is_root_model,
     stored_type,
 )
-from quorate.common.serialization.object_codecs import ObjectCodecBuilder
-from quorate.common.serialization.schema import CONSTRAINT_NAMES, field_hints, required_keys
-from quorate.common.serialization.struct_codecs import RecordCodec, fields_of
-from quorate.common.serialization.type_codecs import literal_value
+from quorate.values.object_codecs import ObjectCodecBuilder
+from quorate.values.schema import CONSTRAINT_NAMES, field_hints, required_keys
+from quorate.values.struct_codecs import RecordCodec, fields_of
+from quorate.values.type_codecs import literal_value
 
 _VARYING_FACTORIES: Final = (
     date.today,

@@ -16,11 +16,11 @@ from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
-from quorate.common.serialization.accepted_types import Use, check_type
-from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, is_record
-from quorate.common.serialization.models import stored_type
-from quorate.common.serialization.schema import CodecBuilder
-from quorate.common.serialization.type_codecs import (
+from quorate.values.accepted_types import Use, check_type
+from quorate.values.declared_types import UNDECLARED, DeclaredType, is_record
+from quorate.values.models import stored_type
+from quorate.values.schema import CodecBuilder
+from quorate.values.type_codecs import (
     DecodedObjects,
     DictCodec,
     ListCodec,
@@ -35,7 +35,7 @@ from quorate.common.serialization.type_codecs import (
     encode_marker,
     sorted_items,
 )
-from quorate.common.serialization.zoned_times import format_zoned, is_zoned, parse_zoned
+from quorate.values.zoned_times import format_zoned, is_zoned, parse_zoned
 
 MAX_JSON_DEPTH: Final = 64
 """Decoding and migrating need more stack frames than encoding, so a deeper value could be stored but not loaded."""

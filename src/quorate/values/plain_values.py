@@ -21,9 +21,9 @@ import msgspec
 from msgspec.msgpack import Ext
 
 from quorate._stored_names import stored_name
-from quorate.common.serialization.models import is_model
-from quorate.common.serialization.struct_codecs import fields_of
-from quorate.common.serialization.type_codecs import (
+from quorate.values.models import is_model
+from quorate.values.struct_codecs import fields_of
+from quorate.values.type_codecs import (
     FACTORY_FALLBACK_PREFIX,
     REFERENCE_MARKER,
     DecodedObjects,

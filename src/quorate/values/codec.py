@@ -8,10 +8,10 @@ from typing import Any, Final, TypeVar, get_origin
 
 import msgspec
 
-from quorate.common.serialization.plain_values import PlainState, shared_positions
-from quorate.common.serialization.schema import CodecBuilder, describe_hint
-from quorate.common.serialization.struct_codecs import Additions, FieldCodecs
-from quorate.common.serialization.type_codecs import (
+from quorate.values.plain_values import PlainState, shared_positions
+from quorate.values.schema import CodecBuilder, describe_hint
+from quorate.values.struct_codecs import Additions, FieldCodecs
+from quorate.values.type_codecs import (
     ENCODED_REFERENCE_MARKER,
     ContainerCodec,
     DecodedObjects,

@@ -21,10 +21,10 @@ from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get
 import msgspec
 
 from quorate._stored_names import stored_module, stored_name
-from quorate.common.serialization import type_codecs
-from quorate.common.serialization.models import derives_from, is_model, model_fields, stored_type
-from quorate.common.serialization.struct_codecs import Additions, RecordCodec, fields_of
-from quorate.common.serialization.type_codecs import TypeCodec
+from quorate.values import type_codecs
+from quorate.values.models import derives_from, is_model, model_fields, stored_type
+from quorate.values.struct_codecs import Additions, RecordCodec, fields_of
+from quorate.values.type_codecs import TypeCodec
 
 _SCALAR_TYPES: Final[Mapping[Any, tuple[type, ...]]] = types.MappingProxyType(
     {

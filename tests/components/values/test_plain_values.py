@@ -7,9 +7,9 @@ from typing import Any
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate.common.serialization.codec import AttributesCodec
-from quorate.common.serialization.plain_values import CLASS_MEMBER, PlainState
 from quorate.objects.model.reflection import _has_non_json_keys, walk_types
+from quorate.values.codec import AttributesCodec
+from quorate.values.plain_values import CLASS_MEMBER, PlainState
 from tests.support.codec_values import Case, annotation_cases, is_same_value
 
 object_declarations = annotation_cases.filter(lambda case: not any(map(_has_non_json_keys, walk_types([case[0]]))))

@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.common.serialization import codec
-from quorate.common.serialization.codec import AttributesCodec
-from quorate.common.serialization.type_codecs import SerializationError
+from quorate.values import codec
+from quorate.values.codec import AttributesCodec
+from quorate.values.type_codecs import SerializationError
 from tests.support.codec_values import (
     Case,
     Colour,

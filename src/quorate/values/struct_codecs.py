@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from quorate.common.serialization.models import config_of, dataclass_fields, is_model, model_fields
-from quorate.common.serialization.type_codecs import (
+from quorate.values.models import config_of, dataclass_fields, is_model, model_fields
+from quorate.values.type_codecs import (
     DecodedObjects,
     NotInLayout,
     OptionalKey,

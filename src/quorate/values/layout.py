@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from quorate.common.serialization.models import DEFAULTED_MEMBER
+from quorate.values.models import DEFAULTED_MEMBER
 
 UNION: Final = "|"
 LITERAL: Final = "Literal"

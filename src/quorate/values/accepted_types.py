@@ -20,16 +20,16 @@ from uuid import UUID
 import msgspec
 
 from quorate.common.docs_links import docs_link
-from quorate.common.serialization.constraints import msgspec_constraints, outer_type
-from quorate.common.serialization.declared_types import SECRETS, DeclaredType, is_pydantic_class
-from quorate.common.serialization.models import (
+from quorate.values.constraints import msgspec_constraints, outer_type
+from quorate.values.declared_types import SECRETS, DeclaredType, is_pydantic_class
+from quorate.values.models import (
     annotate,
     derives_from,
     is_from_pydantic,
     is_model,
 )
-from quorate.common.serialization.pydantic_json import adapter, needs_pydantic
-from quorate.common.serialization.struct_codecs import construction_problem
+from quorate.values.pydantic_json import adapter, needs_pydantic
+from quorate.values.struct_codecs import construction_problem
 
 _CLASSES: Final = frozenset(
     {NoneType, bool, int, float, str, bytes, Decimal, UUID, datetime, date, time, timedelta, Any}

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.msgpack import Ext
 
 from quorate._stored_names import stored_as, stored_name
-from quorate.common.serialization.models import derives_from
+from quorate.values.models import derives_from
 
 Plain: TypeAlias = Any
 """A value that MessagePack can represent, including a marker."""
@@ -102,7 +102,7 @@ used.
 class UntypedValue:
     """A value produced by a state migration, which converts itself once the codec of its new type is known.
 
-    `quorate.common.serialization.plain_values` has the implementation.
+    `quorate.values.plain_values` has the implementation.
     """
 
     def decode_as(self, codec: TypeCodec, decoded: DecodedObjects) -> Any:

@@ -8,7 +8,7 @@ from typing import Annotated, Any, NamedTuple, TypedDict
 import msgspec
 import pytest
 
-from quorate.common.serialization.json_members import MemberChecker
+from quorate.values.json_members import MemberChecker
 
 
 @dataclass

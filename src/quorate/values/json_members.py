@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
-from quorate.common.serialization.zoned_times import parse_zoned
+from quorate.values.zoned_times import parse_zoned
 
 _RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.TypedDictType)
 

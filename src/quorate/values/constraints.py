@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from quorate.common.serialization.declared_types import UNDECLARED, DeclaredType, changed_class_error, has_subclasses
-from quorate.common.serialization.models import annotate, computed_members, derives_from, is_from_pydantic, is_model
-from quorate.common.serialization.schema import CONSTRAINT_NAMES
-from quorate.common.serialization.type_codecs import SerializationError
+from quorate.values.declared_types import UNDECLARED, DeclaredType, changed_class_error, has_subclasses
+from quorate.values.models import annotate, computed_members, derives_from, is_from_pydantic, is_model
+from quorate.values.schema import CONSTRAINT_NAMES
+from quorate.values.type_codecs import SerializationError
 
 _PYDANTIC_CONSTRAINTS: Final = (*CONSTRAINT_NAMES, "max_digits", "decimal_places", "uuid_version", "allowed_schemes")
 _STRING_SETTINGS: Final = ("str_min_length", "str_max_length", "regex_engine")

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, Union, get_args, get_origin
 import msgspec
 
 from quorate._stored_names import stored_as
-from quorate.common.serialization.declared_types import (
+from quorate.values.declared_types import (
     SECRET_MASK,
     SECRETS,
     UNDECLARED,
@@ -26,7 +26,7 @@ from quorate.common.serialization.declared_types import (
     is_record,
     json_names,
 )
-from quorate.common.serialization.models import (
+from quorate.values.models import (
     DEFAULTED_MEMBER,
     Delegated,
     aliased_type,
@@ -38,7 +38,7 @@ from quorate.common.serialization.models import (
     is_root_model,
     map_arguments,
 )
-from quorate.common.serialization.zoned_times import ZONED_PATTERN, parse_zoned
+from quorate.values.zoned_times import ZONED_PATTERN, parse_zoned
 
 MAX_REPORTED_ERRORS: Final = 10
 _OLDEST_PYDANTIC: Final = (2, 13)

@@ -1,1 +1,0 @@
-"""Unit tests for `quorate.common.serialization`."""
