@@ -23,7 +23,6 @@ from quorate._version import __version__ as __version__
 
 if TYPE_CHECKING:
     from quorate.client.async_client import AsyncClient
-    from quorate.client.cron import AsyncCron, Cron
     from quorate.client.kv.lease import AsyncLease, Lease, LeaseLike
     from quorate.client.kv.transaction import AsyncKVTransaction, KVTransaction, LockLike
     from quorate.client.kv.watch import AsyncWatch, Watch
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
     from quorate.client.recipes.barrier import AsyncBarrier, Barrier
     from quorate.client.recipes.config import AsyncConfig, Config, ConfigSettings
     from quorate.client.recipes.counter import AsyncCounter, Counter
+    from quorate.client.recipes.cron import AsyncCron, Cron
     from quorate.client.recipes.discovery import AsyncRegistration, AsyncService, Instance, Registration, Service
     from quorate.client.recipes.double_barrier import AsyncDoubleBarrier, DoubleBarrier
     from quorate.client.recipes.election import AsyncElection, Election, Leader
@@ -110,7 +110,7 @@ if TYPE_CHECKING:
 _NAMES_BY_MODULE = MappingProxyType(
     {
         "quorate.client.async_client": ("AsyncClient",),
-        "quorate.client.cron": ("AsyncCron", "Cron"),
+        "quorate.client.recipes.cron": ("AsyncCron", "Cron"),
         "quorate.client.kv.lease": ("AsyncLease", "Lease", "LeaseLike"),
         "quorate.client.kv.transaction": ("AsyncKVTransaction", "KVTransaction", "LockLike"),
         "quorate.client.kv.watch": ("AsyncWatch", "Watch"),

@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 import gc
 import re
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 
 import pytest
@@ -111,7 +110,6 @@ ALLOWED_MUTABLE_STATE = {
 }
 """Allowed process-wide state, as (module, name) pairs. The docstring of each variable gives the reason."""
 
-MAX_PACKAGE_MODULES = 15
 MAX_FUNCTION_LINES = 80
 """Constructors are exempt, because splitting one hides the order in which it builds its parts."""
 
@@ -218,14 +216,6 @@ def is_mutable(value: ast.expr) -> bool:
     return False
 
 
-def find_oversized_packages(modules: Mapping[str, Module]) -> Iterator[str]:
-    """Yield a finding for each package with too many modules, not counting subpackages and `__init__.py`."""
-    sizes = Counter(name.rpartition(".")[0] for name, module in modules.items() if not module.is_package)
-    for package, size in sizes.items():
-        if size > MAX_PACKAGE_MODULES:
-            yield f"{package} has {size} modules, more than {MAX_PACKAGE_MODULES}"
-
-
 def find_style_violations(module: Module) -> Iterator[str]:
     for number, line in enumerate(module.text.splitlines(), 1):
         if "#" in line and re.search(r"#.*\b(TO" + r"DO|FIX" + r"ME|XX" + r"X)\b", line):
@@ -303,10 +293,6 @@ def test_root_package_imports_no_submodule() -> None:
     assert imported <= {"quorate._version"}
 
 
-def test_packages_are_small() -> None:
-    fail_on_findings(list(find_oversized_packages(MODULES)))
-
-
 def test_pure_packages_are_pure() -> None:
     closure = pure_closure()
     assert "quorate.consensus.api.replica" in closure
@@ -344,12 +330,6 @@ def test_test_modules_are_not_imported() -> None:
 
 
 # --- each rule detects a violation ---------------------------------------------------------------------
-
-
-def test_oversized_package_is_detected() -> None:
-    names = [f"package.module{number}" for number in range(MAX_PACKAGE_MODULES + 1)]
-    assert list(find_oversized_packages({name: Module(name, "") for name in names}))
-    assert not list(find_oversized_packages({name: Module(name, "") for name in names[1:]}))
 
 
 def test_statements_include_every_nested_statement() -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from quorate.client.cron import AsyncCron
 from quorate.client.kv.keys import AsyncKVClient
 from quorate.client.recipes.barrier import AsyncBarrier
 from quorate.client.recipes.config import AsyncConfig
 from quorate.client.recipes.counter import AsyncCounter
+from quorate.client.recipes.cron import AsyncCron
 from quorate.client.recipes.discovery import AsyncRegistration, AsyncService
 from quorate.client.recipes.double_barrier import AsyncDoubleBarrier
 from quorate.client.recipes.election import AsyncElection

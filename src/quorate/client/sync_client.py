@@ -10,13 +10,13 @@ from quorate.client.async_client import AsyncClient
 from quorate.client.concurrency.finalizer import close_automatically
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
-from quorate.client.cron import Cron
 from quorate.client.kv.lease import Lease
 from quorate.client.kv.transaction import KVTransaction
 from quorate.client.kv.watch import Watch
 from quorate.client.recipes.barrier import Barrier
 from quorate.client.recipes.config import Config
 from quorate.client.recipes.counter import Counter
+from quorate.client.recipes.cron import Cron
 from quorate.client.recipes.discovery import Registration, Service
 from quorate.client.recipes.double_barrier import DoubleBarrier
 from quorate.client.recipes.election import Election

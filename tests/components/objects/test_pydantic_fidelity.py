@@ -18,7 +18,7 @@ from pydantic import BaseModel, Field, create_model
 
 import quorate
 from quorate.objects.model.reflection import object_type_of, result_decoder
-from quorate.objects.repair_messages import decode_exactly
+from quorate.objects.protocol.repair_messages import decode_exactly
 from quorate.objects.worker.repair import client_view
 from tests.support.objects.typed_fields import echo, holder, receiver
 

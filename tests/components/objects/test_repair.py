@@ -16,7 +16,7 @@ from pydantic import BaseModel, Field, SecretStr, field_validator
 import quorate
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import CallBatch, ObjectName
-from quorate.objects.repair_messages import RepairResult, RepairWork
+from quorate.objects.protocol.repair_messages import RepairResult, RepairWork
 from quorate.objects.worker.repair.records import run_repair
 
 

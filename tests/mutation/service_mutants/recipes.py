@@ -189,7 +189,7 @@ MUTANTS: Final = (
     _recipe(
         "completed_cron_run_repeated",
         "A completed run is never repeated: the client releases the schedule without recording the completion",
-        Change("quorate.client.cron", "replace(self._latest_run(), is_complete=True)", "self._latest_run()"),
+        Change("quorate.client.recipes.cron", "replace(self._latest_run(), is_complete=True)", "self._latest_run()"),
         check="cron",
     ),
     _recipe(

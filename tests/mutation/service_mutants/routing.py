@@ -113,7 +113,7 @@ MUTANTS: Final = (
     Mutant(
         "partitioned_node_holds_connect_request",
         "Availability: a ZooKeeper client waits for a leader on a node that is in read-only mode",
-        (Change("quorate.services.zookeeper.read_only", "elif self.is_active:", "elif False:"),),
-        check="tests/components/services/zookeeper/test_read_only.py::test_connect_does_not_wait_in_read_only_mode",
+        (Change("quorate.services.zookeeper.server.read_only", "elif self.is_active:", "elif False:"),),
+        check="tests/components/services/zookeeper/server/test_read_only.py::test_connect_does_not_wait_in_read_only_mode",
     ),
 )

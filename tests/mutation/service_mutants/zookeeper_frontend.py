@@ -11,7 +11,7 @@ _CONNECTION: Final = "quorate.services.zookeeper.server.connection"
 _FRONTEND: Final = "quorate.services.zookeeper.frontend"
 _WATCHES: Final = "quorate.services.zookeeper.server.watches"
 _HANDLERS: Final = "quorate.services.zookeeper.server.handlers"
-_READ_ONLY: Final = "quorate.services.zookeeper.read_only"
+_READ_ONLY: Final = "quorate.services.zookeeper.server.read_only"
 _REAPER: Final = "quorate.services.zookeeper.server.container_reaper"
 
 MUTANTS: Final = (

@@ -32,8 +32,8 @@ from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runner.run import PlanOptions, generate_plan, run
 from quorate.simulation.tracing.labels import describe_http
 from quorate.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.simulation.workloads.objects.transport import SimulatedObjects
 from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
-from quorate.simulation.workloads.objects_transport import SimulatedObjects
 
 pytestmark = pytest.mark.integration
 

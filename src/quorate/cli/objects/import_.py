@@ -18,7 +18,7 @@ from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.objects.session import RepairSession, parse_record, printable, unknown_outcome
 from quorate.common.docs_links import docs_help
-from quorate.objects.repair_messages import (
+from quorate.objects.protocol.repair_messages import (
     MAX_WRITE_OBJECTS,
     ObjectRecord,
     WriteMode,

@@ -18,7 +18,7 @@ from quorate.cli.objects.session import RepairSession
 from quorate.objects.model.schema import parse_schema
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.pipe import WorkerPipe
-from quorate.objects.repair_messages import RepairRefused, RepairWork, ScanRequest, StoredPage
+from quorate.objects.protocol.repair_messages import RepairRefused, RepairWork, ScanRequest, StoredPage
 from quorate.services.common.table import Row
 from quorate.services.objects.repair.editor import run_repair
 from quorate.services.objects.workers.client import WorkerClient

@@ -20,8 +20,7 @@ from quorate.cli.common.errors import CliError
 from quorate.cli.objects.session import RepairSession, parse_record, printable, unknown_outcome
 from quorate.cli.ops.task import list_tasks, render_tasks
 from quorate.common.docs_links import docs_help
-from quorate.objects.protocol.task_info import TaskInfo
-from quorate.objects.repair_messages import (
+from quorate.objects.protocol.repair_messages import (
     DeleteRequest,
     ObjectRecord,
     ShowRequest,
@@ -29,6 +28,7 @@ from quorate.objects.repair_messages import (
     WriteResponse,
     decode_exactly,
 )
+from quorate.objects.protocol.task_info import TaskInfo
 
 MAX_SHOWN_TASKS = 100
 EPILOG = """\b

@@ -16,7 +16,7 @@ from quorate.cli.common.admin_client import (
 from quorate.cli.common.endpoints import find_node
 from quorate.cli.common.errors import CliError, OutcomeUnknownError, UnavailableError
 from quorate.node.config.address import Address
-from quorate.objects.repair_messages import MAX_WRITE_BYTES, ObjectRecord, WriteResponse
+from quorate.objects.protocol.repair_messages import MAX_WRITE_BYTES, ObjectRecord, WriteResponse
 from quorate.values.json_members import reject_repeated_members
 
 T = TypeVar("T")

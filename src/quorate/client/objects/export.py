@@ -11,7 +11,7 @@ from quorate.client.objects.sender import RequestSender
 from quorate.errors import InvalidCommand, QuorateError
 from quorate.objects.model.deferred_calls import build_path
 from quorate.objects.model.openapi import CLASSES_EXTENSION, ClassSummary
-from quorate.objects.repair_messages import ObjectRecord, state_checksum
+from quorate.objects.protocol.repair_messages import ObjectRecord, state_checksum
 
 
 async def export_pages(sender: RequestSender, names: Sequence[str]) -> AsyncGenerator[tuple[str, list[bytes]]]:

@@ -1,5 +1,5 @@
 """Coordination recipes built on keys, leases and watches: locks, elections, barriers, queues and more.
 
 Each recipe has its own module, whose docstring states its guarantees. Start with `lock`, and then read `lock_base` and
-`wait_queue`, on which most of the other recipes are built. The cron recipe is in `quorate.client.cron`.
+`wait_queue`, on which most of the other recipes are built.
 """

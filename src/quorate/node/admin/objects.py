@@ -1,6 +1,6 @@
 """The admin API's routes that show, change and scan objects. All of them require an operator, and are audited.
 
-`quorate.objects.repair_messages` defines their bodies and responses.
+`quorate.objects.protocol.repair_messages` defines their bodies and responses.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from quorate.net.http1.messages import Response, json_response
 from quorate.net.http1.strict_input import parse_body
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.sharding.hosted_router import HostedRouter
-from quorate.objects.repair_messages import (
+from quorate.objects.protocol.repair_messages import (
     DeleteRequest,
     RepairRefused,
     RepairUnavailable,

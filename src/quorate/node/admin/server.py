@@ -49,7 +49,7 @@ from quorate.node.admin.status_stream import MAX_SUBSCRIBERS
 from quorate.node.monitoring.metrics import CONTENT_TYPE
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer, Caller, Permission
-from quorate.objects.repair_messages import MAX_WRITE_BYTES, decode_exactly
+from quorate.objects.protocol.repair_messages import MAX_WRITE_BYTES, decode_exactly
 
 HTTP_OPTIONS: Final = HttpOptions(
     max_connections=MAX_SUBSCRIBERS + 64,

@@ -106,9 +106,9 @@ from quorate.objects.protocol.messages import (
     TransactionResult,
     activity_name,
 )
+from quorate.objects.protocol.repair_messages import REPAIR_PREFIX
 from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, function_part_name
 from quorate.objects.protocol.slots import extend_to_slot
-from quorate.objects.repair_messages import REPAIR_PREFIX
 from quorate.objects.worker.activities import ActivityAttempt, send_outbound
 from quorate.objects.worker.history import SchemaHistory
 from quorate.objects.worker.outbound import OutboundResponse

@@ -36,7 +36,6 @@ from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.admin.browse import ZnodeBrowser
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.config import ZooKeeperConfig
-from quorate.services.zookeeper.read_only import ReadOnlyMode
 from quorate.services.zookeeper.reconfig.handler import ReconfigHandler
 from quorate.services.zookeeper.reconfig.publisher import ConfigPublisher
 from quorate.services.zookeeper.server.audit import multi_error
@@ -45,6 +44,7 @@ from quorate.services.zookeeper.server.connection_registry import HANDSHAKE_TIME
 from quorate.services.zookeeper.server.container_reaper import ContainerReaper
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import encode_event
+from quorate.services.zookeeper.server.read_only import ReadOnlyMode
 from quorate.services.zookeeper.server.reply_queue import REPLY_FRAME_HEADER, REPLY_HEADER_BYTES
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_manager import SessionManager

@@ -37,7 +37,7 @@ from quorate.simulation.runtime.violation import Violation, format_error
 from quorate.simulation.workloads.objects.fixtures import Cell, touch_all
 from quorate.simulation.workloads.objects.probes import MAX_TRANSACTION_SHARDS, key_per_shard
 from quorate.simulation.workloads.objects.releases import migrated_cell
-from quorate.simulation.workloads.objects_transport import SimulatedObjects, until_done
+from quorate.simulation.workloads.objects.transport import SimulatedObjects, until_done
 
 SHARD_OUTAGE_WEIGHTS: Final[Mapping[OutageKind, int]] = MappingProxyType(
     {

@@ -2,5 +2,4 @@
 
 Each sub-package, such as `etcd`, `objects` or `releases`, has the clients and checks of one workload.
 Clients do not inject faults and are not informed of them. Start with `registry`, which maps service names to workloads.
-`objects_transport` connects the production client of `objects` and `eventual` to the simulated cluster.
 """

@@ -38,8 +38,8 @@ from quorate.simulation.harness.workload import ClientWorld, Scenario, Simulated
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.tracing.labels import describe_http
 from quorate.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.simulation.workloads.objects.transport import RETRY_DELAY_S, SimulatedObjects
 from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
-from quorate.simulation.workloads.objects_transport import RETRY_DELAY_S, SimulatedObjects
 
 T = TypeVar("T")
 

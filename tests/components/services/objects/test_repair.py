@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import quorate
 from quorate.objects.model.loader import UserCode
-from quorate.objects.repair_messages import (
+from quorate.objects.protocol.repair_messages import (
     DeleteRequest,
     ObjectRecord,
     ScanRequest,

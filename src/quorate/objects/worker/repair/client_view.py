@@ -17,7 +17,7 @@ import msgspec
 from quorate.objects.model.json_values.decimals import quote_decimals
 from quorate.objects.model.json_values.decoder import OutputDecoder
 from quorate.objects.model.reflection import ObjectType, decode_custom_type
-from quorate.objects.repair_messages import RepairRefused
+from quorate.objects.protocol.repair_messages import RepairRefused
 from quorate.values.declared_types import (
     SECRET_MASK,
     SECRETS,

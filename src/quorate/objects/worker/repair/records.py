@@ -14,7 +14,7 @@ from quorate.objects.model.errors import is_user_file
 from quorate.objects.model.json_values.encoder import check_unchanged
 from quorate.objects.model.reflection import ObjectType, SchemaMismatchError, StateFormats, encode_input
 from quorate.objects.protocol.messages import BatchResult, CallBatch, CallResult
-from quorate.objects.repair_messages import (
+from quorate.objects.protocol.repair_messages import (
     REPAIR_PREFIX,
     ObjectRecord,
     RepairRefused,

@@ -12,8 +12,8 @@ from typing import Any, Final
 import msgspec
 
 from quorate.objects.model.reflection import ObjectType, StateFormats
+from quorate.objects.protocol.repair_messages import RepairRefused
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
-from quorate.objects.repair_messages import RepairRefused
 from quorate.objects.worker.repair.client_view import match_items
 from quorate.values.plain_values import PlainState
 

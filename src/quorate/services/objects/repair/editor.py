@@ -19,8 +19,7 @@ from quorate.objects.model.base import to_url_name
 from quorate.objects.model.reflection import StoredObject
 from quorate.objects.protocol.indexes import Query
 from quorate.objects.protocol.messages import BatchResult, Catalogue, ObjectName, Problem
-from quorate.objects.protocol.slots import key_slot
-from quorate.objects.repair_messages import (
+from quorate.objects.protocol.repair_messages import (
     MAX_WRITE_NAME_CHARS,
     DeleteRequest,
     ObjectRecord,
@@ -37,6 +36,7 @@ from quorate.objects.repair_messages import (
     WriteResult,
     names_fit_audit_record,
 )
+from quorate.objects.protocol.slots import key_slot
 from quorate.objects.worker.repair import stored_view
 from quorate.services.common.table import Row
 from quorate.services.objects.eventual.coordinator import Coordinator

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 from quorate.objects.protocol.messages import ObjectName
-from quorate.objects.repair_messages import RepairRefused, RepairUnavailable, RepairWork
+from quorate.objects.protocol.repair_messages import RepairRefused, RepairUnavailable, RepairWork
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.repair.editor import TIMEOUT_S, ObjectEditor, run_repair

@@ -30,9 +30,9 @@ from quorate.net.listener import BACKLOG
 from quorate.net.wire.admin import GroupStatus
 from quorate.services.api import FrontendConfig, Group
 from quorate.services.zookeeper.config import DEFAULT_FOUR_LETTER_COMMANDS, ZooKeeperConfig
-from quorate.services.zookeeper.read_only import ReadOnlyMode
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
+from quorate.services.zookeeper.server.read_only import ReadOnlyMode
 from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.store import ZooKeeperStore

@@ -21,7 +21,7 @@ from quorate.services.objects.eventual.requests import Replicas
 from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.eventual.fixtures import PLACES, Board, Receipt, View, decode_view
 from quorate.simulation.workloads.eventual.history import ALL_PLACES, EventualHistory, Outcome, RequestRecord
-from quorate.simulation.workloads.objects_transport import (
+from quorate.simulation.workloads.objects.transport import (
     ROUTE,
     ROUTE_COUNT,
     HttpRequest,

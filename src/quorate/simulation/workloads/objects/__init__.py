@@ -7,6 +7,7 @@ Start with `workload`, which connects the service to the simulator.
 - `journals` adds objects with slow, nondeterministic methods and timers, and their checks.
 - `workflows` adds objects with activities, callbacks and cron tasks, and their checks.
 - `client` sends the requests, through the production client and HTTP listener.
+- `transport` connects that client to the simulated cluster.
 - `proxy` disturbs that client's attempts.
 - `sharded_client` adds the requests that matter when the service has several shards.
 - `checker` and `deletion_checker` compare the responses with the final state.

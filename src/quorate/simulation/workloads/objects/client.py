@@ -36,12 +36,12 @@ from quorate.simulation.workloads.objects.journals import (
 )
 from quorate.simulation.workloads.objects.proxy import OWN_KEY_PREFIX, UnreliableProxy
 from quorate.simulation.workloads.objects.releases import load_release
+from quorate.simulation.workloads.objects.transport import RETRY_DELAY_S, SimulatedObjects, connect, until_done
 from quorate.simulation.workloads.objects.workflows.client import (
     WorkflowClient,
     find_workflow_violation,
     workflow_of,
 )
-from quorate.simulation.workloads.objects_transport import RETRY_DELAY_S, SimulatedObjects, connect, until_done
 
 TIMEOUTS_S: Final = (2.0, 2.0, 5.0)
 """The choices for a client's timeout. They are short, so that many faults leave outcomes unknown."""

@@ -19,7 +19,7 @@ from quorate.simulation.harness.probe import SHORT_DEADLINE_S, Probe
 from quorate.simulation.harness.world import World
 from quorate.simulation.workloads.objects.fixtures import Cell, touch_all
 from quorate.simulation.workloads.objects.releases import migrated_cell
-from quorate.simulation.workloads.objects_transport import SimulatedObjects
+from quorate.simulation.workloads.objects.transport import SimulatedObjects
 
 SECOND_REQUEST_S: Final = 2.0
 """The additional stall of a call that makes two requests in sequence."""

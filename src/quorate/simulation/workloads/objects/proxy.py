@@ -33,7 +33,7 @@ from quorate.services.objects.routing.listing import INDEX_NOT_READY
 from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.simulation.workloads.objects.journals import JOURNAL
-from quorate.simulation.workloads.objects_transport import HttpRequest, Proxy
+from quorate.simulation.workloads.objects.transport import HttpRequest, Proxy
 
 OWN_KEY_PREFIX: Final = "opaque-"
 REJECTION_PROBABILITY: Final = 0.01

@@ -30,8 +30,8 @@ from quorate.simulation.runtime.violation import Violation, format_error
 from quorate.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.simulation.workloads.objects.client import HISTORY_KEY, read_log
 from quorate.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.simulation.workloads.objects.transport import RETRY_DELAY_S, SimulatedObjects
 from quorate.simulation.workloads.objects.workflows.client import find_workflow_violation
-from quorate.simulation.workloads.objects_transport import RETRY_DELAY_S, SimulatedObjects
 from quorate.storage.backup import CorruptBackupError
 
 RESTORED_KEY: Final = "backups restored"

@@ -28,7 +28,7 @@ from quorate.simulation.workloads.objects.journals import (
     recreate,
     set_timer,
 )
-from quorate.simulation.workloads.objects_transport import SimulatedObjects
+from quorate.simulation.workloads.objects.transport import SimulatedObjects
 
 TAGGED_CELLS: Final = ("{p}1", "{p}2", "{q}1", "{r}1", "{s}1")
 MAX_READER_DELAY_S: Final = 0.02

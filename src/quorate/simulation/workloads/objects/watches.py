@@ -15,7 +15,7 @@ from quorate.simulation.harness.workload import Client, ClientWorld
 from quorate.simulation.workloads.objects.checker import CELL
 from quorate.simulation.workloads.objects.client import get_history
 from quorate.simulation.workloads.objects.fixtures import CellBase
-from quorate.simulation.workloads.objects_transport import RETRY_DELAY_S, connect
+from quorate.simulation.workloads.objects.transport import RETRY_DELAY_S, connect
 
 TIMEOUT_S: Final = 2.0
 WAIT_S: Final = 1.0

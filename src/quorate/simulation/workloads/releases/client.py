@@ -14,7 +14,7 @@ import msgspec
 from quorate.errors import InvalidCommand, OutcomeUnknown, Refused
 from quorate.net.http1.client import ClientResponse
 from quorate.simulation.harness.workload import ClientWorld
-from quorate.simulation.workloads.objects_transport import HttpRequest, Proxy, SimulatedObjects, connect, until_done
+from quorate.simulation.workloads.objects.transport import HttpRequest, Proxy, SimulatedObjects, connect, until_done
 from quorate.simulation.workloads.releases import shop
 from quorate.simulation.workloads.releases.guarantees import Guarantees
 from quorate.simulation.workloads.releases.shop import Receipt, changes_of, closing_change, describe

@@ -18,7 +18,7 @@ from quorate.node.admin.health import readyz
 from quorate.node.admin.schemas import confirm_access
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName
-from quorate.objects.repair_messages import ShowRequest
+from quorate.objects.protocol.repair_messages import ShowRequest
 from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.membership.commands import Remove
 from quorate.services.objects.execution.commits import FutureWaiter

@@ -11,6 +11,7 @@ from typing import Final
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.task_info import TaskInfo
 from quorate.simulation.invariants.losses import RecoveryLosses
+from quorate.simulation.workloads.objects.transport import SimulatedObjects, until_done
 from quorate.simulation.workloads.objects.workflows.checker import FinalState, WorkflowHistory, WorkflowRecord
 from quorate.simulation.workloads.objects.workflows.fixtures import (
     CALLBACK_KINDS,
@@ -25,7 +26,6 @@ from quorate.simulation.workloads.objects.workflows.fixtures import (
     stop_workflow,
     witness_of,
 )
-from quorate.simulation.workloads.objects_transport import SimulatedObjects, until_done
 
 POLL_INTERVAL_S: Final = 0.25
 TIMEOUT_S: Final = 35.0

@@ -9,7 +9,7 @@ from datetime import datetime
 import pytest
 
 import quorate
-from quorate.client.cron import Cron
+from quorate.client.recipes.cron import Cron
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 

@@ -37,7 +37,7 @@ from quorate.client.shared.wait_timeout import has_passed
 from quorate.common.cron import CronSchedule
 from quorate.net.wire.etcd.etcd_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("quorate.client.cron")
 
 CLOCK_CHECK_INTERVAL_S: Final = 1.0
 """A waiting client reads its wall clock this often, because a timer does not notice a clock step or a suspend."""
@@ -61,7 +61,7 @@ class AsyncCron(AsyncBaseLock):
 
     Create it with `AsyncClient.cron`. Entering the block waits until this client gets a run, and leaving it without an
     exception completes the run. If the run is lost, the task in the block is cancelled and the block raises `LockLost`.
-    See `quorate.client.cron` for the guarantees.
+    See `quorate.client.recipes.cron` for the guarantees.
 
     Example:
         ```python
@@ -217,7 +217,7 @@ class Cron(BaseLock[AsyncCron]):
 
     Create it with `Client.cron`. Entering the block waits until this client gets a run, and leaving it without an
     exception completes the run, as does `release`. If the run is lost, client calls in the block and the end of the
-    block raise `LockLost`. See `quorate.client.cron` for the guarantees.
+    block raise `LockLost`. See `quorate.client.recipes.cron` for the guarantees.
 
     Example:
         ```python
