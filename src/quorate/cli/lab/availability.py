@@ -41,7 +41,7 @@ from quorate.node.config.protocols import PROTOCOL_NAMES
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-    from quorate.simulation.runner.availability import FailureState
+    from quorate.lab.comparison.availability import FailureState
 
 MAX_MISMATCHES_SHOWN = 10
 """The maximum number of states to list in which the simulation disagrees with the model."""
@@ -55,8 +55,8 @@ def compare_with_simulation(
     `failure_probability` is the model's probability that no coordinator reaches a majority over direct links.
     """
     # Imported lazily, because only --simulate needs the simulator.
+    from quorate.lab.comparison.availability import is_available, sample_states
     from quorate.services.zookeeper.service import ZOOKEEPER
-    from quorate.simulation.runner.availability import is_available, sample_states
     from quorate.simulation.runtime.gc_control import isolated_run
 
     decided_count = 0

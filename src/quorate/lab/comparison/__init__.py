@@ -11,6 +11,7 @@ clients. Read `profiles` first.
 - `partitions`: measures which nodes can serve writes and reads during a partition
 - `objects`: compares strong and eventually consistent objects under the same partitions
 - `jobs`: runs all benchmarks of a comparison in worker processes
+- `availability`: compares the predicted availability of a network with that of a simulated cluster
 
 The results are determined by the seed. `quorate compare` prints them, together with measurements of real processes.
 """

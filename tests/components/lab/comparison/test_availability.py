@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from quorate.consensus.registry import PROTOCOLS
+from quorate.lab.comparison.availability import FailureState, is_available, sample_states
 from quorate.lab.textbook.availability import Graph
 from quorate.services.zookeeper.service import ZOOKEEPER
-from quorate.simulation.runner.availability import FailureState, is_available, sample_states
 from quorate.simulation.runtime.gc_control import isolated_run
 
 NODE_1_REACHES_MAJORITY = FailureState(5, frozenset({0, 1, 4}), frozenset({(0, 4)}))
