@@ -189,13 +189,21 @@ groups:
           summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its storage quota"
           description: "Delete data or raise the quota before writes are rejected."
           runbook: docs/operations/troubleshoot.md#a-quota-is-reached
+      - alert: QuorateReplicaLagging
+        expr: quorate_condition{code="lagging"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lags behind its peers in {{ $labels.subject }}"
+          description: "Its reads are stale or slow. Check the node's network, disk and CPU."
+          runbook: docs/operations/troubleshoot.md#a-node-is-not-ready
       - alert: QuorateHighApplyLag
         expr: quorate_apply_lag_entries > 10000
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} unapplied entries for service {{ $labels.service }}"
-          description: "The node cannot keep up with the load and, unless the service is sharded, fails its readiness check."
+          description: "The node cannot keep up with the load. It fails its readiness check if it stays behind its peers."
           runbook: docs/operations/troubleshoot.md#a-node-is-not-ready
       - alert: QuorateEventualReplicationLag
         expr: quorate_eventual_replication_lag_seconds > 60

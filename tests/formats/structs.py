@@ -271,6 +271,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         format=12,
         quotas={"s13": replication_messages.QuotaReport(limit_bytes=14, used_bytes=15)},
         leaders={15: 16},
+        is_lagging=True,
     ),
     replication_messages.QuotaReport(limit_bytes=1, used_bytes=2),
     replication_messages.BootstrapPeers(incarnations={1: "s2"}),

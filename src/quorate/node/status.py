@@ -141,6 +141,9 @@ class StatusReporter:
             if status.leader is None:
                 leader, unheard = self._find_leader(group, status), sum(map(self._is_unheard, status.voters))
                 described = replace(described, reported_leader=leader, has_unheard_quorum=group.can_elect(unheard))
+            if self._peer_status.is_lagging(group):
+                all_voters_lag = self._peer_status.are_all_lagging(status.voters)
+                described = replace(described, lagging=True, all_voters_lag=all_voters_lag)
             yield described
 
     def _groups_awaiting_slots(self) -> set[int]:

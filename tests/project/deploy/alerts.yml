@@ -183,6 +183,7 @@ tests:
         values: "1x30"
       - {series: 'quorate_service_failing{cluster="shop", instance="db0", service="objects"}', values: "1x30"}
       - {series: 'quorate_divergent_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
+      - {series: 'quorate_condition{cluster="shop", instance="db0", code="lagging", subject="etcd"}', values: "1x30"}
       - {series: 'quorate_apply_lag_entries{cluster="shop", instance="db0", service="etcd"}', values: "10001x30"}
       - {series: 'quorate_member_resyncs_total{cluster="shop", instance="db0"}', values: "0x10 1x20"}
       - {series: 'quorate_leader_transfers_total{cluster="shop", instance="db0", reason="disk"}', values: "0x10 1x20"}
@@ -203,6 +204,7 @@ tests:
           - {labels: '{alertname="QuorateFrequentLeaderChanges"}', value: 1}
           - {labels: '{alertname="QuorateEtcdAlarmRaised"}', value: 1}
           - {labels: '{alertname="QuorateMembershipChangeStuck"}', value: 1}
+          - {labels: '{alertname="QuorateReplicaLagging"}', value: 1}
           - {labels: '{alertname="QuorateHighApplyLag"}', value: 1}
           - {labels: '{alertname="QuorateNodeNotReady"}', value: 1}
           - {labels: '{alertname="QuorateNodePartitioned"}', value: 1}

@@ -259,6 +259,10 @@ class GroupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the node is serving clients."""
     has_applied_read_index: bool = True
     """Whether the replica has caught up, by applying a read index that it obtained since it started."""
+    lagging: bool = False
+    """Whether the replica has been behind a peer for longer than the grace period."""
+    all_voters_lag: bool = False
+    """If `lagging`, whether each other connected voter reports that it lags too, in any group."""
     reported_leader: int | None = None
     """If `leader` is None, the leader according to a connected peer."""
     has_unheard_quorum: bool = False

@@ -7,6 +7,7 @@ raises the cluster's format once every member reads a newer one.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -17,6 +18,7 @@ from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.format_recorder import FormatRecorder
 from quorate.node.membership.peer_admission import PeerAdmission, parse_endpoint
+from quorate.node.monitoring.readiness import LagTimer
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
@@ -63,6 +65,8 @@ class PeerTracker:
         """The last reported applied index of each connected peer, by group ID."""
         self._leaders: dict[NodeId, dict[int, NodeId | None]] = {}
         """The last reported leaders of each connected peer, by group ID."""
+        self._is_peer_lagging: dict[NodeId, bool] = {}
+        self._lag_timers: dict[ReplicatedGroup, LagTimer] = {}
         self.newest_membership_version = 0
         """The newest membership version that any peer has reported."""
         self._next_report_ms = 0
@@ -153,6 +157,8 @@ class PeerTracker:
     def on_applied_indexes(self, peer: NodeId, incarnation: str, report: AppliedIndexes) -> None:
         """Process a peer's periodic report: its applied indexes, membership version, format, checksums and quotas."""
         self._applied_indexes.setdefault(peer, {}).update(report.applied)
+        if report.is_lagging is not None:
+            self._is_peer_lagging[peer] = report.is_lagging
         if report.leaders:
             self._leaders.setdefault(peer, {}).update(report.leaders)
         self.newest_membership_version = max(self.newest_membership_version, report.membership_version)
@@ -171,6 +177,15 @@ class PeerTracker:
                 identity = replica_identity(incarnation, replica_id)
                 group.corruption_checker.on_checksum(peer, identity, report.checksums[group_id])
             group.check_apply_lag()
+            if timer := self._lag_timers.get(group):
+                timer.peer_index = max(timer.peer_index, report.applied[group_id])
+
+    def is_lagging(self, group: ReplicatedGroup) -> bool:
+        return group in self._lag_timers and self._lag_timers[group].is_lagging
+
+    def are_all_lagging(self, nodes: Collection[NodeId]) -> bool:
+        """Return whether there are connected peers among `nodes`, and each of them reports a lagging replica."""
+        return {self._is_peer_lagging[node] for node in nodes if node in self._is_peer_lagging} == {True}
 
     def have_applied(self, group_id: int, index: int, nodes: Collection[NodeId]) -> bool:
         """Return whether all connected `nodes`, except those with a full disk, report that they applied `index`."""
@@ -199,11 +214,17 @@ class PeerTracker:
     def on_peer_lost(self, peer: NodeId) -> None:
         self._applied_indexes.pop(peer, None)
         self._leaders.pop(peer, None)
+        self._is_peer_lagging.pop(peer, None)
         for group in self._groups.values():
             group.corruption_checker.on_peer_lost(peer)
 
     def tick(self, now_ms: int) -> None:
-        """Periodically send this node's applied indexes, checksums and quotas to the peers that they concern."""
+        """Measure the replicas' lag, and periodically send applied indexes, checksums and quotas to the peers."""
+        timers = self._lag_timers
+        self._lag_timers = {group: timers.get(group) or LagTimer(now_ms) for group in self._awake_groups.values()}
+        for group, timer in self._lag_timers.items():
+            if timer.tick(now_ms, group.applied_index, has_leader=group.leadership.leader is not None):
+                group.read_index(partial(timer.on_read, now_ms))
         if self._quotas.has_urgent_change() or now_ms >= self._next_report_ms:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
             self._formats.request(self._find_common_format())
@@ -216,8 +237,9 @@ class PeerTracker:
             self._quotas.update(self._links.links, self.connected_nodes())
             applied, quotas = _applied_indexes(self._awake_groups), self._quotas.report()
             leaders = {group_id: group.leadership.leader for group_id, group in self._awake_groups.items()}
+            is_lagging = any(timer.is_lagging for timer in self._lag_timers.values())
             message = AppliedIndexes(
-                applied, requests, checksums, membership_version, self._formats.format(), quotas, leaders
+                applied, requests, checksums, membership_version, self._formats.format(), quotas, leaders, is_lagging
             )
             # A new connection or membership wakes the cluster group.
             concerns_all = CLUSTER_GROUP in applied or message.format != self._reported_format

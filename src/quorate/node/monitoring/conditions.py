@@ -2,18 +2,7 @@
 
 The health checks, the metrics, `quorate status`, `quorate doctor` and the console all read that list. Services add
 their own conditions (see `services.monitoring`). Checks that compare several nodes are in the CLI.
-
-Readiness has two purposes. A load balancer must avoid a node if another node would serve its clients better, and a
-rolling restart must wait until the restarted node is of use to its quorums. Therefore:
-
-- A node is *caught up* once each of its voting replicas has applied a read index that it obtained since startup. Its
-  own commit index proves nothing, because that is as far behind as its log. A new member, which votes nowhere yet,
-  needs all of its replicas, and so their snapshots.
-- A *lost* shard is exempt, because every other node would fail the same requests, and only those. A shard counts as
-  lost while the node reaches the cluster group's leader and at least half of its voters, and no peer reports a leader
-  for that shard. The lack of reports proves nothing while a quorum of the shard's voters is running but has not
-  reported to this node, as just after a restart. A shard that is partitioned from all peers also counts as lost.
-- A new shard is exempt until it owns a slot, because a reshard starts its replicas on all nodes at once.
+`readiness` decides which problems of a replica fail `/readyz`.
 """
 
 from __future__ import annotations
@@ -23,11 +12,9 @@ from typing import Final
 
 from quorate.net.wire.admin import Condition, GroupStatus, HealthCheck, NodeStatus, Severity
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.monitoring.readiness import UNREADY, ReplicaState, is_isolated, replica_duty, replica_states
 from quorate.services.monitoring import ConditionType
 from quorate.services.registry import SERVICES
-
-MAX_LAG_ENTRIES: Final = 10_000
-"""A node with more committed but unapplied entries than this is not ready, because reads would have to wait."""
 
 _NOT_SERVING: Final = (HealthCheck.READY, HealthCheck.READY_EVENTUAL, HealthCheck.QUORUM)
 _BROKEN: Final = (*_NOT_SERVING, HealthCheck.HEALTH)
@@ -147,12 +134,12 @@ CATCHING_UP: Final = ConditionType(
     "or new shard, or is a learner of a shard or the cluster group on a node that votes elsewhere.",
     _LAG_ADVICE,
 )
-APPLY_LAG: Final = ConditionType(
-    "apply_lag",
+LAGGING: Final = ConditionType(
+    "lagging",
     Severity.WARNING,
     _BEHIND,
-    f"More than {MAX_LAG_ENTRIES:,} committed entries are not applied. The node stays ready if this is a shard, "
-    "the cluster group or a failing service.",
+    "A replica has been behind a peer for longer than the grace period. The node stays ready in the same cases as for "
+    "`no_leader`, if its disk is full, or if the group's other voters lag too.",
     _LAG_ADVICE,
 )
 DIVERGED: Final = ConditionType(
@@ -183,7 +170,7 @@ CONDITION_TYPES: Final = (
     LEADER_UNREACHABLE,
     LEADER_NOT_READY,
     CATCHING_UP,
-    APPLY_LAG,
+    LAGGING,
     DIVERGED,
     *(declared for spec in SERVICES.values() for declared in spec.monitoring.condition_types),
 )
@@ -227,72 +214,38 @@ def report_resync(node: int) -> Condition:
     return RESYNCING.report(f"node {node} is resyncing: it votes again once it has caught up")
 
 
-def _reaches_cluster_leader(status: NodeStatus) -> bool:
-    """Return whether the node reaches the cluster group's leader or, as that leader, another voter."""
-    group = next((group for group in status.groups if group.group == CLUSTER_GROUP), None)
-    if group is None:
-        return False
-    connected = {member.node for member in status.members if member.connected}
-    if group.leader == status.node and (other_voters := {*group.voters} - {status.node}):
-        return not connected.isdisjoint(other_voters)
-    return group.leader in connected
-
-
-def _reaches_half_of_voters(status: NodeStatus) -> bool:
-    """Return whether the node has working links to at least half of the cluster group's voters, counting itself.
-
-    Each link carries the peer's report of the nodes that it reaches. Fewer peers prove nothing about a shard, even if
-    one leads the cluster group, because they may be cut off themselves. Half of the voters overlap every majority.
-    """
-    voters = {voter for group in status.groups if group.group == CLUSTER_GROUP for voter in group.voters}
-    return 2 * sum(member.connected for member in status.members if member.node in voters) >= len(voters) > 0
-
-
 def _network_conditions(status: NodeStatus) -> Iterator[Condition]:
     peers = [member for member in status.members if member.node != status.node and not member.leaving]
     if lost := [str(peer.node) for peer in peers if not peer.connected]:
         names = f"node{'s' if len(lost) > 1 else ''} {', '.join(lost)}"
         yield PEER_UNREACHABLE.report(f"node {status.node} has no connection to {names}")
-    # The node's own shards do not show this if it holds none, or is their only replica.
-    is_alone = len(lost) == len(peers) or all(group.leader is None for group in status.groups)
-    if is_alone and any(router.map_version for router in status.routers) and not _reaches_cluster_leader(status):
+    if is_isolated(status):
         yield ISOLATED.report(f"node {status.node} is isolated: it reaches no leader on another node")
 
 
 def _replica_conditions(status: NodeStatus) -> Iterator[Condition]:
-    node = f"node {status.node}"
-    sharded = {router.service for router in status.routers if router.map_version}
-    can_detect_loss = _reaches_cluster_leader(status) and _reaches_half_of_voters(status)
-    is_new_member = all(group.role == "learner" for group in status.groups)
     for group in status.groups:
-        name, is_shard = group.name, group.service in sharded
-        may_have_leader = group.leader is not None or group.reported_leader is not None or group.has_unheard_quorum
-        is_lost = is_shard and can_detect_loss and not may_have_leader
-        is_needed = (group.role != "learner" or is_new_member) and not is_lost and not group.awaits_slots
-        # If one service fails, a load balancer must keep using the others.
-        has_clients = group.group != CLUSTER_GROUP and group.service not in status.service_problems
-        is_whole_service = has_clients and not is_shard
-        if group.leader is None:
-            yield _report_missing_leader(node, group, stays_ready=not (is_whole_service or (has_clients and is_needed)))
-        elif group.role == "leader" and not group.ready and group.group != CLUSTER_GROUP:
-            message = f"{node} is the leader of {name} but is not ready for requests yet"
-            yield LEADER_NOT_READY.report(message, name, stays_ready=not is_whole_service)
-        if not group.has_applied_read_index:
-            message = f"{node} has not caught up with {name} since it started"
-            yield CATCHING_UP.report(message, name, stays_ready=not (is_whole_service or is_needed))
-        if (lag := group.commit_index - group.applied_index) > MAX_LAG_ENTRIES:
-            message = f"{node} has {lag:,} entries left to apply in {name}"
-            yield APPLY_LAG.report(message, name, stays_ready=not is_whole_service)
-        if suspects := sorted(group.divergent_voters):
-            message = f"{name}: replicas have diverged; check the data of node {' and '.join(map(str, suspects))}"
-            yield DIVERGED.report(message, name, stays_ready=not (has_clients and status.node in suspects))
+        for state in replica_states(status, group):
+            kind, message = _describe_state(state, f"node {status.node}", group)
+            yield kind.report(message, group.name, stays_ready=replica_duty(status, group) not in UNREADY[state])
 
 
-def _report_missing_leader(node: str, group: GroupStatus, *, stays_ready: bool) -> Condition:
-    if group.reported_leader is None:
-        return NO_LEADER.report(f"{group.name}: no leader is known to {node}", group.name, stays_ready=stays_ready)
-    message = f"{group.name}: the leader, node {group.reported_leader}, is not reachable from {node}"
-    return LEADER_UNREACHABLE.report(message, group.name, stays_ready=stays_ready)
+def _describe_state(state: ReplicaState, node: str, group: GroupStatus) -> tuple[ConditionType, str]:
+    name = group.name
+    match state:
+        case ReplicaState.CATCHING_UP:
+            return CATCHING_UP, f"{node} has not caught up with {name} since it started"
+        case ReplicaState.NO_LEADER:
+            return NO_LEADER, f"{name}: no leader is known to {node}"
+        case ReplicaState.LEADER_UNREACHABLE:
+            return LEADER_UNREACHABLE, f"{name}: the leader, node {group.reported_leader}, is not reachable from {node}"
+        case ReplicaState.LEADER_NOT_READY:
+            return LEADER_NOT_READY, f"{node} is the leader of {name} but is not ready for requests yet"
+        case ReplicaState.LAGGING | ReplicaState.LAGGING_EXEMPT:
+            return LAGGING, f"{node} lags behind its peers in {name}"
+        case ReplicaState.DIVERGED | ReplicaState.PEER_DIVERGED:
+            suspects = " and ".join(map(str, sorted(group.divergent_voters)))
+            return DIVERGED, f"{name}: replicas have diverged; check the data of node {suspects}"
 
 
 def _service_conditions(status: NodeStatus) -> Iterator[Condition]:

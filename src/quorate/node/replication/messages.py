@@ -158,6 +158,8 @@ class AppliedIndexes(Message, frozen=True, array_like=True, tag="AppliedIndexes"
     """The quota of each service that the sender replicates. Only the periodic report has them."""
     leaders: Mapping[int, int | None] = {}
     """In the periodic report, the leader that the sender knows for each group in `applied`."""
+    is_lagging: bool | None = None
+    """In the periodic report, whether any replica of the sender lags."""
 
 
 class BootstrapPeers(Message, frozen=True, array_like=True, tag="BootstrapPeers", gc=False):

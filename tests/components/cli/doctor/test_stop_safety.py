@@ -34,7 +34,7 @@ FAULTS: dict[str, Callable[[FakeCluster], object]] = {
     "has diverged": lambda c: c.group(0).update(divergent_voters=[2]),
     "cannot serve zookeeper": lambda c: c.statuses[2].update(service_problems={"zookeeper": "port in use"}),
     "has not caught up": lambda c: c.group(0, group=0).update(caught_up=[1]),
-    "has 48,804 entries left to apply": lambda c: c.group(2).update(commit_index=50_000),
+    "lags behind its peers": lambda c: c.group(2).update(commit_index=50_000, lagging=True),
     "has not caught up with zookeeper": lambda c: c.group(2).update(has_applied_read_index=False),
     "is still starting": lambda c: c.group(2).update(serving=False),
 }

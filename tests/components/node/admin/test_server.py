@@ -20,7 +20,6 @@ from quorate.net.wire.admin import MAX_SCHEMA_CHECK_BYTES, NodeStatus
 from quorate.node.admin.health import health, livez, readyz, readyz_eventual
 from quorate.node.admin.server import HTTP_OPTIONS, AdminListener, AdminRouter, Body, CachedResponse, read_only_routes
 from quorate.node.config.config import make_config
-from quorate.node.monitoring.conditions import MAX_LAG_ENTRIES
 from quorate.node.security.authorizer import Authorizer
 from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.node.simulated_cluster import ZooKeeperCluster
@@ -194,12 +193,12 @@ def test_healthy_node_passes_all_probes() -> None:
         ),
         ({"members": [member(0), member(1, resyncing=True)]}, True, True, ""),
         (
-            {"groups": [group(commit_index=MAX_LAG_ENTRIES + 11, applied_index=10)]},
+            {"groups": [group(commit_index=10_011, applied_index=10, lagging=True)]},
             True,
             False,
-            "node 0 has 10,001 entries left to apply in zookeeper",
+            "node 0 lags behind its peers in zookeeper",
         ),
-        ({"groups": [group(commit_index=MAX_LAG_ENTRIES + 10, applied_index=10)]}, True, True, ""),
+        ({"groups": [group(commit_index=10_011, applied_index=10)]}, True, True, ""),
         ({"groups": [group(divergent_voters=[2])]}, False, True, ""),
         (
             {"groups": [group(divergent_voters=[0, 2])]},

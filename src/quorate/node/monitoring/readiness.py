@@ -1,0 +1,142 @@
+"""Decides, without I/O, whether a node's replicas let it pass `/readyz`. `UNREADY` is the table of results.
+
+A rolling restart must wait until a node *has caught up since startup*, which stays true once reached. A load balancer
+must know whether it *can serve now*, but gains nothing from avoiding a node if the others would do no better.
+
+Otherwise, a node is unready only if it `is_isolated`, has failed, is excluded, forming, joining or resyncing, has a
+hung disk, runs no service, is still starting one, or lacks accepted object code (see `conditions`).
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from quorate.net.wire.admin import GroupStatus, NodeStatus
+from quorate.node.config.protocols import CLUSTER_GROUP
+
+LAG_CHECK_MS: Final = 1_000
+LAG_GRACE_MS: Final = 5_000
+
+
+class Duty(enum.Enum):
+    """The purpose for which a node needs a replica."""
+
+    SERVICE = enum.auto()  # It holds all data of an unsharded service.
+    SHARD = enum.auto()
+    EXEMPT_SHARD = enum.auto()  # It is a learner, or its shard is lost or owns no slot yet.
+    VOTE = enum.auto()  # It has no clients, because it belongs to the cluster group or to a failing service.
+    NONE = enum.auto()
+
+
+class ReplicaState(enum.Enum):
+    """A problem of a replica, as found by `replica_states`."""
+
+    CATCHING_UP = enum.auto()
+    NO_LEADER = enum.auto()
+    LEADER_UNREACHABLE = enum.auto()
+    LEADER_NOT_READY = enum.auto()
+    LAGGING = enum.auto()
+    LAGGING_EXEMPT = enum.auto()
+    DIVERGED = enum.auto()
+    PEER_DIVERGED = enum.auto()
+
+
+UNREADY: Final[dict[ReplicaState, tuple[Duty, ...]]] = {
+    ReplicaState.CATCHING_UP: (Duty.SERVICE, Duty.SHARD, Duty.VOTE),
+    ReplicaState.NO_LEADER: (Duty.SERVICE, Duty.SHARD),
+    ReplicaState.LEADER_UNREACHABLE: (Duty.SERVICE, Duty.SHARD),
+    ReplicaState.LEADER_NOT_READY: (Duty.SERVICE,),
+    ReplicaState.LAGGING: (Duty.SERVICE, Duty.SHARD),
+    ReplicaState.LAGGING_EXEMPT: (),
+    ReplicaState.DIVERGED: (Duty.SERVICE, Duty.SHARD, Duty.EXEMPT_SHARD),
+    ReplicaState.PEER_DIVERGED: (),
+}
+"""A node is unready if any replica is in one of these states and has one of the duties next to it."""
+
+
+def replica_states(status: NodeStatus, group: GroupStatus) -> Iterator[ReplicaState]:
+    """Yield at most one state each for a replica's leader, progress and data. A healthy replica has none."""
+    if group.leader is None:
+        yield ReplicaState.NO_LEADER if group.reported_leader is None else ReplicaState.LEADER_UNREACHABLE
+    elif group.role == "leader" and not group.ready and group.group != CLUSTER_GROUP:
+        yield ReplicaState.LEADER_NOT_READY
+    if not group.has_applied_read_index:
+        yield ReplicaState.CATCHING_UP
+    elif group.lagging:
+        # Deletions must reach a full node. Under overload, each voter may lag in a different group.
+        yield ReplicaState.LAGGING_EXEMPT if status.disk_full or group.all_voters_lag else ReplicaState.LAGGING
+    if group.divergent_voters:
+        yield ReplicaState.DIVERGED if status.node in group.divergent_voters else ReplicaState.PEER_DIVERGED
+
+
+def replica_duty(status: NodeStatus, group: GroupStatus) -> Duty:
+    """Classify a replica. The learners of a new member, which votes nowhere yet, count as voters."""
+    is_shard = any(router.map_version and router.service == group.service for router in status.routers)
+    is_learner = group.role == "learner" and any(each.role != "learner" for each in status.groups)
+    is_exempt = is_learner or group.awaits_slots or (is_shard and _is_lost(status, group))
+    if group.group == CLUSTER_GROUP or group.service in status.service_problems:
+        return Duty.NONE if is_exempt else Duty.VOTE
+    if is_shard:
+        return Duty.EXEMPT_SHARD if is_exempt else Duty.SHARD
+    return Duty.SERVICE
+
+
+def _is_lost(status: NodeStatus, shard: GroupStatus) -> bool:
+    """Return whether no peer knows a leader of the shard. Half of the cluster group's voters overlap every majority."""
+    if shard.leader is not None or shard.reported_leader is not None or shard.has_unheard_quorum:
+        return False
+    voters = {voter for group in status.groups if group.group == CLUSTER_GROUP for voter in group.voters}
+    reached = sum(member.connected for member in status.members if member.node in voters)
+    return 2 * reached >= len(voters) > 0 and _reaches_cluster_leader(status)
+
+
+def is_isolated(status: NodeStatus) -> bool:
+    """Return whether a node of a sharded cluster is cut off. It may hold no shard, or be a shard's only replica."""
+    has_peer = any(each.connected and each.node != status.node and not each.leaving for each in status.members)
+    is_alone = not has_peer or all(group.leader is None for group in status.groups)
+    return is_alone and any(router.map_version for router in status.routers) and not _reaches_cluster_leader(status)
+
+
+def _reaches_cluster_leader(status: NodeStatus) -> bool:
+    """Return whether the node reaches the cluster group's leader or, as that leader, another voter."""
+    group = next((group for group in status.groups if group.group == CLUSTER_GROUP), None)
+    connected = {member.node for member in status.members if member.connected}
+    if group is not None and group.leader == status.node and (other_voters := {*group.voters} - {status.node}):
+        return not connected.isdisjoint(other_voters)
+    return group is not None and group.leader in connected
+
+
+@dataclass(slots=True)
+class LagTimer:
+    """Decides `GroupStatus.lagging`: a peer has applied more, and the replica was last current `LAG_GRACE_MS` ago.
+
+    A replica is current while it has a leader and no peer is ahead. After a gap of `LAG_CHECK_MS`, it must apply a read
+    index, which shows that it was current when it asked. A sleeping group is current, and has no timer.
+    """
+
+    current_ms: int
+    peer_index: int = 0
+    """The highest applied index that a peer has reported. The replica's own commit index never exceeds its log."""
+    is_reading: bool = False
+    is_lagging: bool = False
+
+    def tick(self, now_ms: int, applied_index: int, *, has_leader: bool) -> bool:
+        """Update `is_lagging`, and return whether the caller must request a read index for `on_read`."""
+        gap_ms, is_behind = now_ms - self.current_ms, applied_index < self.peer_index
+        self.is_lagging = is_behind and gap_ms >= LAG_GRACE_MS
+        if self.is_reading or not has_leader:
+            return False
+        self.is_reading = gap_ms >= LAG_CHECK_MS
+        if not (self.is_reading or is_behind):
+            self.current_ms = now_ms
+        return self.is_reading
+
+    def on_read(self, requested_ms: int, is_applied: bool) -> None:
+        self.is_reading = False
+        if is_applied:
+            self.current_ms = requested_ms
+            if not self.is_lagging:
+                self.peer_index = 0  # A peer with a conflicting log may have reported an index that never commits.
