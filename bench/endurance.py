@@ -85,7 +85,7 @@ class LargeCluster:
         """Print the log lines about stalls and about the leader changes of any group, which explain a missed target."""
         logs = [self.nodes.data_dir(node).with_name("node.log").read_text() for node in range(3)]
         print(
-            *sorted(re.findall(r"(?m)^.*(?:stalled|slow disk|leadership|node is leader).*$", "".join(logs))), sep="\n"
+            *sorted(re.findall(r"(?m)^.*(?:stalled|WAL fsync|leadership|node is leader).*$", "".join(logs))), sep="\n"
         )
 
     def memory_mib(self, node: int) -> float:

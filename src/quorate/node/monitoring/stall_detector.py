@@ -54,10 +54,12 @@ MAX_DISK_TIME_PER_TICK_MS: Final = 100.0
 """At most this much of the time between two ticks is attributed to the disk. The rest was an event loop stall."""
 INLINE_SLACK_MS: Final = 50.0
 """The maximum delay between an inline fsync and the report of the event loop stall that it caused."""
+SLOW_SYNC_CAUSES: Final = "the process may be waiting for the disk or for CPU time"
+"""The duration of an fsync includes the time until its thread runs again, so it does not prove a slow disk."""
 
 
 class StallCause(enum.Enum):
-    """Whether the event loop or the disk caused a stall. The values are used as the `reason` label in metrics."""
+    """Where the time of a stall was spent: in an fsync (`DISK`) or elsewhere. The values are `reason` labels."""
 
     LOOP = "loop"
     DISK = "disk"
@@ -150,7 +152,7 @@ class StallDetector:
         if inline_sync is not None and now_ms - inline_sync[0] <= stall_ms + INLINE_SLACK_MS:
             disk_ms = inline_sync[1]
         cause = StallCause.LOOP if stall_ms - disk_ms >= self.slow_ms else StallCause.DISK
-        # A stall caused by an inline fsync is logged as a disk problem. It still counts as dangerous, because the
+        # A stall caused by an inline fsync is logged as a slow fsync. It still counts as dangerous, because the
         # followers heard nothing from the leader.
         if cause is StallCause.LOOP:
             self._loop_throttle.add(stall_ms)
@@ -256,7 +258,7 @@ class StallDetector:
                 if any(cause is StallCause.LOOP for _, _, cause in self._dangerous_stalls)
                 else StallCause.DISK
             )
-            cause_suffix = "" if cause is StallCause.LOOP else ", each time because of the disk"
+            cause_suffix = "" if cause is StallCause.LOOP else ", each time during a WAL fsync"
             details = (
                 f"{len(self._dangerous_stalls)} times in {window}, for up to {format_ms(longest_ms)}{cause_suffix}"
             )
@@ -273,7 +275,7 @@ class StallDetector:
             syncs = f"{len(self._slow_syncs)} slow WAL fsyncs"
             return TransferAdvice(
                 StallCause.DISK,
-                f"this node's disk lagged behind its peers for {format_ms(waited_ms)} of the last {window}, in {syncs}",
+                f"this node's WAL lagged behind its peers for {format_ms(waited_ms)} of the last {window}, in {syncs}",
             )
         return None
 
@@ -300,16 +302,16 @@ class StallDetector:
         if (syncs := self._disk_throttle.pop_summary(now_ms)) is not None:
             count, longest_ms = syncs
             if count == 1:
-                warnings.append(f"slow disk: a WAL fsync took {format_ms(longest_ms)}")
+                warnings.append(f"a WAL fsync took {format_ms(longest_ms)}; {SLOW_SYNC_CAUSES}")
             else:
                 warnings.append(
-                    f"slow disk: {count} slow WAL fsyncs since the last warning, the slowest took "
-                    f"{format_ms(longest_ms)}"
+                    f"{count} slow WAL fsyncs since the last warning, the slowest took {format_ms(longest_ms)}; "
+                    f"{SLOW_SYNC_CAUSES}"
                 )
         if self.is_sync_in_flight and not self._is_sync_reported and self._sync_elapsed_ms >= LONG_SYNC_MS:
             self._is_sync_reported = True
             warnings.append(
-                f"slow disk: a WAL fsync that started {format_ms(self._sync_elapsed_ms)} ago has not finished"
+                f"a WAL fsync that started {format_ms(self._sync_elapsed_ms)} ago has not finished; {SLOW_SYNC_CAUSES}"
             )
         return warnings
 

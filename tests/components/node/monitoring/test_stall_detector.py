@@ -14,6 +14,7 @@ from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.monitoring.stall_detector import (
     ELECTION_COOLDOWN_MS,
     MAX_TRANSFER_COOLDOWN_MS,
+    SLOW_SYNC_CAUSES,
     TRANSFER_COOLDOWN_MS,
     WINDOW_MS,
     StallCause,
@@ -99,10 +100,10 @@ def test_repeated_stalls_are_summarized_in_one_warning() -> None:
     assert harness.lines[1:] == ["the event loop stalled 3 times since the last warning, for up to 1.8 s"]
 
 
-def test_slow_inline_sync_is_attributed_to_the_disk() -> None:
+def test_slow_inline_sync_is_logged_as_an_fsync() -> None:
     harness = DetectorHarness()
     harness.sync_inline(1_800)
-    assert harness.lines == ["slow disk: a WAL fsync took 1.8 s"]
+    assert harness.lines == [f"a WAL fsync took 1.8 s; {SLOW_SYNC_CAUSES}"]
     assert (harness.metrics.slow_syncs, harness.metrics.loop_stall.count, harness.metrics.wal_fsync.count) == (1, 1, 1)
 
 
@@ -110,7 +111,7 @@ def test_stall_longer_than_an_inline_sync_is_logged_separately() -> None:
     harness = DetectorHarness()
     harness.detector.on_sync_finished(harness.now_ms, 150)
     harness.stall_for(900)
-    assert harness.lines == ["the event loop stalled for 900 ms", "slow disk: a WAL fsync took 150 ms"]
+    assert harness.lines == ["the event loop stalled for 900 ms", f"a WAL fsync took 150 ms; {SLOW_SYNC_CAUSES}"]
 
 
 def test_later_stall_is_not_attributed_to_an_earlier_sync() -> None:
@@ -125,10 +126,10 @@ def test_hanging_sync_is_logged_once_before_it_finishes() -> None:
     harness = DetectorHarness()
     harness.detector.on_sync_started(harness.now_ms)
     harness.run_for(5_000)
-    assert harness.lines == ["slow disk: a WAL fsync that started 1.0 s ago has not finished"]
+    assert harness.lines == [f"a WAL fsync that started 1.0 s ago has not finished; {SLOW_SYNC_CAUSES}"]
     harness.detector.on_sync_finished(harness.now_ms, 5_000)
     harness.tick()
-    assert harness.lines[1:] == ["slow disk: a WAL fsync took 5.0 s"]
+    assert harness.lines[1:] == [f"a WAL fsync took 5.0 s; {SLOW_SYNC_CAUSES}"]
 
 
 def test_repeated_slow_syncs_are_summarized_in_one_warning() -> None:
@@ -137,8 +138,8 @@ def test_repeated_slow_syncs_are_summarized_in_one_warning() -> None:
         harness.sync_in_thread(150)
     harness.run_for(10_000)
     assert harness.lines == [
-        "slow disk: a WAL fsync took 150 ms",
-        "slow disk: 3 slow WAL fsyncs since the last warning, the slowest took 150 ms",
+        f"a WAL fsync took 150 ms; {SLOW_SYNC_CAUSES}",
+        f"3 slow WAL fsyncs since the last warning, the slowest took 150 ms; {SLOW_SYNC_CAUSES}",
     ]
 
 
@@ -242,9 +243,7 @@ def test_disk_that_usually_lags_behind_peers_triggers_a_transfer() -> None:
         advice = sync_while_peers_progress(harness, 200, 50)
     # 34 syncs that each lag by 150 ms add up to more than half of the 10 s window.
     assert (advice.cause, syncs) == (StallCause.DISK, 35)
-    assert (
-        advice.message == "this node's disk lagged behind its peers for 5.1 s of the last 10 s, in 34 slow WAL fsyncs"
-    )
+    assert advice.message == "this node's WAL lagged behind its peers for 5.1 s of the last 10 s, in 34 slow WAL fsyncs"
 
 
 def test_equally_slow_disks_do_not_trigger_a_transfer() -> None:
