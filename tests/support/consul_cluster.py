@@ -49,7 +49,7 @@ class Reply:
         return int(self.headers["x-consul-index"])
 
 
-class Cluster:
+class ConsulCluster:
     """Simulated nodes, three by default. Requests go to node 0 unless `node` is given."""
 
     def __init__(

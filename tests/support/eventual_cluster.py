@@ -15,7 +15,7 @@ from quorate.services.objects.eventual.requests import EventualOptions, Eventual
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.execution.result import await_result
 from quorate.simulation.harness.cluster import node_host
-from tests.support.objects_cluster import Cell, Cluster
+from tests.support.objects_cluster import Cell, ObjectsCluster
 
 
 class Cart(quorate.EventualObject):
@@ -49,7 +49,7 @@ async def fail_pull(*arguments: object) -> bool:
     return False
 
 
-class EventualCluster(Cluster):
+class EventualCluster(ObjectsCluster):
     """Simulated nodes that serve `Cart`, `Poll` and `Cell`."""
 
     def __init__(self, node_count: int = 3, **options: Any) -> None:

@@ -102,7 +102,7 @@ class NullHttpServer:
     async def stop(self) -> None: ...
 
 
-class Cluster:
+class ObjectsCluster:
     """Simulated nodes, three by default, with helpers that call their objects frontends."""
 
     def __init__(
@@ -226,14 +226,16 @@ class Cluster:
         self.wait_until(lambda: self.is_resharded(shard_count))
 
 
-def sharded_cluster(node_count: int, shard_count: int, replica_count: int | None = None, **options: Any) -> Cluster:
-    """Return a cluster whose slots are spread over `shard_count` shards. `options` are passed to `Cluster`."""
-    cluster = Cluster(node_count=node_count, **options)
+def sharded_cluster(
+    node_count: int, shard_count: int, replica_count: int | None = None, **options: Any
+) -> ObjectsCluster:
+    """Return a cluster whose slots are spread over `shard_count` shards. `options` are passed to `ObjectsCluster`."""
+    cluster = ObjectsCluster(node_count=node_count, **options)
     cluster.reshard(shard_count, replica_count)
     return cluster
 
 
-class SynchronizedCluster(Cluster):
+class SynchronizedCluster(ObjectsCluster):
     """A cluster whose nodes have the same wall clock as their workers, so that tasks become due on time."""
 
     def boot(self, node: int) -> None:

@@ -44,7 +44,7 @@ from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from tests.support.deadlines import scaled
 from tests.support.marks import soak
-from tests.support.zookeeper.frontend_cluster import Cluster
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble
 from tests.support.zookeeper.raw_client import RawClient, sasl_response
 from tests.support.zookeeper.reference_server import (
     SASL_PASSWORD,
@@ -365,7 +365,7 @@ def test_responses_match_real_zookeeper(zookeeper: str, seeds: range) -> None:
     async def compare(seed: int) -> None:
         requests = RequestGenerator(seed).sequence()
         expected = await collect_responses(zookeeper, requests)
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             cluster.nodes[1].frontend.context.auth_policy = policy
             actual = await collect_responses(cluster.endpoints[0], requests)
         for number, request in enumerate(requests):

@@ -17,7 +17,7 @@ from quorate.services.objects.store.state import Aborted, AbortReason
 from quorate.simulation.runtime.disk import SimulatedDisk
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.zookeeper_clients import make_client
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
@@ -193,7 +193,7 @@ def test_node_stops_at_a_committed_command_that_it_cannot_decode(service: str) -
 
 
 def test_undecodable_commands_are_refused_before_the_log() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     leader = cluster.leader
 
     async def submit() -> None:

@@ -22,18 +22,18 @@ from quorate.simulation.harness.cluster import CLIENT_PORT, SERVICE_GROUP, node_
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.snapshots import SnapshotStore
 from tests.support.marks import soak
-from tests.support.node.multi_group_cluster import JOURNAL, Cluster, Inbox
+from tests.support.node.multi_group_cluster import JOURNAL, Inbox, MultiGroupCluster
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    cluster = Cluster(spares=1)
+def cluster() -> Iterator[MultiGroupCluster]:
+    cluster = MultiGroupCluster(spares=1)
     yield cluster
     cluster.close()
 
 
 @pytest.mark.integration
-def test_created_group_replicates_and_starts_without_a_cluster_leader(cluster: Cluster) -> None:
+def test_created_group_replicates_and_starts_without_a_cluster_leader(cluster: MultiGroupCluster) -> None:
     before = [group.leadership for group in cluster.nodes[0].groups()]
     group = cluster.create()
     cluster.append(group, b"one")
@@ -48,7 +48,7 @@ def test_created_group_replicates_and_starts_without_a_cluster_leader(cluster: C
     cluster.wait_for_data(group, [0, 1], b".one")
 
 
-def test_dropped_group_frees_its_memory_budget(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dropped_group_frees_its_memory_budget(cluster: MultiGroupCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A closing frontend can still submit commands, as ZooKeeper's does, but a stopped group never dequeues them."""
     group = cluster.create()
     replica = cluster.replica(0, group)
@@ -64,7 +64,7 @@ def test_dropped_group_frees_its_memory_budget(cluster: Cluster, monkeypatch: py
 
 
 @pytest.mark.integration
-def test_dropped_group_frees_its_files_and_does_not_return_after_a_restart(cluster: Cluster) -> None:
+def test_dropped_group_frees_its_files_and_does_not_return_after_a_restart(cluster: MultiGroupCluster) -> None:
     group = cluster.create()
     cluster.append(group, b"one")
     cluster.wait_for_data(group, range(3), b"one")
@@ -87,7 +87,7 @@ def test_dropped_group_frees_its_files_and_does_not_return_after_a_restart(clust
 
 
 @pytest.mark.integration
-def test_configured_service_can_be_dropped_and_enabled_again(cluster: Cluster) -> None:
+def test_configured_service_can_be_dropped_and_enabled_again(cluster: MultiGroupCluster) -> None:
     cluster.create()  # The last service cannot be dropped.
     cluster.execute(DropGroup(SERVICE_GROUP))
     cluster.lose_power(0)
@@ -100,7 +100,7 @@ def test_configured_service_can_be_dropped_and_enabled_again(cluster: Cluster) -
 
 
 @pytest.mark.integration
-def test_node_that_joins_or_loses_its_data_gets_all_groups(cluster: Cluster) -> None:
+def test_node_that_joins_or_loses_its_data_gets_all_groups(cluster: MultiGroupCluster) -> None:
     everywhere, explicit = cluster.create(), cluster.create((0, 1, 2))
     for group in (everywhere, explicit):
         cluster.append(group, b"one")
@@ -123,7 +123,7 @@ def test_node_that_joins_or_loses_its_data_gets_all_groups(cluster: Cluster) -> 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
-def test_returning_replica_has_a_new_identity(cluster: Cluster, protocol: str) -> None:
+def test_returning_replica_has_a_new_identity(cluster: MultiGroupCluster, protocol: str) -> None:
     group = cluster.create((0, 1, 2), protocol)
     cluster.append(group, b"one")
     cluster.move(group, (0, 1))
@@ -145,7 +145,7 @@ def test_returning_replica_has_a_new_identity(cluster: Cluster, protocol: str) -
 
 
 @pytest.mark.integration
-def test_messages_to_or_from_an_earlier_replica_are_ignored(cluster: Cluster) -> None:
+def test_messages_to_or_from_an_earlier_replica_are_ignored(cluster: MultiGroupCluster) -> None:
     group = cluster.create((0, 1, 2))
     cluster.move(group, (0, 1))
     cluster.move(group, (0, 1, 2))
@@ -164,7 +164,7 @@ def test_messages_to_or_from_an_earlier_replica_are_ignored(cluster: Cluster) ->
 
 
 @pytest.mark.integration
-def test_node_that_was_down_learns_of_all_changes_from_one_snapshot(cluster: Cluster) -> None:
+def test_node_that_was_down_learns_of_all_changes_from_one_snapshot(cluster: MultiGroupCluster) -> None:
     returning, dropped = cluster.create((0, 1, 2)), cluster.create()
     for group in (returning, dropped):
         cluster.append(group, b"one")
@@ -186,7 +186,7 @@ def test_node_that_was_down_learns_of_all_changes_from_one_snapshot(cluster: Clu
 
 
 @pytest.mark.integration
-def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: Cluster) -> None:
+def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: MultiGroupCluster) -> None:
     clashing = Service("second", ZOOKEEPER.create_store, ZOOKEEPER.create_frontend)
     services = [
         HostedService(0, clashing, node_host(0), CLIENT_PORT),
@@ -214,7 +214,7 @@ def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: Cluster)
 
 
 @pytest.mark.integration
-def test_membership_change_names_the_node_that_does_not_know_a_service(cluster: Cluster) -> None:
+def test_membership_change_names_the_node_that_does_not_know_a_service(cluster: MultiGroupCluster) -> None:
     def rejection(change: Add | Promote | Remove) -> str:
         request = cluster.nodes[0].operations.change_membership(change, force=True)
         return cluster.simulation.run(cluster.machine(0), request).rejection or ""
@@ -241,7 +241,7 @@ def test_membership_change_names_the_node_that_does_not_know_a_service(cluster: 
     assert cluster.nodes[0].members.directory.is_dropped(group)
 
 
-def test_service_that_cannot_be_imported_is_rejected_and_stops_no_node(cluster: Cluster) -> None:
+def test_service_that_cannot_be_imported_is_rejected_and_stops_no_node(cluster: MultiGroupCluster) -> None:
     def find_service(node: int, name: str) -> HostedService:
         raise ModuleNotFoundError("No module named 'google.protobuf'")
 
@@ -253,7 +253,7 @@ def test_service_that_cannot_be_imported_is_rejected_and_stops_no_node(cluster: 
     assert b"node 2: etcd cannot be loaded: ModuleNotFoundError: No module named 'google.protobuf'" in response.body
 
 
-def test_service_is_found_again_when_it_is_enabled_again(cluster: Cluster) -> None:
+def test_service_is_found_again_when_it_is_enabled_again(cluster: MultiGroupCluster) -> None:
     cluster.find_service = lambda node, name: HostedService(0, JOURNAL, problem="no certificate")
     group = cluster.create()
     cluster.append(group, b"one")
@@ -266,7 +266,7 @@ def test_service_is_found_again_when_it_is_enabled_again(cluster: Cluster) -> No
 @pytest.mark.integration
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 16))])
 def test_crashes_during_creation_moves_and_removal_lose_nothing(seed: int) -> None:
-    cluster = Cluster(seed=seed)
+    cluster = MultiGroupCluster(seed=seed)
     random = cluster.random
 
     def execute_and_crash(command: AnyCommand) -> MembershipResult:
@@ -296,7 +296,7 @@ def test_crashes_during_creation_moves_and_removal_lose_nothing(seed: int) -> No
 
 
 def test_snapshots_that_a_crash_left_behind_are_removed_at_the_next_start(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: MultiGroupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = cluster.create()
     cluster.append(group, b"one")
@@ -313,7 +313,7 @@ def test_snapshots_that_a_crash_left_behind_are_removed_at_the_next_start(
     assert group not in cluster.stored_groups(0)
 
 
-def test_group_is_dropped_during_its_snapshot(cluster: Cluster) -> None:
+def test_group_is_dropped_during_its_snapshot(cluster: MultiGroupCluster) -> None:
     group, disk = cluster.create(), cluster.disks[0]
     cluster.append(group, b"one")
     cluster.wait_for_data(group, [0], b"one")
@@ -327,7 +327,7 @@ def test_group_is_dropped_during_its_snapshot(cluster: Cluster) -> None:
 
 
 @pytest.mark.integration
-def test_leadership_moves_only_to_a_node_that_can_serve(cluster: Cluster) -> None:
+def test_leadership_moves_only_to_a_node_that_can_serve(cluster: MultiGroupCluster) -> None:
     broken = {0, 1, 2}
     cluster.find_service = lambda node, name: HostedService(0, JOURNAL, problem="broken" if node in broken else "")
     group = cluster.create()
@@ -343,7 +343,7 @@ def test_leadership_moves_only_to_a_node_that_can_serve(cluster: Cluster) -> Non
 
 
 @pytest.mark.integration
-def test_recovery_supersedes_a_pending_move(cluster: Cluster) -> None:
+def test_recovery_supersedes_a_pending_move(cluster: MultiGroupCluster) -> None:
     group = cluster.create((0, 1))
     cluster.append(group, b"one")
     cluster.wait_for_data(group, [0], b"one")
@@ -363,7 +363,7 @@ def test_recovery_supersedes_a_pending_move(cluster: Cluster) -> None:
 
 
 @pytest.mark.integration
-def test_recovery_and_resync_after_a_service_was_enabled_again(cluster: Cluster) -> None:
+def test_recovery_and_resync_after_a_service_was_enabled_again(cluster: MultiGroupCluster) -> None:
     other = cluster.create()  # The last service cannot be dropped.
     cluster.execute(DropGroup(SERVICE_GROUP))
     group = cluster.execute(CreateGroup("zookeeper", "paxos")).group
@@ -384,7 +384,7 @@ def test_recovery_and_resync_after_a_service_was_enabled_again(cluster: Cluster)
 
 
 @pytest.mark.integration
-def test_corrupt_node_rejoins_although_it_no_longer_lists_a_founding_service(cluster: Cluster) -> None:
+def test_corrupt_node_rejoins_although_it_no_longer_lists_a_founding_service(cluster: MultiGroupCluster) -> None:
     cluster.create()
     cluster.execute(DropGroup(SERVICE_GROUP))
     cluster.pass_time(0.5)
@@ -400,7 +400,7 @@ def test_corrupt_node_rejoins_although_it_no_longer_lists_a_founding_service(clu
 
 
 @pytest.mark.soak
-def test_many_groups_survive_a_restart_and_a_membership_change(cluster: Cluster) -> None:
+def test_many_groups_survive_a_restart_and_a_membership_change(cluster: MultiGroupCluster) -> None:
     groups = [cluster.create() for _ in range(256)]
     cluster.lose_power(0)
     assert len(cluster.start_and_wait(0).groups()) >= 256

@@ -12,7 +12,7 @@ from quorate.node.config.config import TimingConfig
 from quorate.services.membership.commands import Remove, SetReplicas
 from quorate.services.membership.safety_check import assess_change
 from quorate.storage.snapshots import SnapshotStore
-from tests.support.node.multi_group_cluster import Cluster
+from tests.support.node.multi_group_cluster import MultiGroupCluster
 
 TIMEOUT_S = TimingConfig().election_timeout_ms / 1000
 
@@ -21,13 +21,13 @@ pytestmark = pytest.mark.parametrize(
 )
 
 
-def wait_until_asleep(cluster: Cluster) -> None:
+def wait_until_asleep(cluster: MultiGroupCluster) -> None:
     cluster.wait_for(lambda: all(g.is_asleep for node in cluster.nodes.values() for g in node.groups()) or None)
 
 
-def sleeping_group(protocol: str) -> tuple[Cluster, int, list[int]]:
+def sleeping_group(protocol: str) -> tuple[MultiGroupCluster, int, list[int]]:
     """Return a cluster, the ID of a group that has data and sleeps, and the nodes, with that group's leader first."""
-    cluster = Cluster()
+    cluster = MultiGroupCluster()
     group = cluster.create(protocol=protocol)
     cluster.append(group, b"one")
     wait_until_asleep(cluster)
@@ -35,7 +35,7 @@ def sleeping_group(protocol: str) -> tuple[Cluster, int, list[int]]:
     return cluster, group, sorted(cluster.nodes, key=lambda node: node != leader)
 
 
-def wait_for_leader_among(cluster: Cluster, group: int, nodes: Iterable[int], timeout_s: float) -> int:
+def wait_for_leader_among(cluster: MultiGroupCluster, group: int, nodes: Iterable[int], timeout_s: float) -> int:
     replicas = [cluster.replica(node, group) for node in nodes]
     return cluster.wait_for(lambda: next((r.node_id for r in replicas if r.is_ready_leader()), None), timeout_s)
 
@@ -123,7 +123,7 @@ def test_restarted_node_needs_a_snapshot_of_a_sleeping_group(protocol: str) -> N
 @pytest.mark.integration
 def test_removed_replicas_cannot_elect_a_leader_among_themselves(protocol: str) -> None:
     """cockroachdb/cockroach#1865: nodes that missed their removal are a quorum of the configuration that they know."""
-    cluster = Cluster(5)
+    cluster = MultiGroupCluster(5)
     group = cluster.create((0, 1, 2), protocol)
     cluster.append(group, b"one")
     cluster.wait_for_data(group, range(3), b"one")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 
 @pytest.mark.integration
 def test_every_node_enforces_the_smallest_quota_even_while_its_node_is_down() -> None:
-    cluster = Cluster()
+    cluster = ConsulCluster()
     small, leader = cluster.follower, cluster.leader
     cluster.frontend(small).backend.config.quota.own_limit_bytes = 100_000
     cluster.sleep(2)

@@ -24,7 +24,7 @@ from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.outbound import OutboundError, OutboundResponse, send_request
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.store.commands import StoredTask
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 
 def test_outbound_request_is_not_resent_with_a_new_key_after_too_old() -> None:
@@ -199,7 +199,7 @@ class Hook(quorate.Object):
 
 @pytest.mark.integration
 def test_request_to_an_unlisted_host_becomes_a_dead_letter() -> None:
-    cluster = Cluster(served=[Hook], settings=ObjectsConfig(outbound_allow_list=("a.example",)))
+    cluster = ObjectsCluster(served=[Hook], settings=ObjectsConfig(outbound_allow_list=("a.example",)))
     cluster.statuses = [200]
     cluster.sleep(1.5)
     for url in (b"https://a.example/", b"https://b.example/"):

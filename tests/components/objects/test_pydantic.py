@@ -29,7 +29,7 @@ from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskQue
 from quorate.values.type_codecs import SerializationError
 from tests.support.deadlines import scaled
 from tests.support.objects.typed_fields import echo, receiver
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 T = TypeVar("T")
 
@@ -353,7 +353,7 @@ async def repeat(t: quorate.Transaction, line: Line) -> None:
 
 @pytest.mark.integration
 def test_cluster_commits_models_that_methods_transactions_and_tasks_change() -> None:
-    cluster, ann = Cluster(served=(Basket, repeat)), ObjectName("basket", "ann")
+    cluster, ann = ObjectsCluster(served=(Basket, repeat)), ObjectName("basket", "ann")
     frontend = cluster.frontend(0)
     problem = cluster.run(0, frontend.call(ann, "add", b'{"line": {"item": "tea", "count": 0}}')).problem
     assert problem is not None and problem.code == "invalid" and "$.line.count" in problem.message
@@ -373,7 +373,7 @@ class Vault(quorate.Object):
 
 
 def test_task_list_omits_arguments_with_secrets() -> None:
-    cluster, vault = Cluster(served=(Basket, Vault)), ObjectName("vault", "a")
+    cluster, vault = ObjectsCluster(served=(Basket, Vault)), ObjectName("vault", "a")
     frontend = cluster.frontend(0)
     assert cluster.run(0, frontend.call(vault, "rotate", b"{}")).problem is None
     page = cluster.run(0, frontend.task_manager.list(TaskQuery(), OPERATOR_ACCESS, 5))

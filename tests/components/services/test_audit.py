@@ -39,7 +39,7 @@ from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.http.audit import with_audit_log
 from quorate.services.objects.http.listener import HttpListener
 from tests.support.etcd.frontend_cluster import running_frontends
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 AuditRecord = tuple[str, object, str]
@@ -269,7 +269,7 @@ def test_zookeeper_reads_and_writes_are_logged_as_configured(reads: bool, writes
     ]
 
     async def scenario() -> None:
-        async with Cluster(audit=sink) as cluster, ZooKeeperClient(cluster.endpoints, Random(1)) as client:
+        async with FakeEnsemble(audit=sink) as cluster, ZooKeeperClient(cluster.endpoints, Random(1)) as client:
             await client.create("/a", b"secret")
             assert (await client.get("/a"))[0] == b"secret"
             with pytest.raises(NoNode):
@@ -292,7 +292,7 @@ def test_zookeeper_writes_are_logged_once_when_rejected_or_followed_by_an_invali
     sink = RecordingAuditSink(reads=False, writes=True)
 
     async def scenario() -> None:
-        async with Cluster(audit=sink, quota_bytes=10_000) as cluster:
+        async with FakeEnsemble(audit=sink, quota_bytes=10_000) as cluster:
             moved = await RawClient.open(cluster.endpoints[0])
             raw = await RawClient.open(cluster.endpoints[0], session=moved.session, password=moved.password)
             moved.send_create(1, b"/moved")
@@ -328,7 +328,7 @@ def test_zookeeper_log_names_the_claimed_user_and_always_has_denials(credentials
     sink = RecordingAuditSink(reads=True, writes=False)
 
     async def scenario() -> None:
-        async with Cluster(audit=sink) as cluster:
+        async with FakeEnsemble(audit=sink) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(-4, Op.AUTH, AuthPacket(b"digest", credentials).encode())
             await raw.call(1, Op.CREATE, Create(b"/a", b"", (AclEntry(31, b"ip", b"10.0.0.1"),)).encode())
@@ -345,7 +345,7 @@ def test_zookeeper_log_has_the_denied_operations_of_a_multi_read() -> None:
     sink = RecordingAuditSink(reads=False, writes=False)
 
     async def scenario() -> None:
-        async with Cluster(audit=sink) as cluster:
+        async with FakeEnsemble(audit=sink) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, Create(b"/a", b"", (AclEntry(31, b"ip", b"10.0.0.1"),)).encode())
             header = MULTI_HEADER.pack(Op.GET_DATA, False, -1)

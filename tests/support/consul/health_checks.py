@@ -6,18 +6,18 @@ from typing import Any
 
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog import AddService
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 SECOND_NS = 10**9
 
 
-def get_check(cluster: Cluster, agent: str, check_id: str = "c") -> rows.Check:
+def get_check(cluster: ConsulCluster, agent: str, check_id: str = "c") -> rows.Check:
     check = rows.get_check(cluster.store(cluster.leader).table, agent, check_id)
     assert check is not None
     return check
 
 
-def register(cluster: Cluster, node: int, **definition: Any) -> str:
+def register(cluster: ConsulCluster, node: int, **definition: Any) -> str:
     backend = cluster.frontend(node).backend
     name = backend.node_name
     check = rows.Check(name, "c", service_id="web", definition=rows.CheckDefinition(**definition), is_managed=True)

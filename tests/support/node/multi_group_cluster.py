@@ -54,7 +54,7 @@ class Inbox(NoFrontend):
 JOURNAL = Service("journal", Journal, Inbox)
 
 
-class Cluster(ZooKeeperCluster):
+class MultiGroupCluster(ZooKeeperCluster):
     def __init__(self, count: int = 3, seed: int = 0, *, spares: int = 0) -> None:
         super().__init__(count, seed, spares=spares)
         self.find_service = lambda node, name: HostedService(0, JOURNAL) if name == "journal" else None

@@ -13,22 +13,22 @@ from quorate.objects.protocol.task_info import TaskInfo, TaskPage
 from quorate.services.objects.shard import ShardFrontend
 from quorate.services.objects.store.commands import Command, Commit, Task, object_key
 from quorate.services.objects.store.task_index import place_tasks
-from tests.support.objects_cluster import APPLES, Cluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster
 
 ORIGIN = object_key(APPLES)
 
 
-def list_tasks(cluster: Cluster, **query: str) -> list[TaskInfo]:
+def list_tasks(cluster: ObjectsCluster, **query: str) -> list[TaskInfo]:
     page = cluster.run(0, cluster.frontend(0).list_tasks(query, 5))
     assert isinstance(page, TaskPage), page
     return page.tasks + ([] if page.next is None else list_tasks(cluster, **{**query, "after": page.next}))
 
 
-def change(cluster: Cluster, action: Literal["retry", "cancel"], task: TaskInfo) -> Problem | None:
+def change(cluster: ObjectsCluster, action: Literal["retry", "cancel"], task: TaskInfo) -> Problem | None:
     return cluster.run(0, cluster.frontend(0).change_task(action, task.id, 5))
 
 
-class ThreeShards(Cluster):
+class ThreeShards(ObjectsCluster):
     """Three empty shards, each with one replica on its own node."""
 
     def __init__(self) -> None:

@@ -30,7 +30,7 @@ SETTINGS = ZooKeeperConfig(min_session_timeout_ms=1_000, four_letter_commands=("
 class Node:
     """The store, group and frontend of one node."""
 
-    def __init__(self, cluster: Cluster, node_id: int, config: FrontendConfig) -> None:
+    def __init__(self, cluster: FakeEnsemble, node_id: int, config: FrontendConfig) -> None:
         self.store = ZooKeeperStore()
         self.group = FakeGroup(cluster, node_id)
         self.frontend = ZooKeeperFrontend(self.store, self.group, config, SETTINGS)
@@ -45,7 +45,7 @@ class Node:
         return f"127.0.0.1:{self.port}"
 
 
-class Cluster(FakeLog):
+class FakeEnsemble(FakeLog):
     """A set of ZooKeeper frontends whose shared log is controlled by the test.
 
     Create it on the event loop that will run it. `async with` starts and stops the frontends.
@@ -78,7 +78,7 @@ class Cluster(FakeLog):
                 ),
             )
 
-    async def __aenter__(self) -> Cluster:
+    async def __aenter__(self) -> FakeEnsemble:
         await self.start()
         return self
 
@@ -107,14 +107,14 @@ class Cluster(FakeLog):
 
 
 class ClusterThread:
-    """Runs a `Cluster` on an event loop in a separate thread, for blocking clients such as kazoo."""
+    """Runs a `FakeEnsemble` on an event loop in a separate thread, for blocking clients such as kazoo."""
 
     def __init__(self, size: int = 1, **limits: Any) -> None:
         self._size = size
         self._limits = limits
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self.cluster: Cluster
+        self.cluster: FakeEnsemble
 
     def __enter__(self) -> ClusterThread:
         self._thread.start()
@@ -142,8 +142,8 @@ class ClusterThread:
 
         return self.run(work())
 
-    async def _open(self) -> Cluster:
-        return await Cluster(self._size, **self._limits).__aenter__()
+    async def _open(self) -> FakeEnsemble:
+        return await FakeEnsemble(self._size, **self._limits).__aenter__()
 
 
 def on_simulated_loop(work: Callable[[], Coroutine[Any, Any, T]], seed: int = 1) -> T:

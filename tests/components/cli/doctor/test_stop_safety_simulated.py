@@ -13,7 +13,7 @@ from quorate.net.wire.admin import NodeStatus
 from quorate.simulation.harness.cluster import SimulatedCluster
 from tests.support.cli.surveys import FakeCluster
 from tests.support.eventual_cluster import EventualCluster
-from tests.support.objects_cluster import APPLES, Cluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster
 
 
 def reasons(cluster: SimulatedCluster, node: int) -> list[str]:
@@ -27,7 +27,7 @@ def reasons(cluster: SimulatedCluster, node: int) -> list[str]:
 
 
 def test_node_that_is_shutting_down_does_not_count() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     cluster.sleep(2)
     leader, follower = cluster.leader, cluster.follower
     assert reasons(cluster.nodes, follower) == []
@@ -38,7 +38,7 @@ def test_node_that_is_shutting_down_does_not_count() -> None:
 
 @pytest.mark.integration
 def test_restarted_node_counts_only_when_it_has_caught_up() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     cluster.sleep(2)
     leader, follower = cluster.leader, cluster.follower
     cluster.nodes.kill(follower)

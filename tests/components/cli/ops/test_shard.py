@@ -19,18 +19,18 @@ from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.execution.quota import Quota
 from quorate.simulation.workloads.objects.worker_process import current_process
 from tests.support.cli.fake_admin_servers import fake_listener, http_response, make_node_status
-from tests.support.objects_cluster import Cluster, SynchronizedCluster, sharded_cluster
+from tests.support.objects_cluster import ObjectsCluster, SynchronizedCluster, sharded_cluster
 
 Shard = Callable[..., Result]
 
 
 @pytest.fixture
-def cluster() -> Cluster:
+def cluster() -> ObjectsCluster:
     return sharded_cluster(4, 2)
 
 
 @pytest.fixture
-def shard(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shard]:
+def shard(cluster: ObjectsCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shard]:
     """Runs a subcommand against node 0. Each request to that node advances the simulation."""
     monkeypatch.setattr(shard_module, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(shard_module, "LOAD_SAMPLE_S", 0)
@@ -57,7 +57,7 @@ def shard(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shard]:
 
 
 @pytest.mark.integration
-def test_changes_are_followed_until_they_finish(cluster: Cluster, shard: Shard) -> None:
+def test_changes_are_followed_until_they_finish(cluster: ObjectsCluster, shard: Shard) -> None:
     assert shard("reshard", "--shards", "3").stdout == "the cluster has 3 shards\n"
     listed = json.loads(shard("list", "--json").stdout)["shards"]
     assert sorted(entry["slot_count"] for entry in listed) == [5461, 5461, 5462]
@@ -70,7 +70,7 @@ def test_changes_are_followed_until_they_finish(cluster: Cluster, shard: Shard) 
 
 
 @pytest.mark.integration
-def test_rejections_and_failures_are_explained(cluster: Cluster, shard: Shard) -> None:
+def test_rejections_and_failures_are_explained(cluster: ObjectsCluster, shard: Shard) -> None:
     rejected = shard("move", "7", "--from", "0", "--to", "1")
     assert rejected.exit_code == 1 and "shard 7" in rejected.stderr and "Nothing was changed" in rejected.stderr
     assert shard("rebalance", "--dry-run").stdout == "the replicas are balanced\ndry run: nothing was changed\n"
@@ -80,7 +80,9 @@ def test_rejections_and_failures_are_explained(cluster: Cluster, shard: Shard) -
 
 
 @pytest.mark.integration
-def test_commands_do_not_wait_for_a_full_node(cluster: Cluster, shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_do_not_wait_for_a_full_node(
+    cluster: ObjectsCluster, shard: Shard, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(cluster.nodes.nodes[3].disk_space, "has_rejected_snapshot", lambda: True)
     cluster.sleep(2)
     assert "node 3 is full" in shard("rebalance", "--timeout", "5").stdout
@@ -90,7 +92,7 @@ def test_commands_do_not_wait_for_a_full_node(cluster: Cluster, shard: Shard, mo
 
 @pytest.mark.integration
 def test_reshard_follows_the_same_one_that_started_after_its_listing(
-    cluster: Cluster, shard: Shard, monkeypatch: pytest.MonkeyPatch
+    cluster: ObjectsCluster, shard: Shard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     operations = cluster.nodes.nodes[0].shard_operations
     reshard = operations.reshard
@@ -105,7 +107,7 @@ def test_reshard_follows_the_same_one_that_started_after_its_listing(
 
 @pytest.mark.parametrize("are_disks_full", [False, pytest.param(True, marks=pytest.mark.integration)])
 def test_waiting_reshard_is_cancelled(
-    are_disks_full: bool, cluster: Cluster, shard: Shard, monkeypatch: pytest.MonkeyPatch
+    are_disks_full: bool, cluster: ObjectsCluster, shard: Shard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Quota, "has_room_for", lambda *_: False)
     assert shard("reshard", "--shards", "3", "--no-wait").exit_code == 0
@@ -146,12 +148,12 @@ class Job(quorate.Object):
 @pytest.mark.integration
 class TestWithActivities:
     @pytest.fixture
-    def cluster(self) -> Cluster:
+    def cluster(self) -> ObjectsCluster:
         cluster = SynchronizedCluster(served=[Job, work])
         cluster.reshard(2, 1)
         return cluster
 
-    def test_drain_waits_for_a_running_attempt(self, cluster: Cluster, shard: Shard) -> None:
+    def test_drain_waits_for_a_running_attempt(self, cluster: ObjectsCluster, shard: Shard) -> None:
         events: list[str] = []
         cluster.process_behavior.on_report = events.append
         cluster.run(0, cluster.frontend(0).call(ObjectName("job", "a"), "start", b"{}"))

@@ -17,7 +17,7 @@ from quorate.services.api import FrontendConfig
 from quorate.services.objects.http.common import CallOptions, RequestToken
 from quorate.services.objects.http.listener import HttpListener
 from quorate.simulation.harness.cluster import node_host
-from tests.support.objects_cluster import Cell, Cluster, sharded_cluster
+from tests.support.objects_cluster import Cell, ObjectsCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -52,7 +52,7 @@ class Listener(HttpListener):
 class Site:
     """A simulated cluster with HTTP listeners, and a client that was given the URL of node 0."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ObjectsCluster) -> None:
         self.cluster = cluster
         self.urls = {node: f"http://{node_host(node)}:8000" for node in cluster.routers()}
         self.receivers: list[int] = []
@@ -128,7 +128,7 @@ def test_unreachable_advertised_addresses_delay_no_request() -> None:
 
 
 def test_client_spreads_reads_and_forgets_a_removed_node() -> None:
-    site = Site(Cluster())
+    site = Site(ObjectsCluster())
 
     def readers() -> set[int]:
         site.warm_up()

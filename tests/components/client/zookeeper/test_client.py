@@ -28,10 +28,10 @@ from quorate.client.zookeeper.watches import WatchEvent
 from quorate.net.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, EventType
 from quorate.services.api import RejectReason
 from quorate.services.zookeeper.store.permissions import Permission
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 
 
-def make_client(cluster: Cluster, node: int | None = None, timeout_ms: int = 4_000) -> ZooKeeperClient:
+def make_client(cluster: FakeEnsemble, node: int | None = None, timeout_ms: int = 4_000) -> ZooKeeperClient:
     hosts = cluster.endpoints if node is None else [cluster.endpoints[node]]
     return ZooKeeperClient(hosts, random.Random(7), timeout_ms)
 
@@ -47,7 +47,7 @@ def on_uvloop(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
 @pytest.mark.parametrize("run", [on_asyncio, on_uvloop, on_simulated_loop])
 def test_every_operation_succeeds(run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]) -> None:
     async def scenario() -> None:
-        async with Cluster(3) as cluster, make_client(cluster) as client:
+        async with FakeEnsemble(3) as cluster, make_client(cluster) as client:
             assert await client.create("/a", b"1") == "/a"
             assert (await client.create("/a/s-", sequential=True)).startswith("/a/s-00000")
             path, stat = await client.create2("/a/e", b"x", ephemeral=True)
@@ -76,7 +76,7 @@ def test_every_operation_succeeds(run: Callable[[Callable[[], Coroutine[Any, Any
 
 def test_errors_are_typed() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster, make_client(cluster) as client:
+        async with FakeEnsemble() as cluster, make_client(cluster) as client:
             await client.create("/a")
             with pytest.raises(NodeExists):
                 await client.create("/a")
@@ -101,7 +101,7 @@ def test_errors_are_typed() -> None:
 
 def test_calls_are_pipelined_in_order() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster, make_client(cluster) as client:
+        async with FakeEnsemble() as cluster, make_client(cluster) as client:
             creates = [client.create("/n-", sequential=True) for _ in range(100)]
             assert await asyncio.gather(*creates) == [f"/n-{number:010}" for number in range(100)]
 
@@ -110,7 +110,7 @@ def test_calls_are_pipelined_in_order() -> None:
 
 def test_watch_fires_once_and_before_change_is_readable() -> None:
     async def scenario() -> None:
-        async with Cluster(2) as cluster, make_client(cluster, 0) as writer, make_client(cluster, 1) as reader:
+        async with FakeEnsemble(2) as cluster, make_client(cluster, 0) as writer, make_client(cluster, 1) as reader:
             events: list[WatchEvent] = []
             await writer.create("/a", b"0")
             await reader.get("/a", events.append)
@@ -129,7 +129,7 @@ def test_watch_fires_once_and_before_change_is_readable() -> None:
 
 def test_each_task_sees_zxid_and_sequence_of_its_own_reply() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster, make_client(cluster) as client:
+        async with FakeEnsemble() as cluster, make_client(cluster) as client:
             events: list[int] = []
             await client.exists("/a", lambda event: events.append(client._messages_received))
 
@@ -155,7 +155,7 @@ def test_each_task_sees_zxid_and_sequence_of_its_own_reply() -> None:
 
 def test_event_without_watcher_is_counted() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster, make_client(cluster) as client:
+        async with FakeEnsemble() as cluster, make_client(cluster) as client:
             await client.create("/a")
             # If a znode has both a data watch and a child watch, a missed deletion is reported twice.
             await client.get("/a", lambda event: None)
@@ -172,7 +172,7 @@ def test_event_without_watcher_is_counted() -> None:
 
 def test_session_watches_and_ephemerals_survive_reconnect() -> None:
     async def scenario() -> None:
-        async with Cluster(3) as cluster, make_client(cluster) as client, make_client(cluster) as other:
+        async with FakeEnsemble(3) as cluster, make_client(cluster) as client, make_client(cluster) as other:
             events: list[WatchEvent] = []
             await client.create("/e", ephemeral=True)
             await client.create("/watched")
@@ -199,7 +199,7 @@ def test_session_watches_and_ephemerals_survive_reconnect() -> None:
 @pytest.mark.parametrize("connecting", [False, True])
 def test_suspended_client_reattaches_to_session_on_resume(connecting: bool) -> None:
     async def scenario() -> None:
-        async with Cluster(2) as cluster, make_client(cluster) as client:
+        async with FakeEnsemble(2) as cluster, make_client(cluster) as client:
             if connecting:
                 client.drop_connection()
                 await client.wait_for(SessionState.CONNECTING)
@@ -217,7 +217,7 @@ def test_suspended_client_reattaches_to_session_on_resume(connecting: bool) -> N
 
 def test_disconnect_fails_calls_in_flight_and_queues_new_calls() -> None:
     async def scenario() -> None:
-        async with Cluster(2) as cluster, make_client(cluster) as client:
+        async with FakeEnsemble(2) as cluster, make_client(cluster) as client:
             await client.create("/a")
             cluster.hold()
             lost = asyncio.ensure_future(client.set("/a", b"1"))
@@ -239,7 +239,7 @@ def test_disconnect_fails_calls_in_flight_and_queues_new_calls() -> None:
 
 def test_pings_keep_idle_session_alive() -> None:
     async def scenario() -> None:
-        async with Cluster(2) as cluster, make_client(cluster, timeout_ms=1_000) as client:
+        async with FakeEnsemble(2) as cluster, make_client(cluster, timeout_ms=1_000) as client:
             sessions = dict(cluster.nodes[1].store.sessions)
             await asyncio.sleep(60)
             assert client.state is SessionState.CONNECTED
@@ -253,7 +253,7 @@ def test_pings_keep_idle_session_alive() -> None:
 
 def test_an_expired_session_is_final() -> None:
     async def scenario() -> None:
-        async with Cluster(1) as cluster:
+        async with FakeEnsemble(1) as cluster:
             client = make_client(cluster, timeout_ms=1_000)
             await client.start()
             ended: list[WatchEvent] = []
@@ -273,7 +273,7 @@ def test_an_expired_session_is_final() -> None:
 
 def test_close_ends_session_and_rejects_later_calls() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             client = make_client(cluster)
             await client.start()
             await client.create("/e", ephemeral=True)
@@ -288,7 +288,7 @@ def test_close_ends_session_and_rejects_later_calls() -> None:
 
 def test_rejected_write_is_distinguishable_from_connection_loss() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster, make_client(cluster) as client:
+        async with FakeEnsemble() as cluster, make_client(cluster) as client:
             cluster.hold()
             call = asyncio.ensure_future(client.create("/a"))
             await asyncio.sleep(0.1)
@@ -307,7 +307,7 @@ def test_exception_in_watch_callback_is_only_logged(caplog: pytest.LogCaptureFix
         raise RuntimeError("a bug in the callback")
 
     async def scenario() -> None:
-        async with Cluster() as cluster, make_client(cluster) as client:
+        async with FakeEnsemble() as cluster, make_client(cluster) as client:
             await client.create("/a")
             await client.get("/a", failing_callback)
             await client.set("/a", b"1")
@@ -322,7 +322,7 @@ def test_client_skips_server_that_speaks_another_protocol() -> None:
         async def respond_with_http(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             server = await asyncio.start_server(respond_with_http, "127.0.0.1", 9_999)
             client = ZooKeeperClient(["127.0.0.1:9999", cluster.endpoints[0]], random.Random(1), 4_000)
             await client.start()

@@ -29,7 +29,7 @@ from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.membership.commands import DropGroup
 from quorate.services.web import CONTENT_SECURITY_POLICY, WEB_DIR, load_page
 from quorate.simulation.harness.cluster import SERVICE_GROUP
-from tests.support.node.multi_group_cluster import Cluster
+from tests.support.node.multi_group_cluster import MultiGroupCluster
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 PAGE_DIRS = {"console": [WEB_DIR / "console"], "objects": [WEB_DIR / "objects"], "lab": [LAB_DIR, PLAYER_DIR]}
@@ -228,7 +228,7 @@ def test_operator_can_transfer_leadership_through_a_follower() -> None:
 
 def test_cached_view_does_not_outlive_its_service(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.node.admin.console.CACHE_TTL_MS", 60_000)
-    cluster = Cluster()
+    cluster = MultiGroupCluster()
     cluster.create()  # The last service cannot be disabled.
 
     async def list_root() -> HTTPStatus:

@@ -28,7 +28,7 @@ from quorate.services.objects.eventual.requests import EventualOptions, Eventual
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.storage.backup import open_local_records
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
@@ -47,7 +47,7 @@ def collect_dead_machines() -> Iterator[None]:
         gc.collect()
 
 
-class PageCluster(Cluster):
+class PageCluster(ObjectsCluster):
     """A cluster in which the messages about eventually consistent objects can be dropped while consensus works."""
 
     def __init__(self, node_count: int = 3) -> None:

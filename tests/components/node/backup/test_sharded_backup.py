@@ -39,13 +39,13 @@ from quorate.services.objects.store.store import ObjectsStore
 from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.storage.backup import inspect
 from tests.support.marks import soak
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 OPTIONS = RecoveryOptions("e" * 32, "f" * 32, node=0)
 SHARDS = range(3)
 
 
-class ShardedCluster(Cluster):
+class ShardedCluster(ObjectsCluster):
     """Three shards with three replicas each, and a client that increments one cell in each shard in turn.
 
     Each increment starts after the previous one has finished, so the counts show whether a cut existed at one instant.

@@ -9,7 +9,7 @@ from quorate.node.config.config import PlacementConfig
 from quorate.objects.model.loader import UserCode
 from quorate.simulation.harness.cluster import SimulatedCluster, node_host
 from quorate.simulation.runtime.gc_control import isolated_run
-from tests.support.objects_cluster import APPLES, Cluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
@@ -23,7 +23,7 @@ def stock_class(field: str) -> type:
 def test_node_of_the_preferred_zone_leads_only_with_usable_code(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedCluster, "_placement", lambda _, node: PlacementConfig(zone=str(node)))
     with isolated_run():
-        cluster = Cluster(served=[stock_class("items")])
+        cluster = ObjectsCluster(served=[stock_class("items")])
         cluster.sleep(2)
         leader, node = cluster.leader, cluster.follower
 
@@ -47,7 +47,7 @@ def test_node_of_the_preferred_zone_leads_only_with_usable_code(fault: str, monk
 
 def test_leadership_does_not_bounce_off_a_better_connected_node_without_code() -> None:
     with isolated_run():
-        cluster = Cluster()
+        cluster = ObjectsCluster()
         cluster.sleep(7)  # Just after the start, an unreachable node may still be connecting.
         leader = cluster.leader
         other, without_code = sorted({0, 1, 2} - {leader})

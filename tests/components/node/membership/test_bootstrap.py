@@ -21,7 +21,7 @@ from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity
 from quorate.storage.snapshots import SnapshotStore
 from tests.support.membership_store import RECORDS
-from tests.support.node.multi_group_cluster import Cluster
+from tests.support.node.multi_group_cluster import MultiGroupCluster
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 
@@ -127,7 +127,7 @@ def test_wal_without_an_identity_file_is_quarantined() -> None:
 
 @pytest.mark.integration
 def test_snapshots_without_a_wal_and_an_identity_file_are_quarantined() -> None:
-    cluster = Cluster()
+    cluster = MultiGroupCluster()
     cluster.take_snapshots(0)
     disk = cluster.disks[0]
     cluster.wait_for(lambda: SnapshotStore(disk).groups() or None)

@@ -18,7 +18,7 @@ from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.simulation.harness.cluster import LATE_SERVICE_GROUP, SimulatedCluster, client_port, node_host
 from quorate.simulation.liveness.readiness import unready_reason
 from quorate.simulation.runtime.gc_control import isolated_run
-from tests.support.objects_cluster import APPLES, Cluster, sharded_cluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -29,14 +29,14 @@ def _isolate() -> Iterator[None]:
         yield
 
 
-def write(cluster: Cluster) -> dict[int, int]:
+def write(cluster: ObjectsCluster) -> dict[int, int]:
     """Write more than the log cache holds, and return the applied index of each group."""
     for _ in range(30):
         assert cluster.add(0, APPLES, 1).problem is None
     return {group.group_id: group.applied_index for group in cluster.nodes.nodes[0].groups()}
 
 
-def submit(cluster: Cluster, command: AnyCommand) -> None:
+def submit(cluster: ObjectsCluster, command: AnyCommand) -> None:
     async def run() -> None:
         assert (frontend := cluster.nodes.nodes[0].cluster_frontend) is not None
         assert (await frontend.submit(command)).problem is None
@@ -44,7 +44,7 @@ def submit(cluster: Cluster, command: AnyCommand) -> None:
     cluster.run(0, run())
 
 
-def slow_down(cluster: Cluster, node: int) -> None:
+def slow_down(cluster: ObjectsCluster, node: int) -> None:
     for peer in cluster.nodes.all_node_ids:
         for link in (node, peer), (peer, node):
             cluster.simulation.network.link(*map(node_host, link)).delay_s = 0.04, 0.041
@@ -62,7 +62,7 @@ def check_first_readiness(nodes: SimulatedCluster, node: int, indexes: dict[int,
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 @pytest.mark.parametrize("is_replacement", [False, True], ids=["learner", "replacement"])
 def test_new_member(protocol: str, is_replacement: bool) -> None:
-    cluster = Cluster(spares=1, protocol=protocol)
+    cluster = ObjectsCluster(spares=1, protocol=protocol)
     cluster.sleep(1)
     indexes = write(cluster)
     store, address = cluster.nodes.nodes[0].members, cluster.nodes.peer_address(3)
@@ -77,7 +77,7 @@ def test_new_member(protocol: str, is_replacement: bool) -> None:
 
 
 def test_member_that_has_lost_its_disk() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     cluster.sleep(1)
     indexes = write(cluster)
     cluster.nodes.kill(2)
@@ -100,7 +100,7 @@ def test_data_node_without_replicas() -> None:
 
 @pytest.mark.parametrize("was_down", [False, True])
 def test_service_that_is_enabled_later(was_down: bool) -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     nodes, port = cluster.nodes, client_port(LATE_SERVICE_GROUP)
     nodes.find_service = lambda node, _: HostedService(LATE_SERVICE_GROUP, ZOOKEEPER, node_host(node), port)
     cluster.sleep(1)

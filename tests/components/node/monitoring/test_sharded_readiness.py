@@ -12,7 +12,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.liveness.readiness import is_partitioned_away
 from quorate.simulation.runtime.gc_control import isolated_run
-from tests.support.objects_cluster import Cluster, sharded_cluster
+from tests.support.objects_cluster import ObjectsCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -23,14 +23,14 @@ def _isolate() -> Iterator[None]:
         yield
 
 
-def sample_readiness(cluster: Cluster, nodes: list[int], duration_s: float) -> Iterator[bool]:
+def sample_readiness(cluster: ObjectsCluster, nodes: list[int], duration_s: float) -> Iterator[bool]:
     for _ in range(int(duration_s / 0.04)):
         cluster.sleep(0.04)
         yield from (not cluster.nodes.nodes[node].status().failing(HealthCheck.READY) for node in nodes)
 
 
 def test_nodes_stay_ready_during_a_reshard_and_a_leadership_transfer() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     for source, target in permutations(map(node_host, range(3)), 2):
         cluster.simulation.network.link(source, target).delay_s = 0.04, 0.041
     cluster.sleep(3)
@@ -45,7 +45,7 @@ def test_nodes_stay_ready_during_a_reshard_and_a_leadership_transfer() -> None:
     assert cluster.leader_of(0) != leader
 
 
-def restart_without_shard_peers() -> tuple[Cluster, int, list[int]]:
+def restart_without_shard_peers() -> tuple[ObjectsCluster, int, list[int]]:
     """Restart a node that cannot hear the other replicas of its shard. Return the cluster, that node and the others."""
     cluster = sharded_cluster(6, 2, 3)
     cluster.wait_until(lambda: all(len(cluster.replicas(shard)) == 3 for shard in range(2)))
@@ -78,13 +78,13 @@ def test_node_that_is_behind_does_not_become_ready_by_losing_its_peers() -> None
     assert not any(sample_readiness(cluster, [node], 3))
 
 
-def partition(cluster: Cluster, side: Iterable[int], other_side: Iterable[int]) -> None:
+def partition(cluster: ObjectsCluster, side: Iterable[int], other_side: Iterable[int]) -> None:
     for first, second in product(map(node_host, side), map(node_host, other_side)):
         cluster.simulation.network.cut(first, second)
         cluster.simulation.network.cut(second, first)
 
 
-def is_exempt_in_simulator(cluster: Cluster, node: int) -> bool:
+def is_exempt_in_simulator(cluster: ObjectsCluster, node: int) -> bool:
     [shard] = (group for group in cluster.nodes.nodes[node].status().groups if not group.has_applied_read_index)
     assert cluster.nodes.leader(shard.group) is not None
     return is_partitioned_away(cluster.nodes, node, shard.group)

@@ -13,7 +13,7 @@ from quorate.node.storage.snapshotter import CorruptDataError
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.simulation.harness.cluster import node_host
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
-from tests.support.objects_cluster import APPLES, Cluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster
 
 
 class CorruptibleCluster(ZooKeeperCluster):
@@ -75,7 +75,7 @@ def test_divergence_without_a_quorum_is_only_reported() -> None:
 @pytest.mark.integration
 def test_former_leader_ends_its_pass_when_it_installs_a_snapshot() -> None:
     """An unfinished pass refers to the replaced state, so the node would keep two copies of the store in memory."""
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     leader, other = cluster.leader, cluster.follower
     events: list[str] = []
 

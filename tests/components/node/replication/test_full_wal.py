@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from tests.support.node.multi_group_cluster import Cluster, Journal
+from tests.support.node.multi_group_cluster import Journal, MultiGroupCluster
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from tests.support.node.multi_group_cluster import Cluster, Journal
 )
 def test_snapshots_of_deleted_data_are_replaced(kept: list[float], deleted: list[float], free: float) -> None:
     """The parameters are the sizes of the snapshots and of the free space, in segments."""
-    cluster = Cluster(1)
+    cluster = MultiGroupCluster(1)
     segment_bytes, disk = cluster.settings.storage.segment_bytes, cluster.disks[0]
     groups, wal = [cluster.create() for _ in kept + deleted], cluster.nodes[0].snapshotter._wal
 

@@ -23,7 +23,7 @@ from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.sharded import ShardedService
 from quorate.simulation.harness.cluster import node_host
-from tests.support.node.multi_group_cluster import Cluster
+from tests.support.node.multi_group_cluster import MultiGroupCluster
 from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 
 pytestmark = pytest.mark.integration
@@ -33,7 +33,7 @@ T = TypeVar("T")
 SERVICE = ShardedService(SHARDED_SERVICE, ShardJournal, RecordingRouter)
 
 
-class PlacedCluster(Cluster):
+class PlacedCluster(MultiGroupCluster):
     """A cluster that has been resharded. The test records the slot moves itself, because the shards hold no slots."""
 
     def __init__(
@@ -326,7 +326,7 @@ def test_leaders_stop_moving_if_transfers_between_two_zones_are_declined(monkeyp
 
 
 def test_learner_without_a_replica_is_not_promoted_automatically() -> None:
-    cluster = Cluster(spares=1)
+    cluster = MultiGroupCluster(spares=1)
     cluster.append(cluster.create(), b"data")
     cluster.find_service = lambda node, name: None
     cluster.execute(Add(0, 3, cluster.peer_address(3), auto_promote=True))

@@ -25,7 +25,7 @@ from quorate.services.membership.commands import AnyCommand, CreateGroup, DropGr
 from quorate.services.membership.store import ClusterStore
 from quorate.services.sharded import ShardedService
 from tests.support.marks import soak
-from tests.support.node.multi_group_cluster import Cluster
+from tests.support.node.multi_group_cluster import MultiGroupCluster
 from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 
 pytestmark = pytest.mark.integration
@@ -38,7 +38,7 @@ PLACEMENTS: dict[int, tuple[int, ...]] = {0: (0, 1, 2), 1: (1, 2, 3), 2: (0, 1, 
 JOURNAL = ShardedService("journal", ShardJournal, RecordingRouter)
 
 
-class ShardedCluster(Cluster):
+class ShardedCluster(MultiGroupCluster):
     """Five nodes with a sharded service, whose three shards are placed as in `PLACEMENTS`."""
 
     def __init__(self, seed: int = 0) -> None:

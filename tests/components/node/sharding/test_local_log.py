@@ -16,7 +16,7 @@ from quorate.services.membership.commands import Add, CreateGroup, DropGroup
 from quorate.services.sharded import RouterHost, ShardedService
 from quorate.storage.snapshots import SnapshotStore
 from tests.support.marks import soak
-from tests.support.node.multi_group_cluster import Cluster
+from tests.support.node.multi_group_cluster import MultiGroupCluster
 from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 
 pytestmark = pytest.mark.integration
@@ -39,7 +39,7 @@ class LoggingRouter(RecordingRouter):
 SERVICE = ShardedService("journal", ShardJournal, LoggingRouter)
 
 
-class LocalLogCluster(Cluster):
+class LocalLogCluster(MultiGroupCluster):
     """Three nodes, of which node 0 writes to its local log."""
 
     def __init__(self, seed: int = 0, spares: int = 0) -> None:

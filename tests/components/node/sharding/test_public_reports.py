@@ -23,7 +23,7 @@ from quorate.services.objects.resharding import slot_index
 from quorate.simulation.harness.cluster import SimulatedCluster
 from quorate.simulation.runtime.gc_control import isolated_run
 from tests.support.marks import soak
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
@@ -37,7 +37,7 @@ def collect_dead_machines() -> Iterator[None]:
         gc.collect()
 
 
-class Bank(Cluster):
+class Bank(ObjectsCluster):
     """A sharded cluster with accounts whose total never changes."""
 
     def __init__(self, node_count: int, shard_count: int, seed: int = 0, spares: int = 0) -> None:

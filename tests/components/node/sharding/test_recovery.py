@@ -29,7 +29,7 @@ from quorate.services.objects.routing.messages import ScanKeys
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.invariants.shards import find_leftover
 from tests.support.eventual_cluster import EventualCluster
-from tests.support.objects_cluster import Cluster, sharded_cluster
+from tests.support.objects_cluster import ObjectsCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -37,12 +37,12 @@ BUMP = 1_000_000
 CELLS = [ObjectName("cell", f"c{number}") for number in range(40)]
 
 
-def store_of(cluster: Cluster) -> ClusterStore:
+def store_of(cluster: ObjectsCluster) -> ClusterStore:
     stores = [cluster.nodes.nodes[node].members for node in cluster.routers()]
     return max(stores, key=lambda store: (store.directory.version, store.sharding.version))
 
 
-def wait_until_placed(cluster: Cluster, replica_count: int = 3) -> None:
+def wait_until_placed(cluster: ObjectsCluster, replica_count: int = 3) -> None:
     def is_placed() -> bool:
         store = store_of(cluster)
         sets = replica_sets(store).values()
@@ -52,7 +52,7 @@ def wait_until_placed(cluster: Cluster, replica_count: int = 3) -> None:
     cluster.wait_until(is_placed)
 
 
-def filled_cluster(node_count: int, shard_count: int, replica_count: int = 3, **options: Any) -> Cluster:
+def filled_cluster(node_count: int, shard_count: int, replica_count: int = 3, **options: Any) -> ObjectsCluster:
     cluster = sharded_cluster(node_count, shard_count, replica_count, **options)
     wait_until_placed(cluster, replica_count)
     for cell in CELLS:
@@ -61,34 +61,34 @@ def filled_cluster(node_count: int, shard_count: int, replica_count: int = 3, **
     return cluster
 
 
-def nodes_of(cluster: Cluster, shard: int) -> tuple[int, ...]:
+def nodes_of(cluster: ObjectsCluster, shard: int) -> tuple[int, ...]:
     return replica_sets(store_of(cluster))[shard].nodes
 
 
-def cells_of(cluster: Cluster, shard: int) -> list[ObjectName]:
+def cells_of(cluster: ObjectsCluster, shard: int) -> list[ObjectName]:
     shard_map = store_of(cluster).shard_map
     assert shard_map is not None
     return [cell for cell in CELLS if shard_map.owner(key_slot(cell.key)) == shard]
 
 
-def kill(cluster: Cluster, nodes: Collection[int]) -> None:
+def kill(cluster: ObjectsCluster, nodes: Collection[int]) -> None:
     for node in nodes:
         cluster.nodes.kill(node)
 
 
-def boot(cluster: Cluster, node: int) -> None:
+def boot(cluster: ObjectsCluster, node: int) -> None:
     cluster.boot(node)
     cluster.wait_until(lambda: node not in cluster.nodes.starting)
 
 
-def start_recovery(cluster: Cluster, lost: Sequence[int]) -> RecoveryPlan:
+def start_recovery(cluster: ObjectsCluster, lost: Sequence[int]) -> RecoveryPlan:
     cluster.wait_until(lambda: cluster.nodes.leader(0) is not None)
     node = cluster.nodes.leader(0)
     assert node is not None
     return cluster.run(node, cluster.nodes.nodes[node].shard_operations.recover(lost, BUMP))
 
 
-def finish_recovery(cluster: Cluster, replica_count: int = 3) -> ShardRecovery:
+def finish_recovery(cluster: ObjectsCluster, replica_count: int = 3) -> ShardRecovery:
     cluster.wait_until(lambda: store_of(cluster).sharding.active_recovery is None)
     wait_until_placed(cluster, replica_count)
     cluster.sleep(2)
@@ -101,23 +101,23 @@ def finish_recovery(cluster: Cluster, replica_count: int = 3) -> ShardRecovery:
     return store.sharding.recovery
 
 
-def recover(cluster: Cluster, lost: Sequence[int], replica_count: int = 3) -> ShardRecovery:
+def recover(cluster: ObjectsCluster, lost: Sequence[int], replica_count: int = 3) -> ShardRecovery:
     start_recovery(cluster, lost)
     return finish_recovery(cluster, replica_count)
 
 
-def read(cluster: Cluster, cell: ObjectName, options: ObjectReadOptions = STRONG_READ) -> RequestResult:
+def read(cluster: ObjectsCluster, cell: ObjectName, options: ObjectReadOptions = STRONG_READ) -> RequestResult:
     node = min(cluster.routers())
     return cluster.run(node, cluster.frontend(node).call(cell, "", b"{}", read_options=options))
 
 
-def is_lost(cluster: Cluster, cell: ObjectName, token: SessionToken) -> bool:
+def is_lost(cluster: ObjectsCluster, cell: ObjectName, token: SessionToken) -> bool:
     problem = read(cluster, cell, ObjectReadOptions(ConsistencyLevel.SESSION, token=parse_token(str(token)))).problem
     assert problem is None or problem.code == "session_lost"
     return problem is not None
 
 
-def counts(cluster: Cluster, cells: Sequence[ObjectName] = CELLS) -> list[int]:
+def counts(cluster: ObjectsCluster, cells: Sequence[ObjectName] = CELLS) -> list[int]:
     return [json.loads(read(cluster, cell).value)["n"] or 0 for cell in cells]
 
 
@@ -405,9 +405,9 @@ def test_node_of_an_earlier_recovery_can_be_declared_lost_while_it_is_resynced()
     assert plan.command is not None and plan.command.incarnations.keys() == {learner, dead}
 
 
-def start_shrinking() -> tuple[Cluster, list[int]]:
+def start_shrinking() -> tuple[ObjectsCluster, list[int]]:
     """Return a cluster whose only shard is moving from five nodes to three, and two of those three."""
-    cluster = Cluster(node_count=5)
+    cluster = ObjectsCluster(node_count=5)
     cluster.start_reshard(1, 3)
     lost = [node for node in nodes_of(cluster, 0) if node != cluster.leader][:2]
     return cluster, lost

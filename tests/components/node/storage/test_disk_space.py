@@ -18,7 +18,7 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import RejectReason
 from quorate.simulation.harness.cluster import node_host
 from quorate.storage.snapshots import SnapshotStore
-from tests.support.objects_cluster import Cluster, sharded_cluster
+from tests.support.objects_cluster import ObjectsCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -26,25 +26,25 @@ SEGMENT_BYTES = 32 << 10
 STORAGE = StorageConfig(segment_bytes=SEGMENT_BYTES, snapshot_threshold_bytes=1 << 20)
 
 
-def limit_disks(cluster: Cluster, nodes: Iterable[int], segments: int = 8) -> None:
+def limit_disks(cluster: ObjectsCluster, nodes: Iterable[int], segments: int = 8) -> None:
     for node in nodes:
         cluster.nodes.disks[node].capacity_bytes = segments * SEGMENT_BYTES
     cluster.sleep(1)
 
 
-def drop_entries(cluster: Cluster, node: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def drop_entries(cluster: ObjectsCluster, node: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a follower lag in the first shard, without finding out whether the entries would fit."""
     space, group_id = cluster.nodes.nodes[node].disk_space, cluster.frontend(node).locator.map.groups[0]
     monkeypatch.setattr(space, "admit", lambda group, message: group.group_id != group_id or not message.payloads())
 
 
-def cells_of(cluster: Cluster, shard: int, count: int) -> list[ObjectName]:
+def cells_of(cluster: ObjectsCluster, shard: int, count: int) -> list[ObjectName]:
     shard_map = cluster.frontend(cluster.leader_of(shard)).locator.map
     keys = [key for key in map(str, range(1000)) if shard_map.owner(key_slot(key)) == shard]
     return [ObjectName("cell", key) for key in keys[:count]]
 
 
-def write(cluster: Cluster, shard: int, count: int) -> None:
+def write(cluster: ObjectsCluster, shard: int, count: int) -> None:
     """Write objects of 3 kB, and wait whenever a full leader has to yield first."""
     for cell in cells_of(cluster, shard, count):
 
@@ -55,7 +55,7 @@ def write(cluster: Cluster, shard: int, count: int) -> None:
         cluster.wait_until(try_write, 10)
 
 
-def assert_deletes(cluster: Cluster, shard: int, count: int) -> None:
+def assert_deletes(cluster: ObjectsCluster, shard: int, count: int) -> None:
     for cell in cells_of(cluster, shard, count):
         node = cluster.leader_of(shard)
         assert cluster.run(node, cluster.frontend(node).delete(cell)).problem is None
@@ -78,7 +78,7 @@ def test_growing_shards_leave_the_reserves_for_the_deletions_of_another(protocol
 
 
 def test_follower_has_no_space_for_new_writes_if_its_backlog_needs_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster(storage=STORAGE)
+    cluster = ObjectsCluster(storage=STORAGE)
     leader = cluster.leader
     lagging, other = sorted({0, 1, 2} - {leader})
     limit_disks(cluster, [lagging])
@@ -91,7 +91,7 @@ def test_follower_has_no_space_for_new_writes_if_its_backlog_needs_all_of_it(mon
 
 
 def test_full_follower_stores_a_deletion_that_the_others_fail_to_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster(storage=STORAGE)
+    cluster = ObjectsCluster(storage=STORAGE)
     stalled, full = sorted({0, 1, 2} - {cluster.leader})
     write(cluster, 0, 1)
     limit_disks(cluster, [full], 2)
@@ -101,7 +101,7 @@ def test_full_follower_stores_a_deletion_that_the_others_fail_to_commit(monkeypa
 
 def test_first_reshard_waits_until_the_remaining_voters_can_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first shard goes from five voters to nodes 0 to 2, two of which have no space for its data."""
-    cluster = Cluster(node_count=5, storage=STORAGE)
+    cluster = ObjectsCluster(node_count=5, storage=STORAGE)
     small = sorted({0, 1, 2} - {cluster.leader})[:2]
     limit_disks(cluster, small)
     for node in small:
@@ -116,7 +116,7 @@ def test_first_reshard_waits_until_the_remaining_voters_can_catch_up(monkeypatch
 
 
 def test_linearizable_read_fails_instead_of_waiting_for_entries_that_do_not_fit() -> None:
-    cluster = Cluster(storage=STORAGE)
+    cluster = ObjectsCluster(storage=STORAGE)
     full, outcomes = cluster.follower, list[bool]()
     limit_disks(cluster, [full], 2)
     write(cluster, 0, 2)
@@ -131,7 +131,7 @@ def test_linearizable_read_fails_instead_of_waiting_for_entries_that_do_not_fit(
 
 @pytest.mark.parametrize("cause", ["crash", "outdated sender"])
 def test_snapshot_that_was_never_installed_is_removed(cause: str) -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     node, group_id = cluster.follower, cluster.frontend(0).locator.map.groups[0]
     snapshots, group = SnapshotStore(cluster.nodes.disks[node]), cluster.nodes.group(node, group_id)
     assert group is not None
@@ -155,7 +155,7 @@ def test_snapshot_that_was_never_installed_is_removed(cause: str) -> None:
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_follower_recovers_once_an_entry_that_did_not_fit_is_deleted(protocol: str) -> None:
     """With Paxos, the entry leaves a gap, so the snapshot that replaces it does not change the last index."""
-    cluster = Cluster(storage=STORAGE, protocol=protocol)
+    cluster = ObjectsCluster(storage=STORAGE, protocol=protocol)
     leader, follower = cluster.leader, cluster.follower
     limit_disks(cluster, [follower])
     space, [cell] = cluster.nodes.nodes[follower].disk_space, cells_of(cluster, 0, 1)
@@ -169,7 +169,7 @@ def test_follower_recovers_once_an_entry_that_did_not_fit_is_deleted(protocol: s
 @pytest.mark.parametrize("segments", [3, 100], ids=["accepted", "rejected"])
 def test_abandoned_offer_does_not_keep_the_disk_full(segments: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_space, "OFFER_TTL_MS", 1000)
-    cluster = Cluster(storage=STORAGE)
+    cluster = ObjectsCluster(storage=STORAGE)
     node = cluster.follower
     limit_disks(cluster, [node], 9)
     space = cluster.nodes.nodes[node].disk_space
@@ -183,7 +183,7 @@ def test_abandoned_offer_does_not_keep_the_disk_full(segments: int, monkeypatch:
 
 
 def test_short_backlog_does_not_count_as_all_data_after_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster(storage=STORAGE)
+    cluster = ObjectsCluster(storage=STORAGE)
     leader = cluster.leader
     lagging, other = sorted({0, 1, 2} - {leader})
     write(cluster, 0, 60)
@@ -206,7 +206,7 @@ def test_short_backlog_does_not_count_as_all_data_after_a_snapshot(monkeypatch: 
 
 
 def test_full_follower_keeps_its_reserves_during_an_outage_of_the_other() -> None:
-    cluster = Cluster(storage=STORAGE)
+    cluster = ObjectsCluster(storage=STORAGE)
     other, full = sorted({0, 1, 2} - {cluster.leader})
     limit_disks(cluster, [full], 12)
     write(cluster, 0, 90)
@@ -222,7 +222,7 @@ def test_full_follower_keeps_its_reserves_during_an_outage_of_the_other() -> Non
 
 
 def test_limits_of_a_peer_outlast_an_outage_until_it_stops_reporting_them() -> None:
-    cluster = Cluster(storage=STORAGE)
+    cluster = ObjectsCluster(storage=STORAGE)
     leader, node = cluster.leader, cluster.follower
     space, network = cluster.nodes.nodes[leader].disk_space, cluster.simulation.network
     limit_disks(cluster, [node], 2)

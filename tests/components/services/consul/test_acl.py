@@ -15,7 +15,7 @@ from quorate.services.consul.store import acl, acl_rows, kv
 from quorate.services.consul.store.acl_rows import Rule
 from quorate.simulation.harness.cluster import node_host
 from tests.support.consul.acl_helpers import ENFORCED, ROOT, TOKENS, create_token, secured_cluster
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 WRITE_KEYS = {"key_prefix": {"": {"policy": "write"}}}
 
@@ -49,14 +49,14 @@ def test_letter_case_neither_evades_nor_extends_a_service_rule() -> None:
 
 
 def test_tokens_are_ignored_while_acls_are_disabled() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     reply = cluster.put("/v1/acl/bootstrap")
     assert (reply.status, reply.text) == (401, "ACL support disabled")
     assert cluster.put("/v1/kv/a?token=unknown").status == 200
 
 
 def test_bootstrap_succeeds_once() -> None:
-    cluster = Cluster(settings=ConsulConfig(acl_enabled=True))
+    cluster = ConsulCluster(settings=ConsulConfig(acl_enabled=True))
     secret = cluster.put("/v1/acl/bootstrap").json["SecretID"]
     assert cluster.put("/v1/acl/bootstrap", node=1).status == 403
     assert cluster.put("/v1/kv/a").text.startswith("Permission denied: anonymous token lacks")
@@ -118,7 +118,7 @@ def test_node_that_missed_a_revocation_serves_only_stale_reads() -> None:
 
 @pytest.mark.integration
 def test_all_nodes_enforce_acls_until_the_last_one_disables_them(caplog: pytest.LogCaptureFixture) -> None:
-    cluster = Cluster(tokens=TOKENS)
+    cluster = ConsulCluster(tokens=TOKENS)
 
     def restart(settings: ConsulConfig) -> None:
         cluster.nodes.kill(2)
@@ -134,8 +134,8 @@ def test_all_nodes_enforce_acls_until_the_last_one_disables_them(caplog: pytest.
     assert cluster.put("/v1/kv/a", node=0).status == 200
 
 
-def _enable_acls_behind_a_follower() -> tuple[Cluster, int]:
-    cluster = Cluster()
+def _enable_acls_behind_a_follower() -> tuple[ConsulCluster, int]:
+    cluster = ConsulCluster()
     cluster.sleep(2)
     leader, lagging = cluster.leader, cluster.follower
     cluster.simulation.network.cut(node_host(leader), node_host(lagging))

@@ -13,18 +13,18 @@ from quorate.services.consul.agent.probes import Outcome
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store import catalog_rows as rows
 from tests.support.consul.health_checks import SECOND_NS, get_check, register
-from tests.support.consul_cluster import Cluster, all_nodes
+from tests.support.consul_cluster import ConsulCluster, all_nodes
 
 pytestmark = pytest.mark.integration
 
 
-def start_cluster(**settings: Any) -> Cluster:
-    cluster = Cluster(settings=ConsulConfig(**settings))
+def start_cluster(**settings: Any) -> ConsulCluster:
+    cluster = ConsulCluster(settings=ConsulConfig(**settings))
     cluster.sleep(1)
     return cluster
 
 
-def heartbeat(cluster: Cluster, node: int, agent: str, output: str = "") -> None:
+def heartbeat(cluster: ConsulCluster, node: int, agent: str, output: str = "") -> None:
     runner = cluster.frontend(node).backend.component(CheckRunner)
     cluster.run(node, runner.heartbeat(get_check(cluster, agent), "passing", output))
 

@@ -16,7 +16,7 @@ from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store.catalog_rows import Check
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
 from tests.support.consul.health_checks import get_check
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 
 class Agent:
@@ -135,7 +135,7 @@ def test_remote_alias_backs_off_and_fails_only_after_a_long_outage() -> None:
 
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_alias_continues_after_a_crash(is_shared: bool) -> None:
-    cluster = Cluster(settings=ConsulConfig(shared_agent=is_shared))
+    cluster = ConsulCluster(settings=ConsulConfig(shared_agent=is_shared))
     cluster.sleep(1)
     owner = cluster.leader
     name = cluster.frontend(owner).backend.node_name

@@ -15,7 +15,7 @@ from quorate.net.http1.messages import Request, Response
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.routes import ROUTES, Router
 from tests.support.consul.acl_helpers import ROOT, ROOT_SECRET, create_token, secured_cluster
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 ID = "99999999-2222-3333-4444-555555555555"
 SERVICE = {"Name": "classified", "Check": {"CheckID": "classified", "TTL": "1h", "Status": "passing"}}
@@ -242,7 +242,7 @@ def test_dns_has_the_permissions_of_the_anonymous_token(node: Fixture) -> None:
     assert not authorizer.allows("service", "classified", "read")
 
 
-def status_of(cluster: Cluster, request: Request) -> int:
+def status_of(cluster: ConsulCluster, request: Request) -> int:
     async def send() -> int:
         result = cluster.frontend(0).server.handle(request)
         response = await result if isinstance(result, Awaitable) else result
@@ -286,7 +286,7 @@ def test_audit_log_names_the_accessor_and_never_a_secret(node: Fixture, monkeypa
     assert ROOT_SECRET not in repr(records) and "audited" in repr(records)
 
 
-def service_token(cluster: Cluster, name: str) -> dict[str, str]:
+def service_token(cluster: ConsulCluster, name: str) -> dict[str, str]:
     token = cluster.put("/v1/acl/token", {"ServiceIdentities": [{"ServiceName": name}]}, headers=ROOT).json
     return {"x-consul-token": token["SecretID"]}
 

@@ -26,7 +26,7 @@ from quorate.services.consul.store.catalog_rows import Check, Node, Service
 from quorate.services.consul.store.state import State, encode
 from quorate.services.consul.store.store import ConsulStore
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
-from tests.support.consul_cluster import Cluster, Reply
+from tests.support.consul_cluster import ConsulCluster, Reply
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ MAX_CALLBACK_BYTES = 2 << 20
 """This is half the size of the rows of each kind in `large_rows`."""
 
 
-def run_in_steps(cluster: Cluster, coroutine: Coroutine[Any, Any, T]) -> T:
+def run_in_steps(cluster: ConsulCluster, coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on node 0, and check that no event loop iteration reads too much."""
     table, scheduler = cluster.store(0).table, cluster.frontend(0).backend.config.scheduler
     counts, schedule = [table.read_bytes], scheduler._schedule
@@ -54,8 +54,8 @@ def run_in_steps(cluster: Cluster, coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 @pytest.fixture(scope="module")
-def large_rows() -> Cluster:
-    cluster = Cluster(node_count=1)
+def large_rows() -> ConsulCluster:
+    cluster = ConsulCluster(node_count=1)
     cluster.sleep(1)
     for number in range(ROWS):
         check = {"Name": f"c{number}", "TTL": "1h", "Status": "passing", "Notes": PADDING}
@@ -86,13 +86,13 @@ def large_rows() -> Cluster:
         ("agent/self", 100),
     ],
 )
-def test_few_large_rows_are_listed_in_steps(large_rows: Cluster, path: str, min_bytes: int) -> None:
+def test_few_large_rows_are_listed_in_steps(large_rows: ConsulCluster, path: str, min_bytes: int) -> None:
     reply = run_in_steps(large_rows, large_rows.call("GET", f"/v1/{path}"))
     assert reply.status == 200 and len(reply.body) >= min_bytes and reply.json is not None
     assert large_rows.frontend(0).backend.config.memory.for_use(RESPONSES).used_bytes == 0
 
 
-def test_large_read_only_transactions_run_in_steps_and_do_not_share_results(large_rows: Cluster) -> None:
+def test_large_read_only_transactions_run_in_steps_and_do_not_share_results(large_rows: ConsulCluster) -> None:
     async def read_both() -> list[Reply]:
         trees = [[{"KV": {"Verb": "get-tree", "Key": key}}] for key in ("key/", "key/1", "key/2")]
         return await asyncio.gather(*(large_rows.call("PUT", "/v1/txn", operations) for operations in trees))
@@ -113,7 +113,7 @@ def test_write_that_visits_large_rows_is_applied_in_steps() -> None:
             assert store.table.read_bytes - start_bytes < MAX_CALLBACK_BYTES
 
 
-def test_dns_lookup_yields_after_each_check(large_rows: Cluster) -> None:
+def test_dns_lookup_yields_after_each_check(large_rows: ConsulCluster) -> None:
     query = dns.message.make_query("web.service.consul", "A").to_wire()
     service = large_rows.frontend(0).backend.component(DnsService)
     table, steps = large_rows.store(0).table, service.answer(query, True, service.settings, ALLOW_ALL)
@@ -122,7 +122,7 @@ def test_dns_lookup_yields_after_each_check(large_rows: Cluster) -> None:
 
 
 def test_node_checks_of_one_registration_visit_its_services_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, node = Cluster(node_count=1), {"Node": "n", "Address": "a"}
+    cluster, node = ConsulCluster(node_count=1), {"Node": "n", "Address": "a"}
     cluster.sleep(1)
     cluster.put("/v1/catalog/register", node | {"Service": {"Service": "web"}})
     index, touch, visits = cluster.get("/v1/health/service/web").index, catalog._touch_services, list[object]()
@@ -137,7 +137,7 @@ def test_node_checks_of_one_registration_visit_its_services_once(monkeypatch: py
 
 
 def test_members_do_not_depend_on_other_instances_of_the_consul_service() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     cluster.sleep(1)
     body = {"Address": "a", "Service": {"Service": "consul", "Tags": [PADDING]}}
     for number in range(5):
@@ -148,7 +148,7 @@ def test_members_do_not_depend_on_other_instances_of_the_consul_service() -> Non
 
 
 def test_repeated_tags_are_not_compared_with_every_tag(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, tags, calls = Cluster(node_count=1), [f"T{number}" for number in range(300)], list[str]()
+    cluster, tags, calls = ConsulCluster(node_count=1), [f"T{number}" for number in range(300)], list[str]()
     cluster.sleep(1)
     cluster.put("/v1/agent/service/register", {"Name": "web", "Tags": tags})
     monkeypatch.setattr(catalog.rows, "fold_case", lambda name: calls.append(name) or name.lower())  # type: ignore[attr-defined, func-returns-value]
@@ -206,14 +206,14 @@ def test_work_of_terms_and_list_elements_is_bounded_for_each_item() -> None:
         matches({"Checks": [{"ServiceTags": ["a"] * 9_000}] * 256})
 
 
-def test_event_filter_does_not_search_a_huge_tag_with_a_large_pattern(large_rows: Cluster) -> None:
+def test_event_filter_does_not_search_a_huge_tag_with_a_large_pattern(large_rows: ConsulCluster) -> None:
     assert large_rows.put("/v1/event/fire/a?service=wide&tag=y").status == 200
     reply = large_rows.put("/v1/event/fire/a?service=wide&tag=" + quote("x[xy]{900}z"))
     assert reply.status == 500 and "too long" in reply.text
 
 
 def test_large_bodies_are_decoded_in_separate_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, iterations, decode = Cluster(node_count=1), list[int](), request.decode_body  # type: ignore[attr-defined]
+    cluster, iterations, decode = ConsulCluster(node_count=1), list[int](), request.decode_body  # type: ignore[attr-defined]
     scheduler, count = cluster.frontend(0).backend.config.scheduler, 0
 
     def record(*arguments: Any) -> Any:
@@ -253,7 +253,7 @@ def test_scans_of_one_token_do_not_delay_those_of_another(monkeypatch: pytest.Mo
 
 
 def test_queries_on_long_prefixes_share_one_lookup_and_still_wake() -> None:
-    cluster, stem = Cluster(node_count=1), "a" * blocking.MAX_INDEXED_PREFIX_BYTES
+    cluster, stem = ConsulCluster(node_count=1), "a" * blocking.MAX_INDEXED_PREFIX_BYTES
     cluster.sleep(1)
     index = cluster.store(0).index
     queries = [cluster.start_get(f"/v1/kv/{stem}{'b' * length}?keys&index={index}") for length in range(3)]

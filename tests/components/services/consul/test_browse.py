@@ -19,11 +19,11 @@ from quorate.services.common.browse import (
 from quorate.services.consul.browse import ConsulBrowser
 from quorate.services.consul.store.catalog import RegisterClientAgent, SetAgentHealth
 from quorate.services.consul.store.catalog_rows import Node
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 
-def start() -> tuple[Cluster, ConsulBrowser]:
-    cluster = Cluster(node_count=1)
+def start() -> tuple[ConsulCluster, ConsulBrowser]:
+    cluster = ConsulCluster(node_count=1)
     return cluster, ConsulBrowser(cluster.frontend(0).backend)
 
 

@@ -9,18 +9,18 @@ import pytest
 
 from quorate.services.consul.api.discovery.listing import MAX_INLINE_ITEMS
 from quorate.services.consul.store import catalog_rows as rows
-from tests.support.consul_cluster import Cluster, all_nodes
+from tests.support.consul_cluster import ConsulCluster, all_nodes
 
 REGISTER = "/v1/agent/service/register"
 
 
-def start(node_count: int = 3) -> Cluster:
-    cluster = Cluster(node_count=node_count)
+def start(node_count: int = 3) -> ConsulCluster:
+    cluster = ConsulCluster(node_count=node_count)
     cluster.wait_until(lambda: len(all_nodes(cluster.store(0).table)) == node_count)
     return cluster
 
 
-def instance_ids(cluster: Cluster, query: str) -> list[str]:
+def instance_ids(cluster: ConsulCluster, query: str) -> list[str]:
     return [item["Service"]["ID"] for item in cluster.get(f"/v1/health/service/{query}").json]
 
 

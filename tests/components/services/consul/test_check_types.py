@@ -28,7 +28,7 @@ from quorate.services.consul.agent.resolver import Resolver
 from quorate.services.consul.api.body import decode_body
 from quorate.services.consul.api.discovery.definitions import CheckRegistrationBody
 from quorate.services.consul.config import ConsulConfig
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 from tests.support.event_loops import port_of
 
 STATUSES = {"": 1, "a/" + "ü" * 100: 1, "stopped": 2, "starting": 0}
@@ -146,7 +146,7 @@ def test_probes_obey_the_outbound_policy(kind: str) -> None:
 
 
 def test_invalid_checks_are_refused_and_the_catalog_shows_definitions() -> None:
-    cluster = Cluster(settings=ConsulConfig(check_allow_list=("web",)), node_count=1)
+    cluster = ConsulCluster(settings=ConsulConfig(check_allow_list=("web",)), node_count=1)
     invalid: dict[str, dict[str, Any]] = {
         "Interval must be > 0": {"GRPC": "web:1"},
         "consul.check_allow_list": {"GRPC": "db:1/web", "Interval": "1s"},

@@ -21,13 +21,13 @@ from quorate.simulation.harness.agent_host import AgentHost
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import FaultState, Undo
 from quorate.simulation.runtime.gc_control import isolated_run
-from tests.support.consul_cluster import Cluster, Reply
+from tests.support.consul_cluster import ConsulCluster, Reply
 
 NAME = "host"
 WEB = {"Name": "web", "Address": "192.0.2.1", "Meta": {}, "Check": {"TTL": "1h", "Status": "passing"}}
 
 
-class AgentCluster(Cluster):
+class AgentCluster(ConsulCluster):
     """Three servers and a client agent, whose application has registered an instance and holds a lock."""
 
     def __init__(self) -> None:

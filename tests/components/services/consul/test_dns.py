@@ -34,7 +34,7 @@ from quorate.services.consul.dns_settings import DnsSettings
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store.catalog import Register
 from quorate.services.consul.store.catalog_rows import Check, Node, Service
-from tests.support.consul_cluster import Cluster, all_nodes
+from tests.support.consul_cluster import ConsulCluster, all_nodes
 
 MANY = 400
 
@@ -42,7 +42,7 @@ MANY = 400
 @pytest.fixture(scope="module")
 def service() -> DnsService:
     """Return the DNS service of a node that has lost its quorum."""
-    cluster = Cluster()
+    cluster = ConsulCluster()
     cluster.sleep(1)
     backend = cluster.frontend(0).backend
 
@@ -177,7 +177,7 @@ def test_queries_have_the_permissions_of_the_dns_token(policy: str, token: str |
     """An empty token means that no file is configured, and None that the file has become unusable."""
     file = None if token == "" else Path("dns.token")
     settings = ConsulConfig(acl_enabled=True, acl_default_policy=policy, dns_token_file=file)
-    cluster = Cluster(settings=settings, tokens={"consul.acl_management_token_file": "root"})
+    cluster = ConsulCluster(settings=settings, tokens={"consul.acl_management_token_file": "root"})
     if token:
         cluster.tokens["consul.dns_token_file"] = token
     cluster.sleep(1)
@@ -418,7 +418,7 @@ def test_own_address_follows_its_name_and_survives_failed_lookups(monkeypatch: p
 
     monkeypatch.setattr(own_address, "resolve", look_up)
     monkeypatch.setattr(Liveness, "_address", lambda _: ("pod.test", 1))
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     cluster.sleep(3)
     assert all_nodes(cluster.store(0).table)[0].address == "pod.test"
     for found, expected in (["fd00::1", "10.5.0.1"], "10.5.0.1"), ([], "10.5.0.1"), (["10.5.0.2"], "10.5.0.2"):

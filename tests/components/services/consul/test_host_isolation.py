@@ -15,22 +15,22 @@ from quorate.services.consul.client_agent.settings import AclSettings, TokenSett
 from quorate.simulation.harness.agent_host import AgentHost
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
 from tests.support.consul.random_requests import catalog_operation as operation
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 ID = "99999999-2222-3333-4444-555555555555"
 EXTERNAL = {"Node": "victim", "Address": "10.9.9.9", "ID": ID}
 
 
 @pytest.fixture
-def cluster() -> Cluster:
+def cluster() -> ConsulCluster:
     return secured_cluster(1)
 
 
-def token_for(cluster: Cluster, node: str) -> dict[str, str]:
+def token_for(cluster: ConsulCluster, node: str) -> dict[str, str]:
     return {"x-consul-token": create_token(cluster, {"node": {node: {"policy": "write"}}})["SecretID"]}
 
 
-def join(cluster: Cluster, node: str) -> dict[str, str]:
+def join(cluster: ConsulCluster, node: str) -> dict[str, str]:
     """Register a client agent with `ID`, and return the header with its token."""
     headers, path = token_for(cluster, node), f"/v1/internal/agent/node/{node}"
     version = cluster.get(path, headers=headers).json["version"]
@@ -39,13 +39,15 @@ def join(cluster: Cluster, node: str) -> dict[str, str]:
     return headers
 
 
-def node_names(cluster: Cluster) -> list[str]:
+def node_names(cluster: ConsulCluster) -> list[str]:
     return [node["Node"] for node in cluster.get("/v1/catalog/nodes", headers=ROOT).json]
 
 
 @pytest.mark.parametrize("is_agent", [True, False])
 @pytest.mark.parametrize(("verb", "name"), [("delete", ""), ("delete", "attacker"), ("set", "attacker")])
-def test_copied_node_id_gives_no_access_to_its_node(cluster: Cluster, is_agent: bool, verb: str, name: str) -> None:
+def test_copied_node_id_gives_no_access_to_its_node(
+    cluster: ConsulCluster, is_agent: bool, verb: str, name: str
+) -> None:
     if is_agent:
         join(cluster, "victim")
     else:
@@ -55,7 +57,7 @@ def test_copied_node_id_gives_no_access_to_its_node(cluster: Cluster, is_agent: 
     assert "victim" in node_names(cluster)
 
 
-def test_copied_node_id_does_not_block_or_divert_updates(cluster: Cluster) -> None:
+def test_copied_node_id_does_not_block_or_divert_updates(cluster: ConsulCluster) -> None:
     owner = token_for(cluster, "victim")
     cluster.put("/v1/catalog/register", EXTERNAL, headers=owner)
     join(cluster, "attacker")
@@ -65,7 +67,7 @@ def test_copied_node_id_does_not_block_or_divert_updates(cluster: Cluster) -> No
     assert node_names(cluster) == ["attacker", "node-0"]
 
 
-def test_host_that_keeps_leaving_does_not_keep_another_from_joining(cluster: Cluster) -> None:
+def test_host_that_keeps_leaving_does_not_keep_another_from_joining(cluster: ConsulCluster) -> None:
     victim, attacker = "/v1/internal/agent/node/victim", join(cluster, "attacker")
     version = cluster.get(victim, headers=ROOT).json["version"]
     assert cluster.put("/v1/catalog/deregister", {"Node": "attacker"}, headers=attacker).status == 200
@@ -76,7 +78,7 @@ def test_host_that_keeps_leaving_does_not_keep_another_from_joining(cluster: Clu
 class Host(AgentHost):
     """A client agent that has a token for its node, but no other ACL settings."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ConsulCluster) -> None:
         super().__init__(cluster.simulation, 0, "victim", cluster.nodes.client_addresses())
         self._acl = AclSettings(tokens=TokenSettings(agent=token_for(cluster, "victim")["x-consul-token"]))
 
@@ -97,14 +99,14 @@ class Host(AgentHost):
 
 
 @pytest.fixture
-def host(cluster: Cluster) -> Iterator[Host]:
+def host(cluster: ConsulCluster) -> Iterator[Host]:
     host = Host(cluster)
     yield host
     host.stop(should_leave=False)  # The `finally` blocks of a killed agent would run during a later test.
     cluster.wait_until(lambda: host.machine is None)
 
 
-def test_agent_that_starts_during_an_outage_does_not_lend_its_token(cluster: Cluster, host: Host) -> None:
+def test_agent_that_starts_during_an_outage_does_not_lend_its_token(cluster: ConsulCluster, host: Host) -> None:
     cluster.nodes.kill(0)
     host.start()
     cluster.sleep(1)
@@ -115,7 +117,7 @@ def test_agent_that_starts_during_an_outage_does_not_lend_its_token(cluster: Clu
 
 
 def test_anonymous_caller_cannot_evict_cached_tokens(
-    cluster: Cluster, host: Host, monkeypatch: pytest.MonkeyPatch
+    cluster: ConsulCluster, host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.services.consul.client_agent.tokens.MAX_CACHED_TOKENS", 4)
     host.start()

@@ -13,12 +13,12 @@ from quorate.services.consul.store.kv import DeleteKey, DeleteTree, SetKey
 from quorate.services.consul.store.kv_rows import TOMBSTONES
 from quorate.services.consul.store.state import encode
 from quorate.services.consul.store.store import ConsulStore
-from tests.support.consul_cluster import Cluster, Reply
+from tests.support.consul_cluster import ConsulCluster, Reply
 
 
 @pytest.mark.integration
 def test_write_wakes_only_the_queries_that_depend_on_it() -> None:
-    cluster = Cluster()
+    cluster = ConsulCluster()
     assert cluster.put("/v1/kv/a/b?flags=7", b"one").json is True
     reply = cluster.get("/v1/kv/a/b", node=1)
     assert reply.json == [
@@ -43,7 +43,7 @@ def test_write_wakes_only_the_queries_that_depend_on_it() -> None:
     assert key.result().index == prefix.result().index > reply.index
 
 
-def set_keys(cluster: Cluster, prefix: str, count: int, value: bytes = b"") -> None:
+def set_keys(cluster: ConsulCluster, prefix: str, count: int, value: bytes = b"") -> None:
     for start in range(0, count, 100):
         keys = (f"{prefix}{number:04}" for number in range(start, min(start + 100, count)))
         cluster.put("/v1/txn", [operation("set", key, Value=base64.b64encode(value).decode()) for key in keys])
@@ -54,7 +54,7 @@ def operation(verb: str, key: str, **fields: object) -> dict[str, object]:
 
 
 def test_check_and_set() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     assert [cluster.put("/v1/kv/a?cas=0").json for _ in range(2)] == [True, False]
     index = cluster.get("/v1/kv/a").index
     assert [cluster.put(f"/v1/kv/a?cas={index}", b"x").json for _ in range(2)] == [True, False]
@@ -63,7 +63,7 @@ def test_check_and_set() -> None:
 
 
 def test_invalid_requests_get_the_status_that_consul_returns() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     for method, target, body, status in [
         ("GET", "/v1/kv/", b"", 400),
         ("GET", "/v1/kv/a?stale&consistent", b"", 400),
@@ -83,7 +83,7 @@ def test_invalid_requests_get_the_status_that_consul_returns() -> None:
 
 
 def test_failed_transaction_lists_every_error_and_changes_nothing() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     set_keys(cluster, "a/", 300)
     store = cluster.store(0)
     before = list(store.scan(b"k"))
@@ -94,7 +94,7 @@ def test_failed_transaction_lists_every_error_and_changes_nothing() -> None:
 
 
 def test_transaction_has_one_index_and_reads_its_own_writes() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     body = [operation("set", "a", Value="MQ=="), operation("set", "ab"), operation("get-tree", "a")]
     results = [result["KV"] for result in cluster.put("/v1/txn", body).json["Results"]]
     assert [(each["Key"], each["Value"]) for each in results] == [
@@ -108,7 +108,7 @@ def test_transaction_has_one_index_and_reads_its_own_writes() -> None:
 
 @pytest.mark.integration
 def test_large_listing_is_a_snapshot_and_a_large_deletion_is_atomic() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     set_keys(cluster, "a/", 1_500, bytes(200))
     store = cluster.store(0)
 
@@ -130,7 +130,7 @@ def test_large_listing_is_a_snapshot_and_a_large_deletion_is_atomic() -> None:
 
 
 def test_index_grows_after_the_tombstone_is_dropped() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     cluster.store(0).max_tombstones = 20
     set_keys(cluster, "a/", 2)
     set_keys(cluster, "b/", 20)
@@ -148,7 +148,7 @@ def test_index_grows_after_the_tombstone_is_dropped() -> None:
 
 
 def test_parked_query_ends_with_its_wait_or_its_client() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     frontend = cluster.frontend(0)
     short, abandoned = cluster.start_get("/v1/kv/a?index=99&wait=1s"), cluster.start_get("/v1/kv/?recurse&index=99")
     assert frontend.stats()["blocking_queries"] == 2
@@ -165,7 +165,7 @@ def test_parked_query_ends_with_its_wait_or_its_client() -> None:
 
 
 def test_only_stale_reads_work_without_a_quorum() -> None:
-    cluster = Cluster(settings=ConsulConfig(request_timeout_ms=1_000))
+    cluster = ConsulCluster(settings=ConsulConfig(request_timeout_ms=1_000))
     cluster.put("/v1/kv/a")
     parked = cluster.start_get("/v1/kv/a?index=999")
     cluster.nodes.kill(1)

@@ -12,17 +12,17 @@ from quorate.services.consul.store.catalog_rows import Node
 from quorate.services.consul.store.kv_rows import Entry
 from quorate.services.consul.store.state import Command, Failure, encode
 from quorate.services.consul.store.store import ConsulStore
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 SESSION = "00000000-0000-0000-0000-000000000000"
 
 
-def register(cluster: Cluster, **fields: Any) -> int:
+def register(cluster: ConsulCluster, **fields: Any) -> int:
     return cluster.put("/v1/catalog/register", {"Node": "n", "Address": "a", **fields}).status
 
 
 def test_checks_cannot_multiply_large_tags() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     cluster.sleep(1)
     large = {"Service": "s", "Tags": ["x" * 100_000]}
     checks = [{"CheckID": str(number), "ServiceID": "s"} for number in range(100)]
@@ -37,7 +37,7 @@ def test_checks_cannot_multiply_large_tags() -> None:
 
 
 def test_listing_that_repeats_a_large_node_is_limited_by_the_memory_budget() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     for number in range(20):
         register(cluster, NodeMeta={"a": "x" * 100_000}, Service={"Service": "s", "ID": str(number)})
     assert len(cluster.get("/v1/health/service/s").json) == 20
@@ -70,7 +70,7 @@ def test_snapshot_whose_rows_would_stop_the_node_is_refused(key: bytes, data: by
 
 
 def test_snapshot_with_every_kind_of_row_is_accepted() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     cluster.sleep(1)
     assert register(cluster, Service={"Service": "S"}, Checks=[{"CheckID": "C", "ServiceID": "s"}]) == 200
     cluster.put("/v1/agent/service/register", {"Name": "Web", "Check": {"TTL": "1m"}})

@@ -18,11 +18,11 @@ from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.kv_rows import TOMBSTONES
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
 from tests.support.consul.health_checks import SECOND_NS, get_check, register
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 
-def one_node() -> Cluster:
-    cluster = Cluster(node_count=1)
+def one_node() -> ConsulCluster:
+    cluster = ConsulCluster(node_count=1)
     cluster.sleep(1)
     return cluster
 
@@ -118,7 +118,7 @@ def test_snapshots_and_acl_changes_are_always_audited(monkeypatch: pytest.Monkey
     assert operations == ["PUT /v1/acl/token", "GET /v1/snapshot", "PUT /v1/snapshot"]
 
 
-def limit_quota(cluster: Cluster, quota_bytes: int) -> None:
+def limit_quota(cluster: ConsulCluster, quota_bytes: int) -> None:
     quota = cluster.frontend(0).backend.config.quota
     quota.own_limit_bytes = quota.limit_bytes = quota_bytes
 

@@ -12,20 +12,20 @@ from quorate.net.http1.client import HttpConnection
 from quorate.net.http1.messages import CONNECTION_CLOSE
 from quorate.services.consul.api import blocking, kv
 from quorate.services.consul.api.large_body import LargeBody
-from tests.support.consul_cluster import Cluster, Reply
+from tests.support.consul_cluster import ConsulCluster, Reply
 
 LARGE = kv.MAX_INLINE_ROWS + 1
 
 
-def cluster_with_keys(count: int) -> Cluster:
-    cluster = Cluster(node_count=1)
+def cluster_with_keys(count: int) -> ConsulCluster:
+    cluster = ConsulCluster(node_count=1)
     operations = [{"KV": {"Verb": "set", "Key": f"a/{number:03}", "Value": "AAAA" * 500}} for number in range(count)]
     for start in range(0, count, 100):
         assert cluster.put("/v1/txn", operations[start : start + 100]).status == 200
     return cluster
 
 
-def start_all(cluster: Cluster, targets: list[str]) -> list[asyncio.Task[Reply]]:
+def start_all(cluster: ConsulCluster, targets: list[str]) -> list[asyncio.Task[Reply]]:
     async def start() -> list[asyncio.Task[Reply]]:
         return [asyncio.create_task(cluster.call("GET", target)) for target in targets]
 
@@ -102,7 +102,7 @@ def test_shared_body_is_charged_to_one_connection() -> None:
 
 
 def test_excess_blocking_query_is_refused_and_loses_its_connection() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     frontend = cluster.frontend(0)
     config = frontend.backend.config
     object.__setattr__(config, "limits", replace(config.limits, max_connections=4))

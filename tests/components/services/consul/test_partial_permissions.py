@@ -12,7 +12,7 @@ import pytest
 from quorate.services.consul.acl.permissions import RuleAuthorizer
 from quorate.services.consul.store.acl_rows import Rule
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 ACCESSES: Any = ("read", "write", "deny")
 
@@ -50,19 +50,19 @@ def test_every_pair_of_rules_matches_the_model() -> None:
 
 
 @pytest.fixture(scope="module")
-def shared_cluster() -> Cluster:
+def shared_cluster() -> ConsulCluster:
     return secured_cluster(1)
 
 
 @pytest.fixture
-def cluster(shared_cluster: Cluster) -> Cluster:
+def cluster(shared_cluster: ConsulCluster) -> ConsulCluster:
     operations = [operation("delete-tree", ""), *[operation("set", key) for key in KEYS]]
     assert shared_cluster.put("/v1/txn", operations, headers=ROOT).status == 200
     return shared_cluster
 
 
 @pytest.fixture(scope="module")
-def user(shared_cluster: Cluster) -> dict[str, str]:
+def user(shared_cluster: ConsulCluster) -> dict[str, str]:
     policy: dict[str, Any] = {"key": {}, "key_prefix": {}}
     for rule in RULES:
         policy["key_prefix" if rule.is_prefix else "key"][rule.name] = {"policy": rule.access}
@@ -74,16 +74,16 @@ def operation(verb: str, key: str, **fields: object) -> object:
     return {"KV": {"Verb": verb, "Key": key, **fields}}
 
 
-def create_session(cluster: Cluster, **fields: object) -> str:
+def create_session(cluster: ConsulCluster, **fields: object) -> str:
     return str(cluster.put("/v1/session/create", {"NodeChecks": [], **fields}, headers=ROOT).json["ID"])
 
 
-def is_denied_in_transaction(cluster: Cluster, user: dict[str, str], tested: object) -> bool:
+def is_denied_in_transaction(cluster: ConsulCluster, user: dict[str, str], tested: object) -> bool:
     allowed = operation("check-not-exists", "a/missing")
     return "Permission denied" in cluster.put("/v1/txn", [allowed, tested, allowed], headers=user).text
 
 
-def test_listing_has_only_the_readable_keys(cluster: Cluster, user: dict[str, str]) -> None:
+def test_listing_has_only_the_readable_keys(cluster: ConsulCluster, user: dict[str, str]) -> None:
     for prefix in PREFIXES:
         expected = [key for key in KEYS if key.startswith(prefix) and allows(RULES, key, "read")]
         folders = sorted({prefix + "".join(key.removeprefix(prefix).partition("/")[:2]) for key in expected})
@@ -97,7 +97,7 @@ def test_listing_has_only_the_readable_keys(cluster: Cluster, user: dict[str, st
             assert [result["KV"]["Key"] for result in results or ()] == expected, prefix
 
 
-def test_recursive_deletion_needs_the_whole_tree(cluster: Cluster, user: dict[str, str]) -> None:
+def test_recursive_deletion_needs_the_whole_tree(cluster: ConsulCluster, user: dict[str, str]) -> None:
     for prefix in PREFIXES:
         is_denied = not allows_tree(RULES, prefix, "write")
         assert (cluster.delete(f"/v1/kv/{prefix}?recurse", headers=user).status == 403) == is_denied, prefix
@@ -105,7 +105,7 @@ def test_recursive_deletion_needs_the_whole_tree(cluster: Cluster, user: dict[st
     assert {*KEYS} - {*cluster.get("/v1/kv/?keys", headers=ROOT).json} == {"a/w/x"}
 
 
-def test_request_for_one_key_needs_its_permission(cluster: Cluster, user: dict[str, str]) -> None:
+def test_request_for_one_key_needs_its_permission(cluster: ConsulCluster, user: dict[str, str]) -> None:
     session = create_session(cluster)
     verbs = dict.fromkeys(("get", "get-or-empty", "check-index", "check-session", "check-not-exists"), "read")
     verbs |= dict.fromkeys(("set", "cas", "lock", "unlock", "delete", "delete-cas"), "write")
@@ -120,7 +120,9 @@ def test_request_for_one_key_needs_its_permission(cluster: Cluster, user: dict[s
                 assert (status == 403) != allows(RULES, key, "read" if method == "GET" else "write"), (key, query)
 
 
-def test_transaction_with_one_denied_or_failed_operation_has_no_effect(cluster: Cluster, user: dict[str, str]) -> None:
+def test_transaction_with_one_denied_or_failed_operation_has_no_effect(
+    cluster: ConsulCluster, user: dict[str, str]
+) -> None:
     writes = [operation("set", "a", Flags=1), operation("lock", "a", Session=create_session(cluster))]
     writes += [operation("delete-tree", "a/w"), operation("cas", "a/w/x"), operation("delete", "a/b/c")]
     before = [*cluster.store(0).scan(b"")]
@@ -131,7 +133,7 @@ def test_transaction_with_one_denied_or_failed_operation_has_no_effect(cluster: 
         assert [*cluster.store(0).scan(b"")] == before, (position, obstacle)
 
 
-def test_catalog_row_needs_both_its_node_and_its_service(cluster: Cluster, user: dict[str, str]) -> None:
+def test_catalog_row_needs_both_its_node_and_its_service(cluster: ConsulCluster, user: dict[str, str]) -> None:
     for node, service in product(("open", "secret"), repeat=2):
         check = {"Name": service, "ServiceID": service, "Status": "passing"}
         body = {"Node": node, "Address": "10.9.9.9", "Service": {"Service": service}, "Check": check}

@@ -14,7 +14,7 @@ from quorate.common.security.outbound_policy import AllowList, OutboundPolicy
 from quorate.services.consul.agent import prober
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, HttpProbe, Outcome, Pace, TcpProbe, run_probe
 from quorate.services.consul.agent.resolver import Resolver
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 RESPONSES = {
     b"/busy": b"HTTP/1.1 429 Busy\r\ncontent-length: 0\r\n\r\n",
@@ -179,7 +179,7 @@ def test_silent_targets_do_not_stop_other_checks(
     monkeypatch.setattr(prober, "run_probe", run_fake_probe)
     monkeypatch.setattr(prober, "MAX_CONCURRENT_PROBES", 4)
     monkeypatch.setattr(prober, "MAX_CONCURRENT_PROBES_PER_SERVICE", 2)
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     cluster.sleep(2)
     for name, count in [*((f"silent{number}", 5) for number in range(silent_services)), ("dead", 1)]:
         check = {"TCP": f"{name}:1", "Interval": "1s", "Timeout": "99h", "Status": "passing"}

@@ -7,17 +7,17 @@ from typing import Any
 import pytest
 
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def cluster() -> Cluster:
+def cluster() -> ConsulCluster:
     return secured_cluster()
 
 
-def get(cluster: Cluster, path: str, node: int = 0) -> Any:
+def get(cluster: ConsulCluster, path: str, node: int = 0) -> Any:
     return cluster.get(f"/v1/{path}", headers=ROOT, node=node).json
 
 
@@ -25,7 +25,7 @@ def service_template(name: str, **fields: Any) -> dict[str, Any]:
     return {"TemplateName": "builtin/service", "TemplateVariables": {"Name": name}, **fields}
 
 
-def test_templated_policies_grant_their_rules(cluster: Cluster) -> None:
+def test_templated_policies_grant_their_rules(cluster: ConsulCluster) -> None:
     cluster.put("/v1/acl/role", {"Name": "r", "TemplatedPolicies": [service_template("db")]}, headers=ROOT)
     links = [service_template("web"), service_template("far", Datacenters=["dc2"])]
     token = create_token(cluster, {}, TemplatedPolicies=links, Roles=[{"Name": "r"}])
@@ -42,7 +42,7 @@ def test_templated_policies_grant_their_rules(cluster: Cluster) -> None:
         assert cluster.put("/v1/acl/token", {"TemplatedPolicies": [invalid]}, headers=ROOT).status == 500
 
 
-def test_read_only_policy_is_built_in(cluster: Cluster) -> None:
+def test_read_only_policy_is_built_in(cluster: ConsulCluster) -> None:
     policy = get(cluster, "acl/policy/name/builtin%2Fglobal-read-only")
     secret = cluster.put("/v1/acl/token", {"Policies": [{"Name": policy["Name"]}]}, headers=ROOT).json["SecretID"]
     assert [cluster.request(method, f"/v1/kv/a?token={secret}").status for method in ("GET", "PUT")] == [404, 403]
@@ -54,14 +54,14 @@ def test_read_only_policy_is_built_in(cluster: Cluster) -> None:
     assert [cluster.put("/v1/acl/policy", {"Name": name}, headers=ROOT).status for name in names] == [200, 500, 500]
 
 
-def test_cached_response_is_still_marked_as_filtered(cluster: Cluster) -> None:
+def test_cached_response_is_still_marked_as_filtered(cluster: ConsulCluster) -> None:
     rules = {"node": {"node-1": {"policy": "read"}}, "service": {"consul": {"policy": "read"}}}
     target = f"/v1/health/service/consul?token={create_token(cluster, rules)['SecretID']}"
     for reply in (cluster.get(target), cluster.get(target)):
         assert len(reply.json) == 1 and reply.headers["x-consul-results-filtered-by-acls"] == "true"
 
 
-def test_service_query_blocks_until_its_hash_changes(cluster: Cluster) -> None:
+def test_service_query_blocks_until_its_hash_changes(cluster: ConsulCluster) -> None:
     cluster.put("/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "1h"}}, headers=ROOT)
     service = get(cluster, "agent/service/web")
     path = f"agent/service/web?hash={service['ContentHash']}"
@@ -73,7 +73,7 @@ def test_service_query_blocks_until_its_hash_changes(cluster: Cluster) -> None:
     assert parked.result().json["Port"] == 80
 
 
-def test_servers_describe_their_roles(cluster: Cluster) -> None:
+def test_servers_describe_their_roles(cluster: ConsulCluster) -> None:
     agents = [get(cluster, "agent/self", node) for node in (cluster.leader, cluster.follower)]
     assert [agent["Stats"]["raft"]["state"] for agent in agents] == ["Leader", "Follower"]
     assert get(cluster, "agent/version")["HumanVersion"] == agents[0]["Config"]["Version"]
@@ -83,7 +83,7 @@ def test_servers_describe_their_roles(cluster: Cluster) -> None:
     assert [member["Name"] for member in get(cluster, 'agent/members?filter=Name=="node-1"')] == ["node-1"]
 
 
-def test_usage_counts_names_and_instances(cluster: Cluster) -> None:
+def test_usage_counts_names_and_instances(cluster: ConsulCluster) -> None:
     cluster.put("/v1/agent/service/register", {"Name": "web"}, headers=ROOT)
     usage = get(cluster, "operator/usage")["Usage"]["dc1"]
     assert [usage[name] for name in ("Nodes", "Services", "ServiceInstances", "BillableServiceInstances")] == [

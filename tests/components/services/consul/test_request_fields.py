@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.support.consul.acl_helpers import ROOT, secured_cluster
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 TENANCY = {"Namespace": "", "Partition": ""}
 SERVICE = {"SocketPath": "", "Ports": None, "Locality": None, "Proxy": {"Mode": "", "MeshGateway": {}}, **TENANCY}
@@ -57,12 +57,12 @@ def test_unsupported_field_is_accepted_only_if_empty(path: str, body: Any) -> No
 
 def test_repeated_list_of_checks_is_refused() -> None:
     body = b'{"Name": "web", "Checks": [{"TTL": "1h"}], "Checks": []}'
-    reply = Cluster(node_count=1).put("/v1/agent/service/register", body)
+    reply = ConsulCluster(node_count=1).put("/v1/agent/service/register", body)
     assert (reply.status, "more than once" in reply.text) == (400, True)
 
 
 def test_other_namespaces_and_groups_are_refused() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     assert cluster.put("/v1/kv/a", headers={"x-consul-namespace": "team"}).status == 400
     assert cluster.put("/v1/kv/a", headers={"x-consul-partition": "team"}).status == 400
     assert cluster.get("/v1/health/service/web?sameness-group=a").status == 400

@@ -16,20 +16,20 @@ from quorate.services.consul.api.discovery.json_forms import check_json
 from quorate.services.consul.api.discovery.listing import MAX_INLINE_ITEMS
 from quorate.services.consul.store import catalog_rows
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 HEALTH = "/v1/health/service/web"
 RULES = {"service": {"web": {"policy": "read"}}, "node_prefix": {"": {"policy": "read"}}}
 
 
-def register(cluster: Cluster, node: str) -> None:
+def register(cluster: ConsulCluster, node: str) -> None:
     body = {"Node": node, "Address": "a", "Service": {"Service": "web"}}
     assert cluster.put("/v1/catalog/register", body, headers=ROOT).status == 200
 
 
 @pytest.mark.parametrize("count", [1, MAX_INLINE_ITEMS + 1])
 def test_repeated_query_does_not_scan_the_catalog(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     for number in range(count):
         register(cluster, f"n{number}")
     first = cluster.get(HEALTH)
@@ -53,7 +53,7 @@ def test_response_follows_the_permissions_of_its_caller(changed: str) -> None:
 
 
 def test_restore_of_other_data_with_the_same_index_is_visible() -> None:
-    cluster, other = Cluster(node_count=1), Cluster(node_count=1)
+    cluster, other = ConsulCluster(node_count=1), ConsulCluster(node_count=1)
     register(cluster, "old")
     register(other, "new")
     assert cluster.get(HEALTH).index == other.get(HEALTH).index
@@ -62,7 +62,7 @@ def test_restore_of_other_data_with_the_same_index_is_visible() -> None:
 
 
 def test_distinct_queries_stay_within_the_budget() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     budget = cluster.frontend(0).backend.config.memory.for_use(CACHE)
     budget.limit_bytes = 5_000
     register(cluster, "n")
@@ -101,7 +101,7 @@ def test_each_permitted_token_has_one_entry() -> None:
 def test_only_changed_instances_are_encoded_again(
     verb: str, change: dict[str, Any], encoded_ids: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, node = Cluster(node_count=1), {"Node": "N", "Address": "a"}
+    cluster, node = ConsulCluster(node_count=1), {"Node": "N", "Address": "a"}
     register(cluster, "other")
     checks = [{"Name": "own", "ServiceID": "a", "Status": "passing"}, {"Name": "shared", "Status": "passing"}]
     for name in "ab":
@@ -116,7 +116,7 @@ def test_only_changed_instances_are_encoded_again(
 
 
 def test_query_for_passing_instances_stops_at_the_first_failing_check(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, node = Cluster(node_count=1), {"Node": "n", "Address": "a"}
+    cluster, node = ConsulCluster(node_count=1), {"Node": "n", "Address": "a"}
     checks = [{"Name": f"c{number}", "Status": "critical"} for number in range(20)]
     for name in "abc":
         cluster.put("/v1/catalog/register", node | {"Service": {"Service": "web", "ID": name}, "Checks": checks})
@@ -126,7 +126,7 @@ def test_query_for_passing_instances_stops_at_the_first_failing_check(monkeypatc
 
 
 def test_instances_stay_within_the_budget() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     budget = cluster.frontend(0).backend.config.memory.for_use(CACHE)
     budget.limit_bytes = 3_000
     for number in range(10):

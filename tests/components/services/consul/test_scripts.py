@@ -18,7 +18,7 @@ from quorate.services.consul.agent.probes import Outcome
 from quorate.services.consul.agent.scripts import run_script
 from quorate.services.consul.store.catalog_rows import CheckDefinition
 from tests.support.consul.health_checks import SECOND_NS, get_check, register
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 from tests.support.event_loops import LoopFactory, run
 from tests.support.process_state import has_exited, process_state
 
@@ -74,7 +74,7 @@ def test_no_process_outlives_a_run(build: LoopFactory, end: str, tmp_path: Path)
 
 
 def test_every_endpoint_refuses_scripts() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     for fields in ({"Args": ["true"]}, {"ScriptArgs": ["true"], "HTTP": "http://web/"}):
         check = {"Name": "c", "Interval": "1s", **fields}
         for path, body in (
@@ -91,7 +91,7 @@ def test_stored_script_runs_only_if_enabled(runs_scripts: bool, monkeypatch: pyt
     monkeypatch.setattr(prober, "run_script", AsyncMock(return_value=Outcome("passing", "ran")))
     if runs_scripts:
         monkeypatch.setattr(frontend, "CheckRunner", partial(CheckRunner, runs_scripts=True))
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     cluster.sleep(1)
     agent = register(cluster, 0, args=("true",), interval_ns=SECOND_NS)
     cluster.sleep(2)

@@ -11,18 +11,18 @@ from quorate.services.consul.store import catalog, sessions
 from quorate.services.consul.store.catalog_rows import CRITICAL, PASSING, Check, Node
 from quorate.services.consul.store.state import Command, encode
 from quorate.services.consul.store.store import ConsulStore
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 pytestmark = pytest.mark.integration
 
 
-def create_cluster() -> Cluster:
-    cluster = Cluster()
+def create_cluster() -> ConsulCluster:
+    cluster = ConsulCluster()
     cluster.run(0, cluster.frontend(0).backend.submit(catalog.Register(Node("web", "10.0.0.1"))))
     return cluster
 
 
-def create_session(cluster: Cluster, **fields: Any) -> str:
+def create_session(cluster: ConsulCluster, **fields: Any) -> str:
     return str(cluster.put("/v1/session/create", {"Node": "web", "Checks": [], **fields}).json["ID"])
 
 

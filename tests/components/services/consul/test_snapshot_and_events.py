@@ -15,12 +15,12 @@ from quorate.services.consul.store import events, restore
 from quorate.services.consul.store.state import encode
 from quorate.services.consul.store.store import ConsulStore
 from quorate.simulation.harness.cluster import node_host
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import ConsulCluster
 
 
 @pytest.mark.integration
 def test_restore_replaces_the_data_and_wakes_queries_with_a_new_index() -> None:
-    cluster, large = Cluster(), random.Random(0).randbytes(300_000)
+    cluster, large = ConsulCluster(), random.Random(0).randbytes(300_000)
     cluster.put("/v1/kv/large", large)
     cluster.put("/v1/kv/key", b"old")
     cluster.sleep(1)
@@ -44,7 +44,7 @@ def test_restore_replaces_the_data_and_wakes_queries_with_a_new_index() -> None:
 WATCHED = ("kv/key?raw", "kv/deleted?raw", "kv/?keys", "health/service/web?passing", "catalog/service/web?")
 
 
-def change_watched_results(cluster: Cluster, node: int) -> None:
+def change_watched_results(cluster: ConsulCluster, node: int) -> None:
     cluster.put("/v1/kv/key", b"new", node=node)
     cluster.delete("/v1/kv/deleted", node=node)
     cluster.put("/v1/agent/service/register", {"Name": "web"}, node=node)
@@ -53,7 +53,7 @@ def change_watched_results(cluster: Cluster, node: int) -> None:
 @pytest.mark.integration
 @pytest.mark.parametrize("cause", ["lagging follower", "restore"])
 def test_parked_queries_wake_when_a_snapshot_replaces_the_store(cause: str) -> None:
-    cluster = Cluster()
+    cluster = ConsulCluster()
     cluster.sleep(1)
     leader, follower, network = cluster.leader, cluster.follower, cluster.simulation.network
     cluster.put("/v1/kv/deleted", b"x")
@@ -82,7 +82,7 @@ def test_parked_queries_wake_when_a_snapshot_replaces_the_store(cause: str) -> N
 
 
 def test_invalid_archive_changes_nothing() -> None:
-    cluster = Cluster(node_count=1)
+    cluster = ConsulCluster(node_count=1)
     cluster.put("/v1/kv/key", b"saved")
     archive = cluster.get("/v1/snapshot").body
     cluster.put("/v1/kv/key", b"current")
@@ -117,7 +117,7 @@ def test_newer_restore_supersedes_an_unfinished_one() -> None:
 
 @pytest.mark.integration
 def test_event_query_blocks_while_the_last_event_for_its_agent_is_the_same() -> None:
-    cluster = Cluster()
+    cluster = ConsulCluster()
     cluster.sleep(1)
     for number in range(4):  # The hashes both rise and fall.
         index = cluster.get("/v1/event/list", node=1).index

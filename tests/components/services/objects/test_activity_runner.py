@@ -13,7 +13,7 @@ from quorate.objects.protocol.task_info import TaskInfo, TaskPage
 from quorate.services.objects.store.state import SWEEP_BATCH_SIZE
 from quorate.simulation.runtime.machine import EPOCH_MS
 from tests.support.objects.releases import load_source
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
@@ -64,7 +64,7 @@ async def new_work() -> str:
 """
 
 
-class JobCluster(Cluster):
+class JobCluster(ObjectsCluster):
     """A cluster that serves `SOURCE`, and whose nodes boot with the true time."""
 
     def __init__(self, **options: Any) -> None:

@@ -14,7 +14,7 @@ from quorate import crdt
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult
 from quorate.services.objects.execution.result import STRONG_READ, RequestResult, await_result
-from tests.support.objects_cluster import Cluster, sharded_cluster
+from tests.support.objects_cluster import ObjectsCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -53,15 +53,15 @@ async def sign(t: quorate.Transaction) -> str | None:
 
 
 @pytest.fixture(params=["one shard", "sharded"])
-def cluster(request: pytest.FixtureRequest) -> Cluster:
+def cluster(request: pytest.FixtureRequest) -> ObjectsCluster:
     if request.param == "sharded":
         return sharded_cluster(4, 2, served=(Book, Wall, sign))
-    cluster = Cluster(served=(Book, Wall, sign))
+    cluster = ObjectsCluster(served=(Book, Wall, sign))
     cluster.sleep(1.5)
     return cluster
 
 
-def test_concurrent_calls_and_tasks_see_their_own_callers(cluster: Cluster) -> None:
+def test_concurrent_calls_and_tasks_see_their_own_callers(cluster: ObjectsCluster) -> None:
     async def call_all(node: int) -> None:
         router = cluster.frontend(node)
 
@@ -89,7 +89,7 @@ def test_concurrent_calls_and_tasks_see_their_own_callers(cluster: Cluster) -> N
     assert names[8 * len(cluster.routers()) :] == [None, None]
 
 
-def test_request_id_of_another_caller_is_rejected(cluster: Cluster) -> None:
+def test_request_id_of_another_caller_is_rejected(cluster: ObjectsCluster) -> None:
     async def check(node: int, kind: str) -> None:
         router, request_id = cluster.frontend(node), f"{kind}-{node}"
 

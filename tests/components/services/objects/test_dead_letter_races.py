@@ -15,7 +15,7 @@ from quorate.services.objects.routing.shard_client import RequestLost
 from quorate.services.objects.store.commands import Commit, Task
 from quorate.services.objects.tasks import task_scheduler
 from tests.support.objects.tasks import ORIGIN, change, list_tasks
-from tests.support.objects_cluster import APPLES, Cluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.integration
 WEBHOOK = TaskSpec(0, "https://example.com/hook", b"{}")
 
 
-class SlowReceiver(Cluster):
+class SlowReceiver(ObjectsCluster):
     """A new cluster with tasks, whose outbound requests get the given responses. Each is a delay and a status."""
 
     def __init__(self, *specs: TaskSpec, responses: tuple[tuple[float, int], ...] = ()) -> None:

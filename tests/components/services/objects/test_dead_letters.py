@@ -24,7 +24,7 @@ from quorate.services.objects.store.task_index import place_tasks
 from quorate.services.objects.tasks import task_manager, task_scheduler
 from quorate.services.objects.tasks.task_manager import TaskAccess
 from tests.support.objects.tasks import ORIGIN, ThreeShards, change, list_tasks
-from tests.support.objects_cluster import APPLES, Cluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster
 
 TASK_ID = "5-00000001.0"
 TIMER = Task(TaskSpec(9, "/cell/apples/add", b"{}", name="timer", is_timer=True), ORIGIN)
@@ -92,8 +92,8 @@ def test_access_follows_the_classes_of_both_ends(origin: str, url: str, may_see:
     assert (access.may_see(task), access.may_change(task)) == (may_see, may_change)
 
 
-def cluster_with(*specs: TaskSpec) -> Cluster:
-    cluster = Cluster()
+def cluster_with(*specs: TaskSpec) -> ObjectsCluster:
+    cluster = ObjectsCluster()
     cluster.statuses = [401, 200]
     commit = Commit((), tasks=tuple(Task(spec, ORIGIN) for spec in specs))
     cluster.run(0, cluster.shard(0).submit(msgspec.msgpack.encode(commit)))

@@ -29,13 +29,13 @@ from quorate.services.objects.store.state import MAX_CLOCK_SKEW_MS
 from quorate.services.objects.tasks.activity_runner import MAX_POSTS_PER_HOST
 from quorate.services.objects.transactions import attempt
 from quorate.simulation.harness.cluster import node_host
-from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster
+from tests.support.objects_cluster import APPLES, PEARS, Cell, ObjectsCluster
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
+def cluster() -> Iterator[ObjectsCluster]:
     """Provide a simulated cluster."""
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     yield cluster
     vars(cluster).clear()
     with warnings.catch_warnings():
@@ -45,7 +45,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.mark.integration
-def test_any_node_accepts_calls(cluster: Cluster) -> None:
+def test_any_node_accepts_calls(cluster: ObjectsCluster) -> None:
     results = [cluster.add(node, APPLES, 5) for node in range(3)]
     values = [result.value for result in results]
     assert values == [b"5", b"10", b"15"], results
@@ -53,7 +53,7 @@ def test_any_node_accepts_calls(cluster: Cluster) -> None:
     assert rejected.problem is not None and json.loads(rejected.problem.details)["arguments"] == [15]
 
 
-def test_transaction_is_atomic(cluster: Cluster) -> None:
+def test_transaction_is_atomic(cluster: ObjectsCluster) -> None:
     cluster.add(0, APPLES, 5)
     for node in range(3):
         assert cluster.move(node, "apples", "pears", 1).value == b"[%d,%d]" % (4 - node, node + 1)
@@ -63,7 +63,7 @@ def test_transaction_is_atomic(cluster: Cluster) -> None:
 
 
 @pytest.mark.integration
-def test_contending_transactions_are_serialized_with_few_retries(cluster: Cluster) -> None:
+def test_contending_transactions_are_serialized_with_few_retries(cluster: ObjectsCluster) -> None:
     cluster.add(0, APPLES, 90)
     arguments = b'{"source": "apples", "to": "pears", "n": 1}'
     runs = [
@@ -83,7 +83,7 @@ def _is_pending(task: asyncio.Task[RequestResult]) -> bool:
 
 
 @pytest.mark.integration
-def test_no_commit_depends_on_a_discarded_execution(cluster: Cluster) -> None:
+def test_no_commit_depends_on_a_discarded_execution(cluster: ObjectsCluster) -> None:
     cluster.add(0, APPLES, 5)
     leader, node, simulation = cluster.leader, cluster.follower, cluster.simulation
     for delay_us in range(600, 1600, 100):
@@ -107,7 +107,7 @@ def test_no_commit_depends_on_a_discarded_execution(cluster: Cluster) -> None:
         assert int(cluster.add(0, APPLES, 0).value) in {*rolled, *(number - 1 for number in rolled)}
 
 
-def test_repeated_request_takes_effect_once(cluster: Cluster) -> None:
+def test_repeated_request_takes_effect_once(cluster: ObjectsCluster) -> None:
     cluster.add(0, PEARS, 0)
     request_id = f"{cluster.time_ms()}-mine-alone"
     assert [cluster.add(node, APPLES, 5, request_id).value for node in range(3)] == [b"5"] * 3
@@ -122,7 +122,7 @@ def test_repeated_request_takes_effect_once(cluster: Cluster) -> None:
         cluster.add(0, APPLES, 5, "x" * 256)
 
 
-def test_rejection_of_a_retried_request_is_final(cluster: Cluster) -> None:
+def test_rejection_of_a_retried_request_is_final(cluster: ObjectsCluster) -> None:
     frontend = cluster.frontend(1)
     cluster.add(0, PEARS, 0)
     request_id = f"{cluster.time_ms()}-take-five"
@@ -138,7 +138,7 @@ def test_rejection_of_a_retried_request_is_final(cluster: Cluster) -> None:
     assert cluster.add(0, APPLES, 0).value == b"10"
 
 
-def test_calls_survive_a_leader_crash(cluster: Cluster) -> None:
+def test_calls_survive_a_leader_crash(cluster: ObjectsCluster) -> None:
     leader, node = cluster.leader, cluster.follower
     frontend = cluster.frontend(node)
     machine = cluster.nodes.machine(node)
@@ -153,7 +153,7 @@ def test_calls_survive_a_leader_crash(cluster: Cluster) -> None:
 
 @pytest.mark.integration
 def test_large_calls_are_not_forwarded_out_of_order_or_after_their_deadline(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ObjectsCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lost: set[int] = set()
 
@@ -173,7 +173,7 @@ def test_large_calls_are_not_forwarded_out_of_order_or_after_their_deadline(
     assert len(lost) == 1
 
 
-def test_large_calls_are_forwarded_one_at_a_time(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_calls_are_forwarded_one_at_a_time(cluster: ObjectsCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     forwarded_sizes: list[int] = []
     send = PeerMessenger.send
 
@@ -200,7 +200,7 @@ def test_large_calls_are_forwarded_one_at_a_time(cluster: Cluster, monkeypatch: 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ["call", "run"])
-def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: Cluster, name: str) -> None:
+def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: ObjectsCluster, name: str) -> None:
     cluster.add(0, PEARS, 5)
     leader, node = cluster.leader, cluster.follower
     frontend, machine, group = cluster.frontend(node), cluster.nodes.machine(node), cluster.nodes.group(leader)
@@ -237,7 +237,7 @@ def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: C
     ],
 )
 def test_forwarder_trusts_only_a_recorded_error_after_an_attempt_in_doubt(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, responses: list[str], code: str
+    cluster: ObjectsCluster, monkeypatch: pytest.MonkeyPatch, responses: list[str], code: str
 ) -> None:
     error = too_large("").problem
     problems = {"error": error, "recorded error": recorded(error)}
@@ -253,7 +253,7 @@ def test_forwarder_trusts_only_a_recorded_error_after_an_attempt_in_doubt(
     assert problem is not None and (problem.code, next(script, None)) == (code, None)
 
 
-def test_requests_without_a_quorum_fail_as_not_executed(cluster: Cluster) -> None:
+def test_requests_without_a_quorum_fail_as_not_executed(cluster: ObjectsCluster) -> None:
     node = cluster.follower
     cluster.add(node, APPLES, 5)
     for other in {0, 1, 2} - {node}:
@@ -270,7 +270,7 @@ def test_requests_without_a_quorum_fail_as_not_executed(cluster: Cluster) -> Non
         assert problem is not None and (problem.code, problem.message) == ("unavailable", message)
 
 
-def test_request_id_from_the_future_is_rejected_with_the_current_time(cluster: Cluster) -> None:
+def test_request_id_from_the_future_is_rejected_with_the_current_time(cluster: ObjectsCluster) -> None:
     cluster.add(0, APPLES, 5)
     node = cluster.follower
     cluster.nodes.machine(node).wall_offset_ms = 2 * MAX_CLOCK_SKEW_MS
@@ -288,7 +288,7 @@ def test_request_id_from_the_future_is_rejected_with_the_current_time(cluster: C
 
 
 @pytest.mark.integration
-def test_call_that_kills_the_worker_does_not_fail_other_calls(cluster: Cluster) -> None:
+def test_call_that_kills_the_worker_does_not_fail_other_calls(cluster: ObjectsCluster) -> None:
     frontend, machine = cluster.frontend(cluster.leader), cluster.nodes.machine(cluster.leader)
     methods = [("add", b'{"n":1}'), ("hang", b"{}"), ("add", b'{"n":1}'), ("grow", b'{"bytes":2000000}')]
     calls = [cluster.simulation.start(machine, frontend.call(APPLES, *method)) for method in methods]
@@ -303,7 +303,7 @@ def test_call_that_kills_the_worker_does_not_fail_other_calls(cluster: Cluster) 
 
 
 @pytest.mark.integration
-def test_leader_that_cannot_load_the_code_gives_up_leadership(cluster: Cluster) -> None:
+def test_leader_that_cannot_load_the_code_gives_up_leadership(cluster: ObjectsCluster) -> None:
     leader = cluster.leader
     cluster.process_behavior.can_load = False
     for node in range(3):
@@ -319,7 +319,7 @@ def test_leader_that_cannot_load_the_code_gives_up_leadership(cluster: Cluster) 
     assert cluster.add(leader, APPLES, 1).value == b"2" and cluster.leader == leader
 
 
-def test_reads_report_their_consistency_level_and_age(cluster: Cluster) -> None:
+def test_reads_report_their_consistency_level_and_age(cluster: ObjectsCluster) -> None:
     written = cluster.add(cluster.leader, APPLES, 5)
 
     def read(read_options: ObjectReadOptions) -> RequestResult:
@@ -344,7 +344,7 @@ def test_reads_report_their_consistency_level_and_age(cluster: Cluster) -> None:
 
 
 @pytest.mark.integration
-def test_tasks_run_when_they_are_due(cluster: Cluster) -> None:
+def test_tasks_run_when_they_are_due(cluster: ObjectsCluster) -> None:
     cluster.add(0, PEARS, 0)
     at_ms = cluster.time_ms() + 2000
     later = [
@@ -364,7 +364,7 @@ def test_tasks_run_when_they_are_due(cluster: Cluster) -> None:
 
 
 @pytest.mark.integration
-def test_scheduled_transaction_runs_once_on_a_leader_that_recently_forwarded_it(cluster: Cluster) -> None:
+def test_scheduled_transaction_runs_once_on_a_leader_that_recently_forwarded_it(cluster: ObjectsCluster) -> None:
     leader = cluster.leader
     task = {"at_ms": 0, "url": "/move", "body": {"source": "apples", "to": "pears", "n": 1}}
     group = cluster.nodes.group(leader)
@@ -377,7 +377,7 @@ def test_scheduled_transaction_runs_once_on_a_leader_that_recently_forwarded_it(
 
 
 @pytest.mark.integration
-def test_task_is_retried_until_its_method_exists(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_is_retried_until_its_method_exists(cluster: ObjectsCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """During a rolling upgrade, the leader may still run older code that lacks the method."""
     later = [{"at_ms": cluster.time_ms(), "url": "/cell/pears/gain", "body": {"n": 7}}]
     cluster.run(0, cluster.frontend(0).call(APPLES, "add", json.dumps({"n": 1, "later": later}).encode()))
@@ -389,7 +389,7 @@ def test_task_is_retried_until_its_method_exists(cluster: Cluster, monkeypatch: 
 
 
 @pytest.mark.skipif("QUORATE_COMPILED" in os.environ, reason="constants of compiled modules cannot be patched")
-def test_transaction_that_reads_too_much_is_rejected(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transaction_that_reads_too_much_is_rejected(cluster: ObjectsCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.add(0, APPLES, 5)
     monkeypatch.setattr(attempt, "MAX_READ_BYTES", 1)
     rejected = cluster.move(0, "apples", "pears", 1).problem
@@ -397,7 +397,7 @@ def test_transaction_that_reads_too_much_is_rejected(cluster: Cluster, monkeypat
 
 
 @pytest.mark.integration
-def test_unresponsive_server_does_not_delay_other_tasks(cluster: Cluster) -> None:
+def test_unresponsive_server_does_not_delay_other_tasks(cluster: ObjectsCluster) -> None:
     cluster.statuses = [None] * MAX_POSTS_PER_HOST + [200]
     silent = [{"at_ms": 0, "url": "https://silent.example/", "body": {}}] * 1000
     others = [
@@ -415,7 +415,7 @@ def test_unresponsive_server_does_not_delay_other_tasks(cluster: Cluster) -> Non
 
 
 @pytest.mark.integration
-def test_no_two_hosts_share_a_queue(cluster: Cluster) -> None:
+def test_no_two_hosts_share_a_queue(cluster: ObjectsCluster) -> None:
     urls = [f"https://{host}.example/" for host in range(40) for _ in range(MAX_POSTS_PER_HOST)]
     cluster.statuses = [None] * len(urls)
     later = [{"at_ms": 0, "url": url, "body": {}} for url in [*urls, "https://0.EXAMPLE?same=host"]]
@@ -427,7 +427,7 @@ def test_no_two_hosts_share_a_queue(cluster: Cluster) -> None:
 
 
 @pytest.mark.integration
-def test_objects_are_listed_in_pages_and_deleted(cluster: Cluster) -> None:
+def test_objects_are_listed_in_pages_and_deleted(cluster: ObjectsCluster) -> None:
     for number in range(5):
         cluster.add(0, ObjectName("cell", f"{number}"), 1)
     frontend = cluster.frontend(1)
@@ -441,7 +441,7 @@ def test_objects_are_listed_in_pages_and_deleted(cluster: Cluster) -> None:
 
 
 @pytest.mark.integration
-def test_requests_survive_worker_restarts(cluster: Cluster) -> None:
+def test_requests_survive_worker_restarts(cluster: ObjectsCluster) -> None:
     cluster.process_behavior.max_step_s, cluster.process_behavior.restart_probability = 0.01, 0.1
     assert [cluster.add(1, APPLES, 1).value for _ in range(30)] == [b"%d" % number for number in range(1, 31)]
     assert [cluster.move(2, "apples", "pears", 1).value for _ in range(9)] == [

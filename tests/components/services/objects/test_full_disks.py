@@ -21,7 +21,7 @@ from quorate.services.objects.store.commands import (
     is_cleanup,
 )
 from tests.support.eventual_cluster import EventualCluster
-from tests.support.objects_cluster import Cluster, sharded_cluster
+from tests.support.objects_cluster import ObjectsCluster, sharded_cluster
 
 TARGET = ObjectName("cell", "key")
 ATTEMPT = Attempt(b"attempt", 0, 0)
@@ -76,7 +76,7 @@ def test_transaction_with_a_full_shard_is_refused_and_logs_nothing(full_shard: i
 
 
 def test_full_disk_is_reported_and_stores_nothing_for_a_missing_object(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     node = cluster.leader
     assert cluster.add(node, TARGET, 1).problem is None
     monkeypatch.setattr(cluster.nodes.nodes[node].disk_space, "limits", lambda _: SpaceLimits(0, 10_000))
@@ -91,7 +91,7 @@ def test_full_disk_is_reported_and_stores_nothing_for_a_missing_object(monkeypat
 
 
 def test_follower_without_any_space_forwards_a_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     node = cluster.follower
     assert cluster.add(node, TARGET, 1).problem is None
     cluster.sleep(1)
@@ -107,7 +107,7 @@ def test_refusal_of_an_eventual_write_says_what_to_free(monkeypatch: pytest.Monk
 
 
 def test_full_follower_forwards_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     node = cluster.follower
     cluster.sleep(1)
     monkeypatch.setattr(cluster.nodes.nodes[node].disk_space, "limits", lambda _: SpaceLimits(0, 10_000))
@@ -115,7 +115,7 @@ def test_full_follower_forwards_a_transaction(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_deletion_that_never_fits_is_refused_before_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     assert cluster.add(cluster.leader, TARGET, 1).problem is None
     for instance in cluster.nodes.nodes.values():
         monkeypatch.setattr(instance.disk_space, "limits", lambda _: SpaceLimits(0, 0))

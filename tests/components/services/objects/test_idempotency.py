@@ -19,12 +19,12 @@ from quorate.services.objects.store.state import MAX_CLOCK_SKEW_MS, RESULT_RETEN
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.store.task_index import task_key
 from tests.support.objects.store_helpers import NOW_MS, apply, restore_store, result_key
-from tests.support.objects_cluster import APPLES, PEARS, Cluster
+from tests.support.objects_cluster import APPLES, PEARS, ObjectsCluster
 
 UUID = "8e03978e-40d5-43e8-bc93-6894a57f9324"
 
 
-def sleep(cluster: Cluster, seconds: float) -> None:
+def sleep(cluster: ObjectsCluster, seconds: float) -> None:
     cluster.run(0, asyncio.sleep(seconds))
 
 
@@ -33,8 +33,8 @@ def error_of(result: RequestResult) -> str | None:
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    cluster = Cluster(settings=ObjectsConfig(idempotency_retention_s=8, idempotency_cache_bytes=2_000))
+def cluster() -> Iterator[ObjectsCluster]:
+    cluster = ObjectsCluster(settings=ObjectsConfig(idempotency_retention_s=8, idempotency_cache_bytes=2_000))
     yield cluster
     vars(cluster).clear()
     with warnings.catch_warnings():
@@ -64,7 +64,7 @@ def test_usage_of_callers_survives_a_snapshot_and_ends_with_the_results() -> Non
 
 
 @pytest.mark.integration
-def test_full_cache_rejects_new_keys_until_old_ones_expire(cluster: Cluster) -> None:
+def test_full_cache_rejects_new_keys_until_old_ones_expire(cluster: ObjectsCluster) -> None:
     for number in range(3):
         assert [cluster.add(node, APPLES, 1, f"{UUID}{number}").value for node in range(3)] == [
             b"%d" % (number + 1)
@@ -85,7 +85,7 @@ def test_full_cache_rejects_new_keys_until_old_ones_expire(cluster: Cluster) -> 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("jump_ms", [600_000, 400 * MAX_CLOCK_SKEW_MS])
-def test_store_returns_to_the_correct_time_after_a_fast_leader(cluster: Cluster, jump_ms: int) -> None:
+def test_store_returns_to_the_correct_time_after_a_fast_leader(cluster: ObjectsCluster, jump_ms: int) -> None:
     leader = cluster.leader
     machine = cluster.nodes.machine(leader)
     before = f"{machine.wall_ms()}-before-the-jump"
@@ -122,7 +122,7 @@ def test_no_request_runs_twice_however_the_clock_jumps(seed: int) -> None:
             store = restore_store([*store.snapshot()])
 
 
-def test_new_cluster_accepts_an_opaque_key_as_its_first_request(cluster: Cluster) -> None:
+def test_new_cluster_accepts_an_opaque_key_as_its_first_request(cluster: ObjectsCluster) -> None:
     cluster.nodes.kill(cluster.leader)
     [follower] = [node for node in range(3) if node != cluster.leader and cluster.nodes.is_up(node)]
     assert cluster.add(follower, APPLES, 1, UUID).value == b"1"

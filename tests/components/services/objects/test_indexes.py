@@ -19,7 +19,7 @@ from quorate.services.objects.store.commands import Commit
 from quorate.services.objects.store.state import Aborted, AbortReason
 from quorate.simulation.harness.cluster import node_host
 from tests.support.objects.releases import load_source
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 PLAIN = """
 class Box(quorate.Object):
@@ -34,7 +34,7 @@ UPGRADE = "\n    @classmethod\n    def __upgrade__(cls, state, version): state['
 MIGRATED = INDEXED.replace("Object", "Object, version=2") + UPGRADE
 
 
-class Boxes(Cluster):
+class Boxes(ObjectsCluster):
     def __init__(self, source: str, count: int) -> None:
         super().__init__(served=[load_source(source).object_types["box"].cls])
         for n in range(count):

@@ -13,12 +13,12 @@ from quorate.services.api import FrontendConfig
 from quorate.services.objects.http.common import LIST_READ_BATCH_SIZE, MAX_CONCURRENT_LISTS
 from quorate.services.objects.http.listener import HttpListener
 from quorate.simulation.harness.cluster import node_host
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 
 @pytest.mark.integration
 def test_concurrent_listings_read_a_bounded_number_of_objects() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     for number in range(120):
         cluster.add(0, ObjectName("cell", f"{number:03}"), 1)
     cluster.process_behavior.max_step_s = 0.0001

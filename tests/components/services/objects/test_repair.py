@@ -19,24 +19,24 @@ from quorate.objects.protocol.repair_messages import (
     WriteRequest,
 )
 from quorate.services.objects.store.commands import Commit
-from tests.support.objects_cluster import APPLES, Cluster, sharded_cluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster, sharded_cluster
 
 
 def record(key: str, revision: int = 0, **state: Any) -> ObjectRecord:
     return ObjectRecord(class_name="Cell", key=key, revision=revision, version=1, state=state)
 
 
-def write(cluster: Cluster, mode: WriteMode, *records: ObjectRecord) -> list[str]:
+def write(cluster: ObjectsCluster, mode: WriteMode, *records: ObjectRecord) -> list[str]:
     response = cluster.run(0, cluster.frontend(0).editor.write(WriteRequest([*records], mode)))
     return [result.outcome for result in response.results]
 
 
-def show(cluster: Cluster) -> ObjectRecord:
+def show(cluster: ObjectsCluster) -> ObjectRecord:
     return cluster.run(0, cluster.frontend(0).editor.show(ShowRequest("Cell", APPLES.key)))
 
 
 def test_newer_changes_are_overwritten_only_on_request() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     cluster.add(1, APPLES, 1)
     exported = show(cluster)
     cluster.add(1, APPLES, 1)
@@ -53,7 +53,7 @@ def test_newer_changes_are_overwritten_only_on_request() -> None:
 
 
 def test_only_one_of_two_concurrent_edits_succeeds() -> None:
-    assert sorted(write(Cluster(), "edit", record("a", n=1), record("a", n=2))) == ["conflict", "created"]
+    assert sorted(write(ObjectsCluster(), "edit", record("a", n=1), record("a", n=2))) == ["conflict", "created"]
 
 
 def test_an_import_and_a_scan_cover_all_shards_during_a_reshard(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,7 +75,7 @@ def test_an_import_and_a_scan_cover_all_shards_during_a_reshard(monkeypatch: pyt
 
 
 def test_an_object_can_be_deleted_without_the_code_of_its_class() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     commit = Commit((), ((b"gift_card\0a", msgspec.msgpack.encode((9, 1, {}))),))
     cluster.run(cluster.leader, cluster.shard(cluster.leader).submit(msgspec.msgpack.encode(commit)))
     response = cluster.run(0, cluster.frontend(0).editor.delete(DeleteRequest("GiftCard", "a")))
@@ -83,7 +83,7 @@ def test_an_object_can_be_deleted_without_the_code_of_its_class() -> None:
 
 
 def test_an_import_obeys_the_quota() -> None:
-    cluster = Cluster(quota_bytes=10_000)
+    cluster = ObjectsCluster(quota_bytes=10_000)
     assert [write(cluster, "import", record(key, data="x" * 20_000)) for key in "ab"] == [["created"], ["invalid"]]
 
 
@@ -107,7 +107,7 @@ async def peek(t: quorate.Transaction) -> int:
 
 
 def test_a_migration_that_fails_in_a_transaction_is_reported_until_another_node_repairs_it() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     cluster.add(0, APPLES, 0)
     cluster.code = UserCode([Cell, peek])
     for node in range(3):

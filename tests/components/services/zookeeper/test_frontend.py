@@ -33,7 +33,7 @@ from quorate.services.api import RejectReason
 from quorate.services.zookeeper.server import connection as connection_module
 from quorate.services.zookeeper.server.context import MAX_OUTSTANDING_WRITES
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of
 
 
@@ -50,7 +50,7 @@ def test_pipelined_requests_reply_in_order_and_see_earlier_writes(
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None],
 ) -> None:
     async def work() -> None:
-        async with Cluster(3) as cluster:
+        async with FakeEnsemble(3) as cluster:
             raw = await RawClient.open(cluster.endpoints[1])
             raw.send_create(1, b"/a", b"0")
             for number in range(1, 50):
@@ -71,7 +71,7 @@ def test_pipelined_requests_reply_in_order_and_see_earlier_writes(
 
 def test_pipelined_writes_are_submitted_in_one_batch() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             before = len(cluster.nodes[1].group.submissions)
             raw.cork()
@@ -92,7 +92,7 @@ def test_pipelining_clients_do_not_starve_others_and_keep_their_order(operations
     xids = range(1, 1 + 1_000 // operations)
 
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             light_client, *heavy_clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(7)]
             cluster.hold()
             for raw in heavy_clients:
@@ -116,7 +116,7 @@ def test_pipelining_clients_do_not_starve_others_and_keep_their_order(operations
 
 def test_unknown_operation_returns_unimplemented_in_order_and_keeps_connection() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             raw.send_create(1, b"/a")
             raw.send(2, 999, b"whatever")
@@ -131,7 +131,7 @@ def test_unknown_operation_returns_unimplemented_in_order_and_keeps_connection()
 
 def test_malformed_record_returns_marshalling_error_and_keeps_connection() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             for op in (Op.EXISTS, Op.GET_DATA, Op.SET_DATA, Op.CREATE, Op.MULTI, Op.SET_WATCHES, Op.GET_CHILDREN2):
                 assert await raw.call(1, op, b"\0\0\0\x63") == (ErrorCode.MARSHALLING_ERROR, b"")
@@ -143,7 +143,7 @@ def test_malformed_record_returns_marshalling_error_and_keeps_connection() -> No
 
 def test_read_operations_return_expected_records() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, _create(b"/a", b"data", flags=1))
             code, stat = await raw.call(2, Op.EXISTS, PathAndWatch(b"/a", False).encode())
@@ -173,7 +173,7 @@ def test_read_operations_return_expected_records() -> None:
 
 def test_multi_read_returns_one_result_per_operation() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, _create(b"/a", b"data"))
             parts = [(Op.GET_DATA, b"/a"), (Op.GET_DATA, b"/none"), (Op.GET_CHILDREN, b"/zookeeper")]
@@ -200,7 +200,7 @@ def test_multi_read_returns_one_result_per_operation() -> None:
 
 def test_null_data_is_returned_as_null() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, _create(b"/a", None))
             _, body = await raw.call(2, Op.GET_DATA, PathAndWatch(b"/a", False).encode())
@@ -211,7 +211,7 @@ def test_null_data_is_returned_as_null() -> None:
 
 def test_digest_auth_is_recorded_and_unsupported_scheme_closes_connection() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             assert await raw.call(-4, Op.AUTH, AuthPacket(b"digest", b"ann:secret").encode()) == (0, b"")
             code, identities = await raw.call(1, Op.WHO_AM_I)
@@ -225,7 +225,7 @@ def test_digest_auth_is_recorded_and_unsupported_scheme_closes_connection() -> N
 
 def test_sync_waits_for_read_index_and_delays_later_requests() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             raw.send(1, Op.SYNC, pack_buffer(b"/a"))
@@ -244,7 +244,7 @@ def test_syncs_share_a_read_index_only_if_they_arrived_before_it_was_requested(
     early_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             callbacks: list[Callable[[bool], None]] = []
             monkeypatch.setattr(cluster.nodes[1].group, "read_index", callbacks.append)
@@ -264,7 +264,7 @@ def test_syncs_share_a_read_index_only_if_they_arrived_before_it_was_requested(
 
 def test_sync_without_leader_closes_connection() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             cluster.set_leader(None)
             raw.send(1, Op.SYNC, pack_buffer(b"/a"))
@@ -278,7 +278,7 @@ def test_sync_without_leader_closes_connection() -> None:
 
 def test_lost_writes_close_only_their_own_connections(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             writer = await RawClient.open(cluster.endpoints[0])
             reader = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
@@ -303,7 +303,7 @@ def test_write_received_in_same_iteration_as_earlier_failure_is_not_submitted(ou
     """Otherwise the later write would be applied without the earlier one, which violates the client's FIFO order."""
 
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             other = await RawClient.open(cluster.endpoints[0])
             frontend = cluster.nodes[1].frontend
@@ -336,7 +336,7 @@ def test_write_received_in_same_iteration_as_earlier_failure_is_not_submitted(ou
 
 def test_writes_sent_just_before_disconnect_are_applied() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             (connection,) = cluster.nodes[1].frontend.connections
             connection.data_received(_create_frame(1, b"/a"))
@@ -351,7 +351,7 @@ def test_writes_sent_just_before_disconnect_are_applied() -> None:
 @pytest.mark.parametrize("reason", [RejectReason.NO_LEADER, RejectReason.STOPPING])
 def test_write_not_accepted_by_a_leader_closes_connection(reason: RejectReason) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             raw.send_create(1, b"/a")
@@ -364,7 +364,7 @@ def test_write_not_accepted_by_a_leader_closes_connection(reason: RejectReason) 
 
 def test_disk_full_rejection_is_returned_in_request_order() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             raw.send_create(1, b"/a")
@@ -391,7 +391,7 @@ def test_disk_full_rejection_is_returned_in_request_order() -> None:
 
 def test_oversized_frame_closes_connection_and_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
-        async with Cluster(max_request_bytes=10_000) as cluster:
+        async with FakeEnsemble(max_request_bytes=10_000) as cluster:
             other = await RawClient.open(cluster.endpoints[0])
             raw = await RawClient.open(cluster.endpoints[0])
             assert (await raw.call(1, Op.CREATE, _create(b"/a", bytes(9_000))))[0] == 0
@@ -406,7 +406,7 @@ def test_oversized_frame_closes_connection_and_is_logged(caplog: pytest.LogCaptu
 @pytest.mark.parametrize("head", [struct.pack(">i", -1), struct.pack(">i", 0), struct.pack(">i", 7) + bytes(7)])
 def test_undersized_frame_closes_connection(head: bytes, caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             raw.send_bytes(head)
             assert await raw.is_closed()
@@ -430,7 +430,7 @@ def test_invalid_handshake_closes_connection_and_is_logged(
     first_bytes: bytes, message: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.dial(cluster.endpoints[0])
             raw.send_bytes(first_bytes)
             assert await raw.is_closed()
@@ -441,7 +441,7 @@ def test_invalid_handshake_closes_connection_and_is_logged(
 
 def test_handshake_may_be_fragmented_but_has_a_timeout(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             slow = await RawClient.dial(cluster.endpoints[0])
             request = ConnectRequest(0, 5_000, 0, bytes(16), has_read_only_flag=False).encode()
             for byte in struct.pack(">i", len(request)) + request:
@@ -461,7 +461,7 @@ def test_handshake_may_be_fragmented_but_has_a_timeout(caplog: pytest.LogCapture
 
 def test_connection_over_the_limit_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
-        async with Cluster(max_connections=2) as cluster:
+        async with FakeEnsemble(max_connections=2) as cluster:
             accepted = [await RawClient.open(cluster.endpoints[0]) for _ in range(2)]
             rejected = await RawClient.dial(cluster.endpoints[0])
             assert await rejected.is_closed()
@@ -476,7 +476,7 @@ def test_connection_over_the_limit_is_rejected(caplog: pytest.LogCaptureFixture)
 
 def test_requests_in_flight_are_limited() -> None:
     async def work() -> None:
-        async with Cluster(max_requests_in_flight=10) as cluster:
+        async with FakeEnsemble(max_requests_in_flight=10) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             for number in range(1, 101):
@@ -492,7 +492,7 @@ def test_requests_in_flight_are_limited() -> None:
 
 def test_reading_pauses_when_backlog_behind_pending_writes_is_full() -> None:
     async def work() -> None:
-        async with Cluster(max_requests_in_flight=10) as cluster:
+        async with FakeEnsemble(max_requests_in_flight=10) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             for number in range(1, 2_001):
@@ -511,7 +511,7 @@ def test_reading_pauses_when_backlog_behind_pending_writes_is_full() -> None:
 
 def test_backlogged_connection_is_paused_until_its_writes_are_admitted() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw, node = await RawClient.open(cluster.endpoints[0]), cluster.nodes[1]
             cluster.hold()
             for xid in range(1, 13):
@@ -527,7 +527,7 @@ def test_backlogged_connection_is_paused_until_its_writes_are_admitted() -> None
 
 def test_pipelining_client_is_paused_before_it_fills_a_small_queue() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             cluster.nodes[1].group.admission.budget = MemoryBudget(64 << 20).for_use(WRITES)
             cluster.hold()
@@ -542,7 +542,7 @@ def test_pipelining_client_is_paused_before_it_fills_a_small_queue() -> None:
 
 def test_session_survives_while_its_connection_is_not_read_because_of_queued_writes() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             node, xids = cluster.nodes[1], range(1, 25)
             clients = [await RawClient.open(cluster.endpoints[0], 4_000) for _ in range(3)]
             node.group.followers_lagging = True
@@ -568,7 +568,7 @@ def test_session_survives_while_its_connection_is_not_read_because_of_queued_wri
 @pytest.mark.parametrize("cause", ["disconnect", "full queue"])
 def test_no_write_follows_a_queued_write_that_was_dropped(cause: str) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             await RawClient.open(cluster.endpoints[0])
             node = cluster.nodes[1]
             (connection,) = node.frontend.connections
@@ -590,7 +590,7 @@ def test_no_write_follows_a_queued_write_that_was_dropped(cause: str) -> None:
 
 def test_quota_is_checked_again_when_a_queued_write_is_admitted() -> None:
     async def work() -> None:
-        async with Cluster(quota_bytes=500_000) as cluster:
+        async with FakeEnsemble(quota_bytes=500_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             raw.send_create(1, b"/a", bytes(600_000))
@@ -604,7 +604,7 @@ def test_quota_is_checked_again_when_a_queued_write_is_admitted() -> None:
 
 def test_large_writes_are_throttled_and_small_writes_overtake_them() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             first, second, disconnected, other = [await RawClient.open(cluster.endpoints[0]) for _ in range(4)]
             cluster.hold()
             for raw, path in ((first, b"/first"), (second, b"/second"), (disconnected, b"/gone")):
@@ -630,7 +630,7 @@ def test_large_writes_are_throttled_and_small_writes_overtake_them() -> None:
 
 def test_large_write_is_not_batched_beyond_the_size_limit() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(3)]
             cluster.hold()
             for number, size_bytes in enumerate((100_000, 400_000, 900_000)):
@@ -650,7 +650,7 @@ def test_client_that_does_not_read_is_paused_and_uses_bounded_memory() -> None:
     """
 
     async def work() -> None:
-        async with Cluster(max_output_buffer_bytes=4 << 20) as cluster:
+        async with FakeEnsemble(max_output_buffer_bytes=4 << 20) as cluster:
             other = await RawClient.open(cluster.endpoints[0])
             await other.call(1, Op.CREATE, _create(b"/big", bytes(1_000_000)))
             raw = await RawClient.open(cluster.endpoints[0])
@@ -673,7 +673,7 @@ def test_reading_client_receives_reply_larger_than_unread_limit(
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None],
 ) -> None:
     async def work() -> None:
-        async with Cluster(max_output_buffer_bytes=100_000) as cluster:
+        async with FakeEnsemble(max_output_buffer_bytes=100_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, _create(b"/p"))
             raw.send(2, Op.GET_CHILDREN, PathAndWatch(b"/", True).encode())
@@ -697,7 +697,7 @@ def test_client_is_closed_when_unread_events_exceed_the_limit(
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work() -> None:
-        async with Cluster(max_output_buffer_bytes=100_000) as cluster:
+        async with FakeEnsemble(max_output_buffer_bytes=100_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             other = await RawClient.open(cluster.endpoints[0])
             await other.call(1, Op.CREATE, _create(b"/p"))
@@ -723,7 +723,7 @@ def test_client_is_closed_when_unread_events_exceed_the_limit(
 @pytest.mark.integration
 def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
     async def work() -> None:
-        async with Cluster(max_output_buffer_bytes=400_000) as cluster:
+        async with FakeEnsemble(max_output_buffer_bytes=400_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             other = await RawClient.open(cluster.endpoints[0])
             (connection,) = (c for c in cluster.nodes[1].frontend.connections if c.session == raw.session)
@@ -744,7 +744,7 @@ def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
 @pytest.mark.integration
 def test_two_thousand_idle_connections_do_not_disturb_a_busy_one() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             # The node accepts none of these before the next await, so their handshake timeouts start together.
             host, port = cluster.endpoints[0].split(":")
             idle = [socket.create_connection((host, int(port))) for _ in range(2_000)]
@@ -760,7 +760,7 @@ def test_two_thousand_idle_connections_do_not_disturb_a_busy_one() -> None:
 
 def test_misbehaving_clients_cannot_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             for _ in range(200):
                 raw = await RawClient.dial(cluster.endpoints[0])
                 raw.send_bytes(b"\0\0\0\0")
@@ -781,7 +781,7 @@ def _create_frame(xid: int, path: bytes) -> bytes:
     return struct.pack(">i", len(frame)) + frame
 
 
-def _inject_children(cluster: Cluster, path: bytes, count: int) -> None:
+def _inject_children(cluster: FakeEnsemble, path: bytes, count: int) -> None:
     """Give a znode children with 1,000-byte names directly, which is much faster than creating them."""
     leaf = Znode(NULL, bytes(68), NO_CHILDREN, b"")
     parent = cluster.nodes[1].store.tree.get(path)
@@ -799,7 +799,7 @@ def test_backlog_behind_a_write_is_processed_in_order_in_bounded_chunks(monkeypa
         parse(self, data)
 
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             raw.cork()
             raw.send_create(1, b"/a", b"x")

@@ -25,7 +25,7 @@ from quorate.net.wire.zookeeper.protocol import (
     SetWatches,
     pack_multi,
 )
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 pytestmark = pytest.mark.integration
@@ -77,7 +77,7 @@ CUTS = st.lists(st.integers(0, 400), max_size=4)
 
 
 async def assert_frontend_survives(chunks: list[bytes], with_session: bool) -> None:
-    async with Cluster(2, max_request_bytes=1_000) as cluster:
+    async with FakeEnsemble(2, max_request_bytes=1_000) as cluster:
         other = await RawClient.open(cluster.endpoints[0])
         other.send_create(1, b"/kept", b"1")
         assert (await other.reply())[2] == 0

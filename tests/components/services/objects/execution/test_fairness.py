@@ -9,13 +9,13 @@ import pytest
 from quorate.objects.protocol.messages import CallBatch, ToWorker
 from quorate.objects.worker.executor import UserCodeExecutor
 from quorate.services.objects.execution.call_queues import INITIAL_BATCH_SIZE
-from tests.support.objects_cluster import APPLES, PEARS, Cluster
+from tests.support.objects_cluster import APPLES, PEARS, ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
 
 def test_backlog_of_due_tasks_does_not_starve_calls() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     cluster.add(0, PEARS, 1)
     later = [{"at_ms": 0, "url": f"/cell/{number}/add", "body": {"n": 1}} for number in range(160)]
     arguments = json.dumps({"n": 1, "later": later}).encode()
@@ -37,7 +37,7 @@ def test_slow_calls_run_in_small_batches(monkeypatch: pytest.MonkeyPatch) -> Non
         original_handle(executor, message)
 
     monkeypatch.setattr(UserCodeExecutor, "handle", record_size)
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     frontend = cluster.frontend(cluster.leader)
     machine = cluster.nodes.machine(cluster.leader)
     arguments = b'{"n": 1, "takes_s": 0.004}'

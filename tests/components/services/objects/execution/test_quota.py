@@ -18,7 +18,7 @@ from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, Task
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.task_scheduler import MAX_CONCURRENT_CALLS
 from tests.support.objects.resharding import MOVING, STAYING
-from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster, SynchronizedCluster, sharded_cluster
+from tests.support.objects_cluster import APPLES, PEARS, Cell, ObjectsCluster, SynchronizedCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.integration
 LARGE = ObjectName("cell", "large")
 
 
-def exhaust_quota(cluster: Cluster) -> None:
+def exhaust_quota(cluster: ObjectsCluster) -> None:
     assert cluster.run(0, cluster.frontend(0).call(LARGE, "grow", b'{"bytes": 100000}')).problem is None
 
 
@@ -37,7 +37,7 @@ def scheduling_arguments(*calls: tuple[int, str, dict[str, int]]) -> bytes:
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_growth_is_rejected_while_the_quota_is_exhausted(role: str) -> None:
-    cluster = Cluster(quota_bytes=100_000)
+    cluster = ObjectsCluster(quota_bytes=100_000)
     node = getattr(cluster, role)
     cluster.add(node, APPLES, 5)
     exhaust_quota(cluster)
@@ -57,7 +57,7 @@ def test_growth_is_rejected_while_the_quota_is_exhausted(role: str) -> None:
 
 
 def test_call_over_quota_does_not_fail_the_rest_of_its_batch() -> None:
-    cluster = Cluster(quota_bytes=100_000)
+    cluster = ObjectsCluster(quota_bytes=100_000)
     cluster.add(0, APPLES, 5)
     exhaust_quota(cluster)
     machine, frontend = cluster.nodes.machine(cluster.leader), cluster.frontend(cluster.leader)
@@ -70,7 +70,7 @@ def test_call_over_quota_does_not_fail_the_rest_of_its_batch() -> None:
 
 
 def test_tasks_over_quota_do_not_block_a_task_that_frees_space() -> None:
-    cluster = Cluster(quota_bytes=100_000)
+    cluster = ObjectsCluster(quota_bytes=100_000)
     cluster.add(0, APPLES, 5)
     due_ms = cluster.time_ms() + 2_000
     growth_tasks = [(due_ms, f"/cell/new{number}/grow", {"bytes": 200}) for number in range(MAX_CONCURRENT_CALLS)]
@@ -126,7 +126,7 @@ def test_shards_stop_growing_when_a_follower_is_full_of_other_shards() -> None:
 
 
 def test_updates_use_the_headroom_and_deletion_works_at_the_hard_limit() -> None:
-    cluster = Cluster(quota_bytes=100_000, node_count=1)
+    cluster = ObjectsCluster(quota_bytes=100_000, node_count=1)
     cluster.add(0, APPLES, 5)
     exhaust_quota(cluster)
     frontend, quota = cluster.frontend(0), cluster.shard(0).quota
@@ -193,7 +193,7 @@ def test_results_make_room_for_objects_but_the_newest_stay() -> None:
 
 
 def test_results_are_evicted_early_and_then_stop_counting() -> None:
-    cluster = Cluster(quota_bytes=10_000)
+    cluster = ObjectsCluster(quota_bytes=10_000)
     leader = cluster.leader
     problems = [cluster.add(leader, APPLES, 1).problem for _ in range(60)]
     assert problems[0] is None and problems[-1] is not None and problems[-1].name == "OverQuota"
@@ -205,7 +205,7 @@ def test_results_are_evicted_early_and_then_stop_counting() -> None:
 
 @pytest.mark.parametrize("is_opaque", [True, False])
 def test_results_that_cannot_be_evicted_do_not_fill_the_quota(is_opaque: bool) -> None:
-    cluster = Cluster(quota_bytes=10_000, node_count=1)
+    cluster = ObjectsCluster(quota_bytes=10_000, node_count=1)
     prefix = "opaque" if is_opaque else cluster.time_ms() + 3_600_000
     problems = [cluster.add(0, APPLES, 1, f"{prefix}-{number:08}").problem for number in range(60)]
     assert problems[0] is None and problems[-1] is not None
@@ -216,7 +216,7 @@ def test_results_that_cannot_be_evicted_do_not_fill_the_quota(is_opaque: bool) -
 
 
 def test_full_quota_is_reported_to_a_client_with_a_fast_clock() -> None:
-    cluster = Cluster(quota_bytes=100_000, node_count=1)
+    cluster = ObjectsCluster(quota_bytes=100_000, node_count=1)
     exhaust_quota(cluster)
     request_id = f"{cluster.time_ms() + 3_600_000}-abcdefgh"
     problem = cluster.add(0, APPLES, 1, request_id).problem

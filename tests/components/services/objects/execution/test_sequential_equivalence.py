@@ -23,7 +23,7 @@ from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import ObjectsStore
 from tests.support.marks import soak
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 Action = Literal["write", "read", "fail", "schedule", "schedule_far", "cancel", "delete"]
 CALL_ACTIONS: tuple[Action, ...] = ("write", "read", "fail", "schedule", "schedule", "schedule_far", "cancel")
@@ -207,7 +207,7 @@ async def read_final(frontend: ObjectsRouter, store: ObjectsStore, key: str) -> 
 @pytest.mark.integration
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 20))])
 def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> None:
-    cluster, random = Cluster(seed, served=(Log, apply_all)), Random(seed)
+    cluster, random = ObjectsCluster(seed, served=(Log, apply_all)), Random(seed)
     # A leader that gets calls before its code runs transfers its leadership. The nodes' clocks are minutes apart, so
     # the ids of the requests in flight would then expire, which leaves their outcomes unknown.
     cluster.wait_until(lambda: sum(bool(router.schemas.number) for router in cluster.routers().values()) == 3)

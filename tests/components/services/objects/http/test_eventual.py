@@ -28,7 +28,7 @@ from quorate.services.objects.http.common import CallOptions, RequestToken
 from quorate.services.objects.http.large_tokens import MAX_IN_FLIGHT_PER_CLIENT
 from quorate.services.objects.http.listener import HttpListener
 from quorate.simulation.harness.cluster import node_host
-from tests.support.objects_cluster import Cell, Cluster, move
+from tests.support.objects_cluster import Cell, ObjectsCluster, move
 
 T = TypeVar("T")
 
@@ -90,7 +90,7 @@ class Site:
     """A simulated cluster with HTTP listeners, and a machine for clients that can reach every node."""
 
     def __init__(self, node_count: int = 3) -> None:
-        self.cluster = Cluster(served=(Cart, Ballot, Cell, move), node_count=node_count)
+        self.cluster = ObjectsCluster(served=(Cart, Ballot, Cell, move), node_count=node_count)
         self.urls = {node: f"http://{node_host(node)}:8000" for node in range(node_count)}
         self.requests: list[tuple[int, Request]] = []
         self.loses_next_response = False

@@ -17,7 +17,7 @@ from quorate.services.objects.store.commands import Adopt, Attempt, Commit, Prep
 from quorate.services.objects.transactions.resolution import Resolver
 from quorate.simulation.harness.cluster import node_host
 from tests.support.objects.resharding import CELLS, MOVING, STAYING, counts, new_cluster, stores, submit
-from tests.support.objects_cluster import Cluster, sharded_cluster
+from tests.support.objects_cluster import ObjectsCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -27,14 +27,14 @@ def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_index, "PART_BYTES", 3_000)
 
 
-def filled(cluster: Cluster) -> Cluster:
+def filled(cluster: ObjectsCluster) -> ObjectsCluster:
     for cell in CELLS:
         cluster.add(0, cell, 1)
     return cluster
 
 
 @contextmanager
-def paused_before_last_part(cluster: Cluster, shard_count: int) -> Iterator[None]:
+def paused_before_last_part(cluster: ObjectsCluster, shard_count: int) -> Iterator[None]:
     """Start a reshard, and hold it while the slots are frozen and the target has only some of their rows."""
     send, held = SlotMover._send, []
 
@@ -52,7 +52,7 @@ def paused_before_last_part(cluster: Cluster, shard_count: int) -> Iterator[None
         yield
 
 
-def isolate(cluster: Cluster, node: int) -> Callable[[], None]:
+def isolate(cluster: ObjectsCluster, node: int) -> Callable[[], None]:
     """Cut a node off from the others, and return the function that reconnects it."""
     links = [(node_host(a), node_host(b)) for a in range(3) for b in range(3) if (a == node) != (b == node)]
     for link in links:

@@ -30,7 +30,7 @@ from quorate.services.objects.store.commands import (
 )
 from tests.support.marks import soak
 from tests.support.objects.resharding import CELLS, MOVING, STAYING, counts, new_cluster, stores, submit
-from tests.support.objects_cluster import Cluster, sharded_cluster
+from tests.support.objects_cluster import ObjectsCluster, sharded_cluster
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_index, "BATCH_BYTES", 4_000)
 
 
-def source_stat(cluster: Cluster, name: str) -> int:
+def source_stat(cluster: ObjectsCluster, name: str) -> int:
     return max(replica.stats()[name] for replica in cluster.replicas(0).values())
 
 
@@ -238,7 +238,7 @@ def test_cancelled_reshard_starts_no_other_batch(is_blocked: bool, monkeypatch: 
 @pytest.mark.usefixtures("small_batches")
 def test_batch_that_has_grown_during_its_offer_is_offered_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The target may have no space for the additional rows, whose slots would then stay frozen."""
-    cluster, on_offer, offered_bytes = Cluster(), SlotMover.on_offer, list[int]()
+    cluster, on_offer, offered_bytes = ObjectsCluster(), SlotMover.on_offer, list[int]()
 
     async def respond_slowly(mover: SlotMover, offer: OfferSlots) -> OfferOutcome | None:
         offered_bytes.append(offer.size_bytes)

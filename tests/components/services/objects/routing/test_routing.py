@@ -35,7 +35,7 @@ from quorate.services.objects.store.commands import (
 from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.transactions.resolution import Resolver
 from quorate.simulation.harness.cluster import node_host
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
@@ -51,7 +51,7 @@ def disable_mover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SlotMover, "wake", lambda _: None)
 
 
-class TwoShards(Cluster):
+class TwoShards(ObjectsCluster):
     """Five nodes and two shards with three replicas each. The test itself moves half of the slots to shard 1.
 
     It changes the stores directly, so that it can stop a move at any point.

@@ -23,7 +23,7 @@ from quorate.simulation.harness.cluster import SimulatedCluster, node_host
 from quorate.simulation.runtime.gc_control import isolated_run
 from tests.components.services.objects.transactions.bank import Bank
 from tests.support.eventual_cluster import EventualCluster
-from tests.support.objects_cluster import APPLES, Cluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
@@ -36,7 +36,7 @@ def _isolate() -> Iterator[None]:
         yield
 
 
-def drop_packets(cluster: Cluster, node: int, peers: Iterable[int]) -> None:
+def drop_packets(cluster: ObjectsCluster, node: int, peers: Iterable[int]) -> None:
     for peer in peers:
         if peer != node:
             cluster.simulation.network.cut(node_host(node), node_host(peer))
@@ -44,14 +44,14 @@ def drop_packets(cluster: Cluster, node: int, peers: Iterable[int]) -> None:
 
 
 @contextmanager
-def within(cluster: Cluster, limit_s: float) -> Iterator[None]:
+def within(cluster: ObjectsCluster, limit_s: float) -> Iterator[None]:
     """Check the simulated duration of a block."""
     start_s = cluster.simulation.now_s
     yield
     assert cluster.simulation.now_s - start_s < limit_s
 
 
-async def probe(cluster: Cluster, node: int) -> tuple[int, bytes]:
+async def probe(cluster: ObjectsCluster, node: int) -> tuple[int, bytes]:
     """Return the status and the body of the response to a client's probe."""
     listener = HttpListener(cluster.frontend(node), FrontendConfig(node_host(node), 8000))
     await listener.start()
@@ -127,7 +127,7 @@ def test_replica_with_slow_links_hands_on_a_quorum_write() -> None:
 
 def test_session_reads_wait_only_once_for_a_lagging_replica_in_their_zone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedCluster, "_placement", lambda _, node: PlacementConfig(zone=ZONES[node]))
-    cluster = Cluster(node_count=4)
+    cluster = ObjectsCluster(node_count=4)
     cluster.sleep(1)
     cluster.reshard(2, 3)
     cluster.wait_until(lambda: all(len(cluster.replicas(shard)) == 3 for shard in range(2)))
@@ -212,7 +212,7 @@ def test_busy_node_tells_clients_to_leave_while_it_is_cut_off_from_one_shard() -
 
 
 def test_node_without_a_leader_ends_its_watches_and_confirmed_reads() -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     cluster.sleep(1.5)
     node, outcomes = cluster.follower, list[bool]()
     group = cluster.nodes.group(node)
@@ -233,7 +233,7 @@ def test_node_without_a_leader_ends_its_watches_and_confirmed_reads() -> None:
 
 @pytest.mark.parametrize("is_resharded", [False, True])
 def test_read_that_its_replica_cannot_confirm_goes_to_another(is_resharded: bool) -> None:
-    cluster = Cluster()
+    cluster = ObjectsCluster()
     cluster.add(0, APPLES, 1)
     if is_resharded:
         cluster.reshard(1)

@@ -9,24 +9,24 @@ import pytest
 from quorate.consensus.api.replica import Role
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.store.ownership import SlotState
-from tests.support.objects_cluster import APPLES, Cluster, sharded_cluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster, sharded_cluster
 
 CELLS = [ObjectName("cell", f"{number:02}") for number in range(8)]
 
 
-def freeze_topology(cluster: Cluster, node: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def freeze_topology(cluster: ObjectsCluster, node: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a node's router from learning anything through the cluster group."""
     monkeypatch.setattr(cluster.nodes.nodes[node].routers()[0], "set_topology", lambda _: None)
 
 
-def give_up_shard_leaderships(cluster: Cluster, node_id: int) -> None:
+def give_up_shard_leaderships(cluster: ObjectsCluster, node_id: int) -> None:
     node = cluster.nodes.nodes[node_id]
     for group in node.groups():
         if group.shard is not None and group.leadership.role is Role.LEADER:
             cluster.run(node_id, node.leader_transfer.transfer(group, "balance", "its router is frozen"))
 
 
-def assert_serves_all_cells(cluster: Cluster, node: int) -> None:
+def assert_serves_all_cells(cluster: ObjectsCluster, node: int) -> None:
     page = cluster.run(node, cluster.frontend(node).list("cell"))
     assert (page.result.problem, page.keys) == (None, tuple(cell.key for cell in CELLS))
     assert [cluster.add(node, cell, 1).value for cell in CELLS] == [b"2"] * len(CELLS)
@@ -37,7 +37,7 @@ def assert_serves_all_cells(cluster: Cluster, node: int) -> None:
 def test_node_that_missed_a_reshard_learns_the_map_from_its_peers(
     before: int, after: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = Cluster(node_count=4) if before == 1 else sharded_cluster(4, before)
+    cluster = ObjectsCluster(node_count=4) if before == 1 else sharded_cluster(4, before)
     cluster.sleep(1.5)
     for cell in CELLS:
         cluster.add(0, cell, 1)

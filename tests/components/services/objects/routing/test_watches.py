@@ -22,12 +22,12 @@ from quorate.services.objects.store.locks import locks_of
 from quorate.services.objects.store.recent_writes import MAX_RECENT_WRITES, RecentWrites
 from quorate.services.settings import ClientLimits
 from quorate.simulation.harness.cluster import client_host, node_host
-from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster, roll
+from tests.support.objects_cluster import APPLES, PEARS, Cell, ObjectsCluster, roll
 
 pytestmark = pytest.mark.integration
 
 
-class WatchedCluster(Cluster):
+class WatchedCluster(ObjectsCluster):
     """Simulated nodes with HTTP listeners that have room for 15 watches each, and two client machines."""
 
     def __init__(self, **options: Any) -> None:

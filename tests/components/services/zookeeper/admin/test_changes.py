@@ -10,11 +10,11 @@ from quorate.net.wire.zookeeper.protocol import Create, Delete, Op, pack_multi
 from quorate.services.common.browse import KEY_CHANGED
 from quorate.services.zookeeper.store.commands import write
 from quorate.services.zookeeper.store.session import NO_OWNER, Session
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 
-async def create_znode(cluster: Cluster) -> tuple[RawClient, int]:
+async def create_znode(cluster: FakeEnsemble) -> tuple[RawClient, int]:
     """Create /key and return the client and the znode's mzxid."""
     raw = await RawClient.open(cluster.nodes[1].endpoint)
     assert (await raw.call(1, Op.CREATE, Create(b"/key", b"old").encode()))[0] == 0
@@ -23,7 +23,7 @@ async def create_znode(cluster: Cluster) -> tuple[RawClient, int]:
 
 def test_edit_keeps_a_znode_that_is_recreated_during_the_write(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             _, mzxid = await create_znode(cluster)
             browser = cluster.nodes[1].frontend.data_browser()
             [session] = cluster.nodes[1].store.sessions.values()
@@ -48,7 +48,7 @@ def test_edit_keeps_a_znode_that_is_recreated_during_the_write(monkeypatch: pyte
 
 def test_imported_session_is_listed_without_a_node() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             await create_znode(cluster)
             cluster.nodes[1].store.sessions[7] = Session(7, 10_000, b"", NO_OWNER, 0)
             overview = await cluster.nodes[1].frontend.data_browser().sessions()

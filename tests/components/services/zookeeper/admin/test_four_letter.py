@@ -12,14 +12,14 @@ from quorate.net.wire.zookeeper.protocol import Create, Op, PathAndMode, PathAnd
 from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.config import FOUR_LETTER_COMMANDS, ZooKeeperConfig
 from tests.support.zookeeper import frontend_cluster
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, send_command
 
 
 @pytest.mark.parametrize("ending", [b"", b"\n", b"\r\n"])
 def test_ruok_returns_imok(ending: bytes) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             assert await send_command(cluster.endpoints[0], b"ruok" + ending) == "imok"
 
     on_simulated_loop(work)
@@ -27,7 +27,7 @@ def test_ruok_returns_imok(ending: bytes) -> None:
 
 def test_srvr_and_stat_contain_the_lines_that_parsers_expect() -> None:
     async def work() -> None:
-        async with Cluster(3) as cluster:
+        async with FakeEnsemble(3) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             raw.send_create(1, b"/a")
             await raw.reply()
@@ -59,7 +59,7 @@ def test_srvr_and_stat_contain_the_lines_that_parsers_expect() -> None:
 
 def test_single_node_reports_standalone_and_leaderless_node_reports_not_serving() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             assert "Mode: standalone" in await send_command(cluster.endpoints[0], b"srvr")
             assert await send_command(cluster.endpoints[0], b"isro") == "rw"
             cluster.set_leader(None)
@@ -95,7 +95,7 @@ MONITORED_METRICS = frozenset(
 
 def test_mntr_returns_tab_separated_metrics() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             lines = (await send_command(cluster.endpoints[0], b"mntr")).splitlines()
             # Telegraf stops parsing at the first line that does not match this pattern.
             assert all(re.match(r"zk_\w[\w.\-]*\s+[\w.\-]+", line) for line in lines)
@@ -113,7 +113,7 @@ def test_mntr_returns_tab_separated_metrics() -> None:
     on_simulated_loop(work)
 
 
-async def open_client_with_lock_and_watches(cluster: Cluster) -> tuple[RawClient, str]:
+async def open_client_with_lock_and_watches(cluster: FakeEnsemble) -> tuple[RawClient, str]:
     """Return a client with an ephemeral znode and three watches, and its session ID as the commands print it."""
     raw = await RawClient.open(cluster.endpoints[0])
     await raw.call(1, Op.CREATE, Create(b"/lock", b"", flags=1).encode())
@@ -125,7 +125,7 @@ async def open_client_with_lock_and_watches(cluster: Cluster) -> tuple[RawClient
 
 def test_dump_lists_sessions_ephemerals_and_connections() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             _, session = await open_client_with_lock_and_watches(cluster)
             lines = (await send_command(cluster.endpoints[0], b"dump")).splitlines()
             assert lines[:7] == [
@@ -146,7 +146,7 @@ def test_dump_lists_sessions_ephemerals_and_connections() -> None:
 
 def test_watches_are_counted_and_listed_by_connection_and_by_path() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             assert (
                 await send_command(cluster.endpoints[0], b"wchs") == "0 connections watching 0 paths\nTotal watches:0\n"
             )
@@ -162,7 +162,7 @@ def test_watches_are_counted_and_listed_by_connection_and_by_path() -> None:
 
 def test_cons_reports_session_and_timeout_of_each_connection() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             _, session = await open_client_with_lock_and_watches(cluster)
             client, command_connection, _ = (await send_command(cluster.endpoints[0], b"cons")).splitlines()
             assert re.search(rf"\[1\]\(queued=0,recved=4,sent=4,sid={session},est=\d{{13}},to=10000\)$", client)
@@ -175,7 +175,7 @@ def test_long_lists_are_truncated_with_a_marker(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(four_letter, "MAX_LIST_ENTRIES", 2)
 
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             _clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(3)]  # Unreferenced streams close.
             text = await send_command(cluster.endpoints[0], b"dump")
             assert "Global Sessions(3):\n0x" in text
@@ -187,7 +187,7 @@ def test_long_lists_are_truncated_with_a_marker(monkeypatch: pytest.MonkeyPatch)
 
 def test_only_the_leader_reports_synced_followers() -> None:
     async def work() -> None:
-        async with Cluster(3) as cluster:
+        async with FakeEnsemble(3) as cluster:
             assert "\nzk_synced_followers\t2\n" in await send_command(cluster.endpoints[0], b"mntr")
             assert "synced" not in await send_command(cluster.endpoints[1], b"mntr")
 
@@ -196,7 +196,7 @@ def test_only_the_leader_reports_synced_followers() -> None:
 
 def test_conf_reports_admin_endpoint_and_limits() -> None:
     async def work() -> None:
-        async with Cluster(max_connections=77) as cluster:
+        async with FakeEnsemble(max_connections=77) as cluster:
             values = dict(line.split("=") for line in (await send_command(cluster.endpoints[0], b"conf")).splitlines())
             assert values["adminEndpoint"] == "127.0.0.1:9"
             assert values["serverId"] == "1"
@@ -207,7 +207,7 @@ def test_conf_reports_admin_endpoint_and_limits() -> None:
 
 def test_srst_and_crst_reset_the_reported_counts_but_not_the_metrics() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             endpoint = cluster.endpoints[0]
             raw, _ = await open_client_with_lock_and_watches(cluster)
             assert await send_command(endpoint, b"srst") == "Server stats reset.\n"
@@ -224,7 +224,7 @@ def test_srst_and_crst_reset_the_reported_counts_but_not_the_metrics() -> None:
 
 def test_stmk_waits_for_its_mask_and_gtmk_returns_it() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             assert await send_command(cluster.endpoints[0], b"gtmk") == "306"
             raw = await RawClient.dial(cluster.endpoints[0])
             raw.send_bytes(b"stmk\0\0")
@@ -247,7 +247,7 @@ def test_allow_list_refuses_other_commands(allowed: tuple[str, ...], monkeypatch
     monkeypatch.setattr(frontend_cluster, "SETTINGS", settings)
 
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             for word in FOUR_LETTER_COMMANDS:
                 output = await send_command(cluster.endpoints[0], word.encode() + bytes(8))
                 is_refused = output == f"{word} is not executed because it is not in the whitelist.\n"
@@ -261,7 +261,7 @@ def test_paths_are_revealed_only_if_enabled(allowed: tuple[str, ...], monkeypatc
     monkeypatch.setattr(frontend_cluster, "SETTINGS", replace(frontend_cluster.SETTINGS, four_letter_commands=allowed))
 
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             await open_client_with_lock_and_watches(cluster)
             outputs = [await send_command(cluster.endpoints[0], w.encode() + bytes(8)) for w in FOUR_LETTER_COMMANDS]
             output = "\n".join(outputs)
@@ -282,7 +282,7 @@ def test_unknown_command_in_the_allow_list_is_a_configuration_error() -> None:
 @pytest.mark.integration
 def test_long_output_is_sent_in_chunks_to_a_client_that_has_closed_its_side() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             _client = await RawClient.open(cluster.endpoints[0])  # An unreferenced stream closes.
             frontend = cluster.nodes[1].frontend
             [watcher] = frontend.connections

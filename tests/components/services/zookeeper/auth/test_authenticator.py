@@ -13,7 +13,7 @@ from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import AuthPacket, Op
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.config import ZooKeeperConfig
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, sasl_response
 
 SUPER_DIGEST = "super:D/InIHSb7yEEbrWz8b9l71RjZJU="
@@ -24,8 +24,8 @@ REQUIRES_AUTH = ErrorCode.SESSION_CLOSED_REQUIRE_SASL_AUTH
 
 
 @asynccontextmanager
-async def connect(**settings: Any) -> AsyncIterator[tuple[Cluster, RawClient]]:
-    async with Cluster() as cluster:
+async def connect(**settings: Any) -> AsyncIterator[tuple[FakeEnsemble, RawClient]]:
+    async with FakeEnsemble() as cluster:
         node = cluster.nodes[1]
         node.frontend.context.auth_policy = AuthPolicy(ZooKeeperConfig(**settings), PASSWORDS.get, node.group.random)
         yield cluster, await RawClient.open(cluster.endpoints[0])

@@ -21,7 +21,7 @@ from quorate.net.wire.zookeeper.protocol import (
 from quorate.services.zookeeper.server.container_reaper import SCAN_BATCH_SIZE, SCAN_INTERVAL_MS, ContainerReaper
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.tree import CONTAINER
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, pass_time
 from tests.support.zookeeper.store_helpers import Writer
 
@@ -89,11 +89,11 @@ def test_reaper_scans_all_containers_in_batches(writer: Writer) -> None:
     assert all_deletable == [*map(commands.delete_container, paths)] * 2
 
 
-def run(work: Callable[[Cluster, RawClient], Coroutine[None, None, None]]) -> None:
+def run(work: Callable[[FakeEnsemble, RawClient], Coroutine[None, None, None]]) -> None:
     """Run `work` in a two-node cluster that has the container /box, with a client connected to the follower."""
 
     async def main() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 40_000)
             await raw.call(1, Op.CREATE_CONTAINER, Create(b"/box", b"", flags=CONTAINER).encode())
             await work(cluster, raw)
@@ -101,14 +101,14 @@ def run(work: Callable[[Cluster, RawClient], Coroutine[None, None, None]]) -> No
     on_simulated_loop(main)
 
 
-async def wait_until_proposed(cluster: Cluster, raw: RawClient, commands: int) -> None:
+async def wait_until_proposed(cluster: FakeEnsemble, raw: RawClient, commands: int) -> None:
     while len(cluster.log) < commands:
         await pass_time(raw, 1)
 
 
 @pytest.mark.integration
 def test_leader_deletes_container_that_stays_empty() -> None:
-    async def work(cluster: Cluster, raw: RawClient) -> None:
+    async def work(cluster: FakeEnsemble, raw: RawClient) -> None:
         exists = PathAndWatch(b"/box", False).encode()
         await pass_time(raw, 3 * SCAN_INTERVAL_S)
         assert (await raw.call(2, Op.EXISTS, exists))[0] == ErrorCode.OK, (
@@ -128,7 +128,7 @@ def test_leader_deletes_container_that_stays_empty() -> None:
 
 
 def test_lost_container_deletion_is_proposed_again() -> None:
-    async def work(cluster: Cluster, raw: RawClient) -> None:
+    async def work(cluster: FakeEnsemble, raw: RawClient) -> None:
         await raw.call(2, Op.CREATE, Create(b"/box/child", b"").encode())
         await raw.call(3, Op.DELETE, Delete(b"/box/child").encode())
         store = cluster.nodes[1].store
@@ -145,7 +145,7 @@ def test_lost_container_deletion_is_proposed_again() -> None:
 
 
 def test_child_created_before_deletion_keeps_its_container() -> None:
-    async def work(cluster: Cluster, raw: RawClient) -> None:
+    async def work(cluster: FakeEnsemble, raw: RawClient) -> None:
         await raw.call(2, Op.CREATE, Create(b"/box/child", b"").encode())
         await raw.call(3, Op.DELETE, Delete(b"/box/child").encode())
         cluster.hold()

@@ -33,7 +33,7 @@ from quorate.services.zookeeper.server.connection import REPLY_BUDGET_BYTES, Con
 from quorate.services.zookeeper.server.handlers import MAX_MULTI_READ_OPERATIONS
 from quorate.services.zookeeper.server.session_manager import FULL_DISK_SESSION_BURST, MAX_EXPIRIES_PER_TICK
 from tests.support.zookeeper import frontend_cluster
-from tests.support.zookeeper.frontend_cluster import Cluster, Node, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, Node, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 THROTTLED, AUTH_FAILED, MARSHALLING, NO_NODE = -127, -115, -5, -101
@@ -52,7 +52,7 @@ async def create_children(raw: RawClient, parent: bytes, count: int, flags: int 
 
 def test_large_child_list_is_encoded_once_and_reflects_state_at_request_time() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(3)]
             names = await create_children(clients[0], b"/p", 3 * NAME_BATCH_SIZE)
             for raw in clients:
@@ -77,7 +77,7 @@ def test_large_child_list_is_encoded_once_and_reflects_state_at_request_time() -
 
 def test_get_ephemerals_handles_session_with_many_znodes() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             names = await create_children(raw, b"/p", NAME_BATCH_SIZE, flags=1)
             code, record = await raw.call(2, Op.GET_EPHEMERALS, b"\0\0\0\2/p")
@@ -93,7 +93,7 @@ def test_multi_read_limits_operation_count_and_response_size() -> None:
         return (MULTI_HEADER.pack(op, False, -1) + read_record(path)) * count + MULTI_END
 
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, Create(b"/big", bytes(100_000)).encode())
             _, single = await raw.call(2, Op.GET_DATA, read_record(b"/big"))
@@ -116,7 +116,7 @@ def test_multi_read_limits_operation_count_and_response_size() -> None:
 
 def test_watches_over_budget_are_rejected_until_budget_is_freed() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             budget = cluster.nodes[1].frontend.watches.budget
             budget.connection_limit_bytes = 3_000
@@ -147,7 +147,7 @@ def test_watches_over_budget_are_rejected_until_budget_is_freed() -> None:
 
 def test_many_watches_are_restored_and_removed_incrementally() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             paths = [b"/%d" % number for number in range(5_000)]
             raw.send(-8, Op.SET_WATCHES, SetWatches(0, [b"/gone"], paths, []).encode(Op.SET_WATCHES))
@@ -170,7 +170,7 @@ def test_many_watches_are_restored_and_removed_incrementally() -> None:
 @pytest.mark.parametrize("users", [[b"u%d:" % number for number in range(MAX_IDENTITIES + 1)], [b"u" * 4_090 + b":"]])
 def test_too_many_or_too_long_identities_are_rejected(users: list[bytes]) -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             for user in [*users[:-1], *users[:-1]]:
                 assert (await raw.call(-4, Op.AUTH, AuthPacket(b"digest", user).encode()))[0] == 0
@@ -182,7 +182,7 @@ def test_too_many_or_too_long_identities_are_rejected(users: list[bytes]) -> Non
 
 def test_slowest_reader_is_closed_when_total_buffer_limit_is_exceeded() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             frontend = cluster.nodes[1].frontend
             frontend.context.output_budget.limit_bytes = 5_000_000
             active_client = await RawClient.open(cluster.endpoints[0])
@@ -205,7 +205,7 @@ def test_clients_are_closed_when_buffered_requests_exceed_total_limit() -> None:
     """The limit covers partially received requests. Complete writes are charged to the admission controller."""
 
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             frontend = cluster.nodes[1].frontend
             frontend.context.output_budget.limit_bytes = 2_500_000
             active_client = await RawClient.open(cluster.endpoints[0])
@@ -230,7 +230,7 @@ def test_clients_are_closed_when_buffered_requests_exceed_total_limit() -> None:
 @pytest.mark.integration
 def test_sessions_are_limited_and_expire_in_batches() -> None:
     async def scenario() -> None:
-        async with Cluster(max_connections=150) as cluster:
+        async with FakeEnsemble(max_connections=150) as cluster:
             node: Node = cluster.nodes[1]
             for _ in range(300):
                 (await RawClient.open(cluster.endpoints[0], timeout_ms=40_000)).writer.transport.abort()
@@ -252,7 +252,7 @@ def test_sessions_are_limited_and_expire_in_batches() -> None:
 
 def test_flood_of_sessions_does_not_use_up_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             node: Node = cluster.nodes[1]
             monkeypatch.setattr(node.frontend.context.group, "has_space_for", lambda _: False)
             for _ in range(2 * FULL_DISK_SESSION_BURST):
@@ -269,7 +269,7 @@ def test_new_session_replaces_an_abandoned_one_that_holds_no_lock(monkeypatch: p
     monkeypatch.setattr(frontend_cluster, "SETTINGS", replace(frontend_cluster.SETTINGS, super_digest="super:x"))
 
     async def scenario() -> None:
-        async with Cluster(max_connections=3) as cluster:
+        async with FakeEnsemble(max_connections=3) as cluster:
             sessions = []
             for number in range(6):
                 raw = await RawClient.open(cluster.endpoints[0], timeout_ms=40_000)
@@ -291,7 +291,7 @@ def test_new_session_replaces_an_abandoned_one_that_holds_no_lock(monkeypatch: p
 
 def test_too_many_pending_pings_close_the_connection() -> None:
     async def scenario() -> None:
-        async with Cluster(max_requests_in_flight=10) as cluster:
+        async with FakeEnsemble(max_requests_in_flight=10) as cluster:
             cluster.set_leader(None)
             raw = await RawClient.open(cluster.endpoints[0])
             for _ in range(11):
@@ -303,7 +303,7 @@ def test_too_many_pending_pings_close_the_connection() -> None:
 
 def test_acl_entry_count_is_limited() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             assert (await raw.call(1, Op.CREATE, Create(b"/a", b"", OPEN_ACL_UNSAFE * MAX_ACL_ENTRIES).encode()))[
                 0
@@ -316,7 +316,7 @@ def test_acl_entry_count_is_limited() -> None:
 
 def test_resumed_clients_share_a_reply_budget_per_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             frontend = cluster.nodes[1].frontend
             clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(20)]
             await clients[0].call(1, Op.CREATE, Create(b"/big", bytes(200_000)).encode())
@@ -358,7 +358,7 @@ def test_repeated_large_child_lists_are_sent_within_the_reply_budget(monkeypatch
     monkeypatch.setattr(Connection, "flush", spy_flush)
 
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await create_children(raw, b"/p", 3 * NAME_BATCH_SIZE)
             raw.cork()

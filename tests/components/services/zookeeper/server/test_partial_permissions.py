@@ -28,7 +28,7 @@ from quorate.net.wire.zookeeper.protocol import (
     SetWatches,
     pack_multi,
 )
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.store_helpers import Writer
 
@@ -87,7 +87,7 @@ def test_reads_and_watches_omit_only_the_unreadable_znode(restricted: bytes) -> 
         return paths
 
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             client, watcher = [await RawClient.open(cluster.endpoints[0]) for _ in range(2)]
 
             async def write(*items: MultiItem) -> None:

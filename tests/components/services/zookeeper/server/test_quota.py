@@ -9,13 +9,13 @@ from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import AclEntry, Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, SUPERUSER
 from quorate.services.zookeeper.store.tree import EPHEMERAL, ZnodeTree
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 
 def test_new_data_is_rejected_while_quota_is_exceeded() -> None:
     async def work() -> None:
-        async with Cluster(quota_bytes=100_000) as cluster:
+        async with FakeEnsemble(quota_bytes=100_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             for path, size_bytes in ((b"/a", 0), (b"/b", 0), (b"/large", 100_000)):
                 assert (await raw.call(1, Op.CREATE, Create(path, bytes(size_bytes)).encode()))[0] == 0
@@ -51,7 +51,7 @@ def test_new_data_is_rejected_while_quota_is_exceeded() -> None:
 
 def test_acls_count_towards_the_quota() -> None:
     async def work() -> None:
-        async with Cluster(quota_bytes=100_000) as cluster:
+        async with FakeEnsemble(quota_bytes=100_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             acl = (AclEntry(1, b"digest", b"x" * 100_000 + b":x"),)
             assert (await raw.call(1, Op.CREATE, Create(b"/guarded", b"", acl).encode()))[0] == 0

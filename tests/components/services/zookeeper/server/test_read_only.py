@@ -13,13 +13,13 @@ from quorate.services.api import RejectReason
 from quorate.services.membership.commands import Add
 from tests.support.marks import integration
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of, send_command
 
 NEW_SESSION = ConnectRequest(0, 4_000, 0, bytes(16), read_only=True)
 
 
-async def lose_quorum(cluster: Cluster, seconds: float = 4) -> RawClient:
+async def lose_quorum(cluster: FakeEnsemble, seconds: float = 4) -> RawClient:
     """Create the ephemeral znode `/lock`, disconnect its owner and remove the leader. Return the owner."""
     owner = await RawClient.open(cluster.endpoints[0])
     await owner.call(1, Op.CREATE, Create(b"/lock", b"held", flags=1).encode())
@@ -31,19 +31,19 @@ async def lose_quorum(cluster: Cluster, seconds: float = 4) -> RawClient:
     return owner
 
 
-def regain_quorum(cluster: Cluster) -> None:
+def regain_quorum(cluster: FakeEnsemble) -> None:
     cluster.set_leader(1)
     cluster.release()
 
 
-async def connect(cluster: Cluster, request: ConnectRequest = NEW_SESSION) -> RawClient:
+async def connect(cluster: FakeEnsemble, request: ConnectRequest = NEW_SESSION) -> RawClient:
     raw = await RawClient.dial(cluster.endpoints[0])
     response = await raw.handshake(request)
     assert response.read_only and response.session_id and response.timeout_ms == request.timeout_ms
     return raw
 
 
-async def is_refused(cluster: Cluster, request: ConnectRequest) -> bool:
+async def is_refused(cluster: FakeEnsemble, request: ConnectRequest) -> bool:
     """Return whether the connection is closed without a response, once queued commands are rejected."""
     raw = await RawClient.dial(cluster.endpoints[0])
     raw.send_frame(request.encode())
@@ -59,7 +59,7 @@ async def is_refused(cluster: Cluster, request: ConnectRequest) -> bool:
 @pytest.mark.parametrize(("leaderless_s", "max_wait_s"), [(1.9, 1.5), (4, 0.1)], ids=["before", "after"])
 def test_connect_does_not_wait_in_read_only_mode(leaderless_s: float, max_wait_s: float) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             owner = await lose_quorum(cluster, leaderless_s)
             raw = await RawClient.dial(cluster.endpoints[0])
             raw.send_frame(ConnectRequest(0, 10_000, owner.session, owner.password).encode())
@@ -70,7 +70,7 @@ def test_connect_does_not_wait_in_read_only_mode(leaderless_s: float, max_wait_s
 
 def test_local_session_reads_and_pings_but_never_reaches_the_group() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             await lose_quorum(cluster)
             node = cluster.nodes[1]
             submissions = len(node.group.submissions)
@@ -93,7 +93,7 @@ def test_local_session_reads_and_pings_but_never_reaches_the_group() -> None:
 
 def test_replicated_session_is_refused_without_expiry_and_resumes_later() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             owner = await lose_quorum(cluster)
             request = ConnectRequest(0, 10_000, owner.session, owner.password, read_only=True)
             assert await is_refused(cluster, request)
@@ -106,7 +106,7 @@ def test_replicated_session_is_refused_without_expiry_and_resumes_later() -> Non
 
 def test_local_session_with_the_id_of_a_replicated_one_does_not_act_for_it() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             owner = await lose_quorum(cluster)
             password = (await connect(cluster)).password
             raw = await connect(cluster, ConnectRequest(0, 4_000, owner.session, password, read_only=True))
@@ -119,7 +119,7 @@ def test_local_session_with_the_id_of_a_replicated_one_does_not_act_for_it() -> 
 
 def test_clients_without_the_flag_or_with_a_later_zxid_are_refused() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             await lose_quorum(cluster)
             zxid = cluster.nodes[1].store.zxid
             assert await is_refused(cluster, ConnectRequest(0, 4_000, 0, bytes(16)))
@@ -131,7 +131,7 @@ def test_clients_without_the_flag_or_with_a_later_zxid_are_refused() -> None:
 
 def test_short_elections_do_not_start_the_mode() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             await lose_quorum(cluster, 0)
             for _ in range(4):
                 await asyncio.sleep(1.5)
@@ -144,7 +144,7 @@ def test_short_elections_do_not_start_the_mode() -> None:
 
 def test_empty_store_is_not_served() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             await lose_quorum(cluster, 0)
             cluster.nodes[1].store.zxid = 0
             await asyncio.sleep(4)
@@ -155,7 +155,7 @@ def test_empty_store_is_not_served() -> None:
 
 def test_local_session_resumes_until_the_quorum_returns() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             await lose_quorum(cluster)
             first = await connect(cluster)
             first.close()
@@ -174,7 +174,7 @@ def test_local_session_resumes_until_the_quorum_returns() -> None:
 
 def test_local_sessions_are_limited_and_time_out_without_pings() -> None:
     async def work() -> None:
-        async with Cluster(max_connections=2) as cluster:
+        async with FakeEnsemble(max_connections=2) as cluster:
             await lose_quorum(cluster)
             silent, pinging = await connect(cluster), await connect(cluster)
             assert await is_refused(cluster, NEW_SESSION)
@@ -189,7 +189,7 @@ def test_local_sessions_are_limited_and_time_out_without_pings() -> None:
 
 def test_resetting_connection_statistics_does_not_hide_pings() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             await lose_quorum(cluster)
             raw = await connect(cluster)
             for _ in range(8):
@@ -202,7 +202,7 @@ def test_resetting_connection_statistics_does_not_hide_pings() -> None:
 
 def test_open_connections_close_when_the_mode_starts_and_keep_their_sessions() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.dial(cluster.endpoints[0])
             await raw.handshake(ConnectRequest(0, 40_000, 0, bytes(16), read_only=True))
             await lose_quorum(cluster, 0)

@@ -32,7 +32,7 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, ReplyParts, encode_event
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 CREDENTIALS = b"ann:secret"
@@ -40,16 +40,16 @@ PRIVATE = (AclEntry(31, b"digest", b"ann:" + base64.b64encode(hashlib.sha1(CREDE
 CREATED, DELETED, CHANGED, CHILDREN = 1, 2, 3, 4
 
 
-async def open_owner(cluster: Cluster) -> RawClient:
+async def open_owner(cluster: FakeEnsemble) -> RawClient:
     raw = await RawClient.open(cluster.endpoints[0])
     assert await raw.call(-4, Op.AUTH, AuthPacket(b"digest", CREDENTIALS).encode()) == (0, b"")
     return raw
 
 
 @asynccontextmanager
-async def clients() -> AsyncIterator[tuple[Cluster, RawClient, RawClient]]:
+async def clients() -> AsyncIterator[tuple[FakeEnsemble, RawClient, RawClient]]:
     """Provide a cluster, a client that matches `PRIVATE`, and one that does not."""
-    async with Cluster() as cluster:
+    async with FakeEnsemble() as cluster:
         yield cluster, await open_owner(cluster), await RawClient.open(cluster.endpoints[0])
 
 
@@ -195,7 +195,7 @@ def test_restored_watches_replay_only_readable_changes() -> None:
     on_simulated_loop(scenario)
 
 
-def start_set_watches(cluster: Cluster, raw: RawClient, request: SetWatches) -> Steps[ReplyParts]:
+def start_set_watches(cluster: FakeEnsemble, raw: RawClient, request: SetWatches) -> Steps[ReplyParts]:
     """Return the steps of a setWatches request, so that a test can write between them."""
     (connection,) = [other for other in cluster.nodes[1].frontend.connections if other.session == raw.session]
     steps = LOCAL_HANDLERS[Op.SET_WATCHES](connection, -8, JuteReader(request.encode(Op.SET_WATCHES)))

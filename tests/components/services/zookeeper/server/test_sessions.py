@@ -12,7 +12,7 @@ from quorate.net.wire.zookeeper.jute import pack_buffer
 from quorate.net.wire.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
 from quorate.services.api import RejectReason
 from quorate.services.zookeeper.server.connection import ConnectionState
-from tests.support.zookeeper.frontend_cluster import SETTINGS, Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import SETTINGS, FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 EXISTS_ROOT = PathAndWatch(b"/", False).encode()
@@ -32,7 +32,7 @@ async def ping(raw: RawClient) -> None:
 )
 def test_the_timeout_is_negotiated(requested_ms: int, granted_ms: int) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0], requested_ms)
             assert raw.timeout_ms == granted_ms
             assert raw.session > 0
@@ -44,7 +44,7 @@ def test_the_timeout_is_negotiated(requested_ms: int, granted_ms: int) -> None:
 
 def test_session_that_reconnects_while_queued_for_expiry_keeps_its_timeout() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             node = cluster.nodes[1]
             node.frontend.expiry.max_expiries_per_tick = 1
             clients = [await RawClient.open(cluster.endpoints[0], 6_000) for _ in range(10)]
@@ -62,7 +62,7 @@ def test_session_that_reconnects_while_queued_for_expiry_keeps_its_timeout() -> 
 
 def test_session_moves_to_another_node_with_its_password() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             first = await RawClient.open(cluster.endpoints[0])
             await first.call(1, Op.CREATE, Create(b"/e", b"", flags=1).encode())
             second = await RawClient.open(cluster.endpoints[1], 20_000, first.session, first.password)
@@ -80,7 +80,7 @@ def test_session_moves_to_another_node_with_its_password() -> None:
 
 def test_reconnecting_to_the_same_node_closes_the_old_connection() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             first = await RawClient.open(cluster.endpoints[0])
             second = await RawClient.open(cluster.endpoints[0], 10_000, first.session, first.password)
             assert second.session == first.session
@@ -93,7 +93,7 @@ def test_reconnecting_to_the_same_node_closes_the_old_connection() -> None:
 
 def test_delayed_attach_does_not_take_the_session_from_a_later_connection() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             first = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             abandoned = await RawClient.dial(cluster.endpoints[1])
@@ -112,7 +112,7 @@ def test_delayed_attach_does_not_take_the_session_from_a_later_connection() -> N
 
 def test_long_delayed_attach_is_not_repeated_on_a_connection_that_only_seems_open() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             first = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             abandoned = await RawClient.dial(cluster.endpoints[1])
@@ -131,7 +131,7 @@ def test_long_delayed_attach_is_not_repeated_on_a_connection_that_only_seems_ope
 
 def test_attach_that_waited_long_for_a_read_index_does_not_take_the_session() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             first = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             abandoned = await RawClient.dial(cluster.endpoints[1])
@@ -153,7 +153,7 @@ def test_attach_that_waited_long_for_a_read_index_does_not_take_the_session() ->
 
 def test_attach_is_repeated_if_the_node_had_an_outdated_epoch() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             first = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             abandoned = await RawClient.dial(cluster.endpoints[0])
@@ -169,7 +169,7 @@ def test_attach_is_repeated_if_the_node_had_an_outdated_epoch() -> None:
 
 def test_store_rejects_in_flight_writes_after_session_moves() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             first = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             second = await RawClient.dial(cluster.endpoints[1])
@@ -187,7 +187,7 @@ def test_store_rejects_in_flight_writes_after_session_moves() -> None:
 @pytest.mark.parametrize("outcome", ["applied", "refused"])
 def test_former_owner_replies_to_in_flight_writes_before_rejecting_later_requests(outcome: str) -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             first = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             first.send_create(1, b"/late")
@@ -217,7 +217,7 @@ def test_former_owner_replies_to_in_flight_writes_before_rejecting_later_request
 @pytest.mark.parametrize("wrong", ["password", "session"])
 def test_wrong_password_or_session_id_is_reported_as_expired(wrong: str) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             first = await RawClient.open(cluster.endpoints[0])
             session = first.session + (wrong == "session")
             password = b"x" * 16 if wrong == "password" else first.password
@@ -231,7 +231,7 @@ def test_wrong_password_or_session_id_is_reported_as_expired(wrong: str) -> None
 
 def test_client_with_newer_zxid_than_the_node_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.dial(cluster.endpoints[0])
             raw.send_frame(ConnectRequest(0x1234, 10_000, 0, bytes(16)).encode())
             assert await raw.is_closed()
@@ -242,7 +242,7 @@ def test_client_with_newer_zxid_than_the_node_is_rejected(caplog: pytest.LogCapt
 
 def test_client_with_unapplied_zxid_is_admitted_after_read_index() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             writer = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             writer.send_create(1, b"/a")
@@ -258,7 +258,7 @@ def test_client_with_unapplied_zxid_is_admitted_after_read_index() -> None:
 
 def test_close_session_replies_deletes_ephemerals_and_disconnects() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             raw.cork()
             raw.send_create(1, b"/e", flags=1)
@@ -276,7 +276,7 @@ def test_close_session_replies_deletes_ephemerals_and_disconnects() -> None:
 @pytest.mark.parametrize("node", [0, 1])
 def test_idle_session_expires_after_timeout_and_is_disconnected(node: int) -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[node], 2_000)
             await raw.call(1, Op.CREATE, Create(b"/e", b"", flags=1).encode())
             started = cluster.loop.time()
@@ -290,7 +290,7 @@ def test_idle_session_expires_after_timeout_and_is_disconnected(node: int) -> No
 @pytest.mark.parametrize("node", [0, 1])
 def test_pings_and_other_requests_keep_session_alive(node: int) -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             pinging = await RawClient.open(cluster.endpoints[node], 2_000)
             reading = await RawClient.open(cluster.endpoints[node], 2_000)
             for _ in range(10):
@@ -306,7 +306,7 @@ def test_pings_and_other_requests_keep_session_alive(node: int) -> None:
 @pytest.mark.parametrize("margin_ms", [MARGIN_MS, LONG_MARGIN_MS])
 def test_ping_gets_no_reply_while_leader_has_no_quorum(node: int, margin_ms: int) -> None:
     async def work() -> None:
-        async with Cluster(2, lease_margin_ms=margin_ms) as cluster:
+        async with FakeEnsemble(2, lease_margin_ms=margin_ms) as cluster:
             raw = await RawClient.open(cluster.endpoints[node], 10_000)
             cluster.contact_age_ms = margin_ms + 1
             raw.send(PING_XID, Op.PING)
@@ -320,7 +320,7 @@ def test_ping_gets_no_reply_while_leader_has_no_quorum(node: int, margin_ms: int
 
 def test_ping_reply_does_not_wait_for_the_next_tick() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 10_000)
             for _ in range(20):
                 started = cluster.loop.time()
@@ -332,7 +332,7 @@ def test_ping_reply_does_not_wait_for_the_next_tick() -> None:
 
 def test_lost_keep_alive_message_is_resent_to_leader() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 10_000)
             cluster.isolated.add(2)
             raw.send(PING_XID, Op.PING)
@@ -345,7 +345,7 @@ def test_lost_keep_alive_message_is_resent_to_leader() -> None:
 
 def test_node_disconnects_clients_when_no_leader_confirms_their_sessions(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 4_000)
             cluster.isolated.add(2)
             for _ in range(6):
@@ -364,7 +364,7 @@ def test_new_client_is_not_disconnected_for_earlier_unconfirmed_keep_alives() ->
     """The previous client disconnected while its node awaited a confirmation, as happens when the leader fails."""
 
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             for _ in range(20):
                 first = await RawClient.open(cluster.endpoints[1], 1_000)
                 cluster.isolated.add(2)
@@ -384,7 +384,7 @@ def test_new_client_is_not_disconnected_for_earlier_unconfirmed_keep_alives() ->
 
 def test_ping_gets_no_reply_after_expiry_is_proposed() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 2_000)
             cluster.hold()
             await asyncio.sleep(2.2)
@@ -398,7 +398,7 @@ def test_ping_gets_no_reply_after_expiry_is_proposed() -> None:
 
 def test_attach_logged_before_expiry_keeps_session_alive() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 2_000)
             await asyncio.sleep(1.9)
             cluster.hold()
@@ -417,7 +417,7 @@ def test_attach_logged_before_expiry_keeps_session_alive() -> None:
 
 def test_attach_keeps_session_that_times_out_in_the_same_loop_iteration() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             frontend = cluster.nodes[1].frontend
             raw = await RawClient.open(cluster.endpoints[0], 2_000)
             resumed = await RawClient.dial(cluster.endpoints[0])
@@ -437,7 +437,7 @@ def test_attach_keeps_session_that_times_out_in_the_same_loop_iteration() -> Non
 
 def test_expiry_with_unknown_outcome_is_proposed_again() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 2_000)
             cluster.hold()
             await asyncio.sleep(2.2)
@@ -453,7 +453,7 @@ def test_expiry_with_unknown_outcome_is_proposed_again() -> None:
 @pytest.mark.parametrize("margin_ms", [MARGIN_MS, LONG_MARGIN_MS])
 def test_new_leader_grants_sessions_full_timeout_plus_margin(margin_ms: int) -> None:
     async def work() -> None:
-        async with Cluster(2, lease_margin_ms=margin_ms) as cluster:
+        async with FakeEnsemble(2, lease_margin_ms=margin_ms) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 2_000)
             await asyncio.sleep(1.9)
             cluster.set_leader(2)
@@ -469,7 +469,7 @@ def test_new_leader_confirms_no_session_before_applying_earlier_entries() -> Non
     """An expiry may be committed but not yet applied, so a ping reply would wrongly confirm the session."""
 
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 2_000)
             cluster.hold()
             cluster.expire(raw.session)
@@ -485,7 +485,7 @@ def test_new_leader_confirms_no_session_before_applying_earlier_entries() -> Non
 
 def test_pending_expiry_is_dropped_on_leadership_transfer() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 2_000)
             cluster.hold()
             await asyncio.sleep(2.2)
@@ -500,7 +500,7 @@ def test_pending_expiry_is_dropped_on_leadership_transfer() -> None:
 
 def test_leader_tracks_timeouts_of_sessions_restored_from_snapshot() -> None:
     async def work() -> None:
-        async with Cluster(2, lease_margin_ms=MARGIN_MS) as cluster:
+        async with FakeEnsemble(2, lease_margin_ms=MARGIN_MS) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 2_000)
             await asyncio.sleep(1.9)
             # Simulate a snapshot that contains a session that no frontend has seen.
@@ -520,7 +520,7 @@ def test_leader_tracks_timeouts_of_sessions_restored_from_snapshot() -> None:
 
 def test_sessions_do_not_expire_without_a_leader() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             await RawClient.open(cluster.endpoints[1], 1_000)
             cluster.set_leader(None)
             await asyncio.sleep(30)
@@ -532,7 +532,7 @@ def test_sessions_do_not_expire_without_a_leader() -> None:
 @pytest.mark.parametrize("stall_s", [0.3, 0.95, 5])
 def test_leader_stall_does_not_expire_sessions(stall_s: float) -> None:
     async def work() -> None:
-        async with Cluster(1) as cluster:
+        async with FakeEnsemble(1) as cluster:
             raw = await RawClient.open(cluster.endpoints[0], 1_000)
             # The client is idle for most of its timeout, and then the process stalls.
             await asyncio.sleep(0.9)
@@ -545,7 +545,7 @@ def test_leader_stall_does_not_expire_sessions(stall_s: float) -> None:
 
 def test_leader_with_constantly_late_ticks_still_expires_sessions() -> None:
     async def work() -> None:
-        async with Cluster(1) as cluster:
+        async with FakeEnsemble(1) as cluster:
             await RawClient.open(cluster.endpoints[0], 1_000)
             for _ in range(30):
                 await cluster.stall(0.15)
@@ -556,7 +556,7 @@ def test_leader_with_constantly_late_ticks_still_expires_sessions() -> None:
 
 def test_lost_session_creation_closes_the_connection() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             cluster.hold()
             raw = await RawClient.dial(cluster.endpoints[0])
             raw.send_frame(ConnectRequest(0, 10_000, 0, bytes(16)).encode())
@@ -569,7 +569,7 @@ def test_lost_session_creation_closes_the_connection() -> None:
 
 def test_requests_pipelined_behind_handshake_are_served_after_it() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.dial(cluster.endpoints[0])
             raw.cork()
             raw.send_frame(ConnectRequest(0, 10_000, 0, bytes(16)).encode())
@@ -584,7 +584,7 @@ def test_requests_pipelined_behind_handshake_are_served_after_it() -> None:
 
 def test_snapshot_restore_closes_all_connections() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             cluster.nodes[1].frontend.on_restored()
             assert await raw.is_closed()
@@ -596,7 +596,7 @@ def test_snapshot_restore_closes_all_connections() -> None:
 
 def test_stopping_frontend_flushes_replies_and_disconnects() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             raw.cork()
             for number in range(100):

@@ -14,7 +14,7 @@ from quorate.net.server.request_metrics import RequestMetrics
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import Op, PathAndWatch
 from quorate.services.zookeeper.server.stats import ServerStats
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 needs_patchable_clock = pytest.mark.skipif(
@@ -74,7 +74,7 @@ def test_reset_clears_the_reported_latency_but_not_the_metrics(monkeypatch: pyte
 
 def test_pipelined_requests_are_counted_by_the_time_of_their_replies() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             metrics = cluster.nodes[1].frontend.config.request_metrics
             raw.cork()

@@ -11,13 +11,13 @@ from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import pack_buffer
 from quorate.net.wire.zookeeper.protocol import AclEntry, Create, Op, pack_multi
 from quorate.services.zookeeper.server import handlers
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 
 def test_get_all_children_number() -> None:
     async def main() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             store, raw = cluster.nodes[1].store, await RawClient.open(cluster.endpoints[0])
 
             async def count(path: bytes) -> int:
@@ -38,7 +38,7 @@ def test_concurrent_large_counts_are_limited_and_end_with_their_connection(monke
     monkeypatch.setattr(handlers, "MAX_CONCURRENT_COUNTS", 1)
 
     async def main() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             node = cluster.nodes[1]
             first, second = [await RawClient.open(cluster.endpoints[0]) for _ in range(2)]
             items = (Create(b"/a", b""), *(Create(b"/a/%d" % number, b"") for number in range(5_000)))
@@ -61,7 +61,7 @@ def test_concurrent_large_counts_are_limited_and_end_with_their_connection(monke
 
 def test_soft_limit_is_logged_and_counted(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             for name in (b"", b"/zookeeper_limits", b"/zookeeper_stats"):
                 await raw.call(1, Op.CREATE, Create(b"/zookeeper/quota/a" + name, b"count=0,bytes=-1").encode())

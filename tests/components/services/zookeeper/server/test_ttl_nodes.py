@@ -20,7 +20,7 @@ from quorate.services.zookeeper.server.container_reaper import ContainerReaper, 
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, SEQUENTIAL_TTL, TTL
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, pass_time
 from tests.support.zookeeper.store_helpers import Writer
 
@@ -130,7 +130,7 @@ def test_write_ages_are_close_lower_bounds_in_little_memory() -> None:
 
 def test_ttl_node_expires_on_time_across_a_leader_change() -> None:
     async def main() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             tree = cluster.nodes[1].store.tree
             raw = await RawClient.open(cluster.endpoints[1], 40_000)
             assert (await raw.call(1, Op.CREATE_TTL, CreateTTL(b"/t", b"", TTL_MS).encode()))[0] == ErrorCode.OK

@@ -22,13 +22,13 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from quorate.services.zookeeper.server import watches
 from quorate.services.zookeeper.store.costs import WORK_PER_APPLY
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of
 
 
 def test_event_precedes_any_reply_that_reflects_the_change() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             writer = await RawClient.open(cluster.endpoints[0])
             watcher = await RawClient.open(cluster.endpoints[1])
             writer.send_create(1, b"/a", b"0")
@@ -63,7 +63,7 @@ def test_many_persistent_watchers_get_the_events_of_one_batch_in_steps(monkeypat
     paths = [b"/%03d" % number for number in range(300)]
 
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             writer, node = await RawClient.open(cluster.endpoints[0]), cluster.nodes[2]
             watchers = [await RawClient.open(cluster.endpoints[1]) for _ in range(10)]
             for watcher in watchers:
@@ -93,7 +93,7 @@ def test_many_persistent_watchers_get_the_events_of_one_batch_in_steps(monkeypat
 @pytest.mark.parametrize("count", [2, 1_500], ids=["one batch", "several batches"])
 def test_events_carry_the_zxid_of_their_write(count: int) -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             writer, watcher = [await RawClient.open(endpoint) for endpoint in cluster.endpoints]
 
             async def event_zxids(event_count: int) -> set[int]:
@@ -120,7 +120,7 @@ def test_events_carry_the_zxid_of_their_write(count: int) -> None:
 
 def test_exists_on_a_missing_node_watches_its_creation() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             assert (await raw.call(1, Op.EXISTS, PathAndWatch(b"/a", True).encode()))[0] == ErrorCode.NO_NODE
             raw.send_create(2, b"/a")
@@ -134,7 +134,7 @@ def test_exists_on_a_missing_node_watches_its_creation() -> None:
 
 def test_get_data_and_get_children_on_missing_node_set_no_watch() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             for op in (Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2):
                 assert (await raw.call(1, op, PathAndWatch(b"/a", True).encode()))[0] == ErrorCode.NO_NODE
@@ -145,7 +145,7 @@ def test_get_data_and_get_children_on_missing_node_set_no_watch() -> None:
 
 def test_child_watches_fire_on_creation_and_deletion() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             raw.send_create(1, b"/a")
             await raw.reply()
@@ -166,7 +166,7 @@ def test_child_watches_fire_on_creation_and_deletion() -> None:
 
 def test_session_expiry_notifies_watchers_of_its_ephemerals() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             owner = await RawClient.open(cluster.endpoints[0], 1_000)
             owner.send_create(1, b"/lock", flags=1)
             await owner.reply()
@@ -180,7 +180,7 @@ def test_session_expiry_notifies_watchers_of_its_ephemerals() -> None:
 
 def test_set_watches_on_another_node_sends_missed_events_before_its_reply() -> None:
     async def work() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             other = await RawClient.open(cluster.endpoints[0])
             for number, path in enumerate((b"/same", b"/changed", b"/gone", b"/parent")):
                 other.send_create(number, path)
@@ -216,7 +216,7 @@ def test_set_watches_on_another_node_sends_missed_events_before_its_reply() -> N
 
 def test_persistent_watches_fire_repeatedly_and_are_restored_on_reconnect() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             assert await raw.call(1, Op.ADD_WATCH, PathAndMode(b"/a", 0).encode()) == (0, bytes(4))
             assert await raw.call(2, Op.ADD_WATCH, PathAndMode(b"/b", 1).encode()) == (0, bytes(4))
@@ -255,7 +255,7 @@ async def assert_persistent_watch_events(raw: RawClient) -> None:
 
 def test_watches_can_be_checked_and_removed() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.GET_DATA, PathAndWatch(b"/", True).encode())
             assert (await raw.call(2, Op.CHECK_WATCHES, PathAndMode(b"/", 2).encode()))[0] == 0
@@ -270,7 +270,7 @@ def test_watches_can_be_checked_and_removed() -> None:
 
 def test_closing_a_connection_removes_its_watches() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.GET_DATA, PathAndWatch(b"/", True).encode())
             assert cluster.nodes[1].frontend.stats()["watches"] == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import AclEntry, AuthPacket, Create, Op, SetData
 from quorate.services.zookeeper.admin.changes import delete
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 CREATE_PRIVATE = Create(b"/private", b"", (AclEntry(31, b"auth", b""),)).encode()
@@ -19,7 +19,7 @@ async def log_in(raw: RawClient) -> RawClient:
 
 def test_writes_use_the_current_identities_and_operators_are_superusers() -> None:
     async def work() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             node = cluster.nodes[1]
             raw = await RawClient.open(node.endpoint)
             assert (await raw.call(1, Op.CREATE, CREATE_PRIVATE))[0] == ErrorCode.INVALID_ACL

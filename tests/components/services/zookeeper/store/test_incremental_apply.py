@@ -20,7 +20,7 @@ from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import EventItem, Result, StoreBusy
-from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import FakeEnsemble, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of
 from tests.support.zookeeper.store_helpers import PASSWORD, SESSION, Writer, apply_all
 
@@ -153,7 +153,7 @@ def test_store_is_readable_between_consecutive_long_commands() -> None:
 
 def test_reads_see_old_state_until_events_of_long_command_are_sent() -> None:
     async def scenario() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             writer, reader, late = [await RawClient.open(cluster.endpoints[number]) for number in (0, 1, 1)]
             assert (await writer.call(1, Op.CREATE, Create(b"/a", b"old").encode()))[0] == 0
             assert (await writer.call(2, Op.CREATE, Create(b"/b", b"").encode()))[0] == 0
@@ -186,7 +186,7 @@ def test_reads_see_old_state_until_events_of_long_command_are_sent() -> None:
 
 def test_work_blocked_by_long_command_does_not_busy_loop() -> None:
     async def scenario() -> None:
-        async with Cluster() as cluster:
+        async with FakeEnsemble() as cluster:
             writer, watcher = [await RawClient.open(cluster.endpoints[0]) for _ in range(2)]
             watched = SetWatches(0, [], [b"/w%d" % number for number in range(300)], [])
             assert (await watcher.call(-8, Op.SET_WATCHES, watched.encode(Op.SET_WATCHES)))[0] == 0
@@ -223,7 +223,7 @@ def test_snapshot_restore_discards_partially_applied_command() -> None:
 
 def test_only_one_long_write_is_in_flight_and_short_writes_overtake() -> None:
     async def scenario() -> None:
-        async with Cluster(2) as cluster:
+        async with FakeEnsemble(2) as cluster:
             *long_writers, short_writer = [await RawClient.open(cluster.endpoints[0]) for _ in range(5)]
             cluster.hold()
             for number, client in enumerate(long_writers):
