@@ -467,9 +467,10 @@ def measure_network(
             print(
                 f"{name} {fault}:", ", ".join(f"{client} {stall} s" for client, stall in measured.items()), flush=True
             )
-        for _ in range(arguments.zone_losses if has_locks else 0):
-            results.zone_losses.setdefault(name, []).append(asyncio.run(locks.measure_zone_loss(system)))
-            print(locks.format_zone_losses(name, results.zone_losses[name]), flush=True)
+        if has_locks:
+            for _ in range(arguments.zone_losses):
+                results.zone_losses.setdefault(name, []).append(asyncio.run(locks.measure_zone_loss(system)))
+                print(locks.format_zone_losses(name, results.zone_losses[name]), flush=True)
 
 
 def format_tables(results: FailoverResults) -> Iterator[str]:

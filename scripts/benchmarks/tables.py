@@ -120,9 +120,10 @@ def page_table(results: Results) -> Iterator[str]:
         note = {0: "not measured", 1: "1 round"}.get(rounds, f"{rounds} rounds")
         for section in step.sections:
             yield table_line(f"**{section.title}** ({note})", *[""] * 5)
-            for row in section.rows if rounds else ():
-                title = row.title if row.unit == PER_SECOND else f"{row.title} ↓"
-                yield table_line(title, *compare(results, name, section, row).page_cells())
+            if rounds:
+                for row in section.rows:
+                    title = row.title if row.unit == PER_SECOND else f"{row.title} ↓"
+                    yield table_line(title, *compare(results, name, section, row).page_cells())
     yield ""
     yield f"Versions: {', '.join(f'{program} {version}' for program, version in setup.versions.items())}."
 

@@ -290,7 +290,9 @@ def test_every_protocol_fits_a_laptop_and_a_phone(page: Page) -> None:
         for settings in (*(f"protocol={name}" for name in PROTOCOLS), "compare=zab"):
             paste(page, f"{settings}&nodes=7&actions=step:150,write,step:5")
             assert page.evaluate(FIND_LAYOUT_PROBLEMS) == [], settings
-            for part in (".qp-network", ".qp-story", "#controls", "#actions") if size == LAPTOP else ():
+            if size != LAPTOP:
+                continue
+            for part in (".qp-network", ".qp-story", "#controls", "#actions"):
                 assert page.eval_on_selector(part, "part => part.getBoundingClientRect().bottom <= innerHeight"), part
 
 

@@ -70,8 +70,8 @@ def imports_of(module: Module, modules: Mapping[str, Module] = MODULES) -> Itera
     """
     type_checking_nodes = {
         candidate
-        for node in (module.statements if module.name == "quorate" else ())
-        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+        for node in module.statements
+        if module.name == "quorate" and isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
         for candidate in ast.walk(node)
     }
     for node in module.statements:

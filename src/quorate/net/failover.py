@@ -419,7 +419,9 @@ class Failover(Generic[N]):
             return
         now_s = asyncio.get_running_loop().time()
         for node in self.nodes:
-            for attempt in node.attempts if node.problem else ():
+            if not node.problem:
+                continue
+            for attempt in node.attempts:
                 required = Health.HEALTHY if attempt.needs_leader else Health.LEADERLESS
                 may_end = attempt.can_repeat or (node.is_confirmed and now_s - attempt.started_s >= OUTCOME_WAIT_S)
                 if may_end and node.health < required <= self.current.health:

@@ -76,8 +76,9 @@ def check_type(
         declared, place = stack.pop()
         cls = declared.cls
         hints = None if declared.owner else object_fields(cls)
-        for problem in _problems(declared, use) if hints is None else ():
-            raise TypeError(f"{label}: {place}{problem}; see {docs_link('guides/object-values.md')}")
+        if hints is None:
+            for problem in _problems(declared, use):
+                raise TypeError(f"{label}: {place}{problem}; see {docs_link('guides/object-values.md')}")
         if (declared.hint, declared.owner) not in expanded:
             expanded.append((declared.hint, declared.owner))
             fields = {name: DeclaredType(each) for name, each in hints.items()} if hints else declared.fields

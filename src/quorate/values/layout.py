@@ -156,9 +156,10 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def _select(self, value: dict[Any, Any] | list[Any], type_: Type, class_name: str) -> Type | None:
         """Return the member of a type as which a container was encoded."""
-        for name in self.records if class_name else ():
-            if name.partition("[")[0] == class_name and (name == class_name or Type(name) in type_.members):
-                return Type(name)
+        if class_name:
+            for name in self.records:
+                if name.partition("[")[0] == class_name and (name == class_name or Type(name) in type_.members):
+                    return Type(name)
         members = [member for member in type_.members if member.name != LITERAL]
         members = [member for member in members if member.args or member.name in self.records]
         if len(members) > 1:

@@ -108,9 +108,10 @@ def test_restricted_tokens_get_the_same_responses(comparison: Comparison, area: 
         policies = [{"Name": name} for name in linked]
         comparison.send(put("acl/token", {"AccessorID": accessor, "SecretID": secret, "Policies": policies}))
     for step in range(steps):
-        for name in names if step % 10 == 0 else ():
-            policy = put(f"acl/policy/$ID({name})", {"Name": name, "Rules": make.rules()})
-            comparison.write(policy, make.kv_read(), ())
+        if step % 10 == 0:
+            for name in names:
+                policy = put(f"acl/policy/$ID({name})", {"Name": name, "Rules": make.rules()})
+                comparison.write(policy, make.kv_read(), ())
         write, blocked, read = (make.restricted(make.random.choice(kind)()) for kind in (writes, reads, reads))
         comparison.write(write, blocked, state)
         comparison.send(read)

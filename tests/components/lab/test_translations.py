@@ -16,7 +16,9 @@ def test_every_text_has_a_translation() -> None:
     templates = {load_demo(name).summary.template for name in DEMO_NAMES}
     for path in (path for package in PACKAGES for path in (ROOT / "src" / "quorate" / package).rglob("*.py")):
         source = path.read_text()
-        for node in ast.walk(ast.parse(source if "Text(" in source else "")):
+        if "Text(" not in source:
+            continue
+        for node in ast.walk(ast.parse(source)):
             match node:
                 case ast.Call(func=ast.Name("Text"), args=[ast.Constant(str(template))]):
                     templates.add(template)

@@ -88,7 +88,9 @@ def mentioned_types(item: Object) -> Iterator[str]:
     elif isinstance(item, Attribute):
         expressions = [item.value if str(item.annotation) == "TypeAlias" else item.annotation]
     for expression in expressions:
-        for name in expression.iterate(flat=True) if isinstance(expression, Expr) else ():
+        if not isinstance(expression, Expr):
+            continue
+        for name in expression.iterate(flat=True):
             if isinstance(name, ExprName) and name.canonical_path.startswith("quorate."):
                 path = name.canonical_path
                 # Skip `P.args`, and the built-in `list`, which Griffe mistakes for a method of that name.

@@ -128,7 +128,9 @@ class Shop:
             workload.world.shards.synchronize_clocks()  # A postponed task would otherwise wait for minutes.
             cluster = workload.world.cluster
             for node, instance in cluster.nodes.items():
-                for host in instance.routers() if cluster.is_up(node) else ():
+                if not cluster.is_up(node):
+                    continue
+                for host in instance.routers():
                     router: Any = host.router
                     used_bytes = sum(shard.quota.used_bytes() for shard in router.shards.values())
                     if used_bytes > self.peak_bytes:

@@ -127,8 +127,9 @@ def parse_graph_options(
 
 def _parse_links(text: str) -> list[Link]:
     links: list[Link] = []
-    for part in text.split(",") if text.strip() else []:
-        _add_link(links, _parse_link(part, "--links"), "--links")
+    if text.strip():
+        for part in text.split(","):
+            _add_link(links, _parse_link(part, "--links"), "--links")
     return links
 
 

@@ -62,7 +62,9 @@ async def submit_change(
             f"the outcome is unknown: {error}. The change may have been committed, or may still be. Check "
             f"`{status_command}` before you retry."
         ) from error
-    for line in () if is_quiet else response.lines:
+    if is_quiet:
+        return response
+    for line in response.lines:
         # Skip the problem and the danger here. `check_change_response` prints them last, with advice.
         if not any(reason is not None and reason in line for reason in (response.problem, response.danger)):
             click.echo(line)

@@ -273,11 +273,12 @@ def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
             if leadership is not None
         )
     parts = [summary] if summary else []
-    for service, shards in view.shard_leaders().items() if not view.is_quorum_unknown() else ():
-        if down := [shard for shard in shards if f"{service}/{shard}" in without_quorum]:
-            parts.insert(0, f"NO QUORUM for {format_shards(down)} of {service} ({len(down)} of {len(shards)})")
-        elif None not in shards.values():
-            parts.append(f"every shard of {service} has a leader ({len(shards)} of {len(shards)})")
+    if not view.is_quorum_unknown():
+        for service, shards in view.shard_leaders().items():
+            if down := [shard for shard in shards if f"{service}/{shard}" in without_quorum]:
+                parts.insert(0, f"NO QUORUM for {format_shards(down)} of {service} ({len(down)} of {len(shards)})")
+            elif None not in shards.values():
+                parts.append(f"every shard of {service} has a leader ({len(shards)} of {len(shards)})")
     return f"cluster {cluster} ({nodes}, {protocol}): {'; '.join(parts)}"
 
 

@@ -202,8 +202,9 @@ class AsyncConfig(_SettingsMapping):
             return
         is_change = self._settings is not None
         self._settings = merged
-        for callback in self._callbacks if is_change else ():
-            asyncio.get_running_loop().call_soon(callback, merged)
+        if is_change:
+            for callback in self._callbacks:
+                asyncio.get_running_loop().call_soon(callback, merged)
 
     # --- reading -----------------------------------------------------------------------------
 

@@ -50,7 +50,9 @@ STEP: Final = Action("step")
 def parse_actions(text: str, node_count: int) -> tuple[Action, ...]:
     """Parse a comma-separated list of actions, and expand `step:COUNT`. Raises `InvalidLink`."""
     actions: list[Action] = []
-    for word in text.split(",") if text else ():
+    if not text:
+        return ()
+    for word in text.split(","):
         name, *arguments = word.split(":")
         if name not in SYNTAX:
             raise InvalidLink(f"unknown action {word[:40]!r}: expected one of {', '.join(SYNTAX)}")

@@ -30,7 +30,9 @@ def read_query(request: Request, accepted: Sequence[str] = ()) -> dict[str, str]
     if request.method != "POST" and request.body not in (b"", b"{}"):
         raise BadRequestError(f"unexpected body: {_describe_route(request, accepted)}, and no body")
     parameters: dict[str, str] = {}
-    for name, value in parse_qsl(request.query, keep_blank_values=True) if request.query else ():
+    if not request.query:
+        return parameters
+    for name, value in parse_qsl(request.query, keep_blank_values=True):
         if name not in accepted:
             advice = "; send its input as a JSON object in the body" if request.method == "POST" else ""
             raise BadRequestError(

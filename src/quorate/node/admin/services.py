@@ -270,9 +270,10 @@ class ServiceOperations:
         """Ask the members, and return those that hold no replica because they do not know a service, by service."""
         missing: dict[str, list[NodeId]] = {}
         for node, report in (await self.collect_reports()).items():
-            for name in sorted(report.problems.keys() - report.groups.keys()) if report is not None else ():
-                if self._members.directory.groups_of(name):  # Otherwise the node is deleting its replica.
-                    missing.setdefault(name, []).append(node)
+            if report is not None:
+                for name in sorted(report.problems.keys() - report.groups.keys()):
+                    if self._members.directory.groups_of(name):  # Otherwise the node is deleting its replica.
+                        missing.setdefault(name, []).append(node)
         return missing
 
     # --- leadership --------------------------------------------------------------------------

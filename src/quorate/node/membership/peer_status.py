@@ -292,9 +292,10 @@ def find_unrelated_peers(node_id: NodeId, store: ClusterStore, groups: Mapping[i
     unrelated = {node for node, member in members.items() if member.is_data_node}
     if node_id in unrelated:
         unrelated = {*members} - {node_id}
-    for group in groups.values() if unrelated else ():
-        if group.replica_set is not None:
-            unrelated.difference_update(group.replica_set.replica_ids, group.replica.configuration().members)
+    if unrelated:
+        for group in groups.values():
+            if group.replica_set is not None:
+                unrelated.difference_update(group.replica_set.replica_ids, group.replica.configuration().members)
     return unrelated
 
 

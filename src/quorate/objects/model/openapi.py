@@ -415,7 +415,9 @@ def _declared_errors(function: RemoteFunction) -> dict[type[ObjectError], str]:
     section = _RAISES_SECTION.search(inspect.getdoc(function.run) or "")
     errors: dict[type[ObjectError], str] = {}
     names = {"ObjectNotFound": ObjectNotFound, "ObjectExists": ObjectExists, **inspect.unwrap(function.run).__globals__}
-    for name, text in _RAISES_ENTRY.findall(textwrap.dedent(section[1]) if section else ""):
+    if not section:
+        return errors
+    for name, text in _RAISES_ENTRY.findall(textwrap.dedent(section[1])):
         first, *attributes = name.split(".")
         error = getattr(getattr(function.run, OWNER_ATTR, None), first, names.get(first))
         for attribute in attributes:

@@ -355,7 +355,9 @@ def _reassigned_positions(registered: Sequence[Schema], new: Schema) -> tuple[st
     problems = []
     for key, layout in _client_layouts(new):
         old = latest.get(key, layout)
-        for old_name, name in Comparison(old, layout, is_json=True).pairs if old != layout else ():
+        if old == layout:
+            continue
+        for old_name, name in Comparison(old, layout, is_json=True).pairs:
             before, after = old.records[old_name], layout.records[name]
             names = {field.key: field_name for field_name, field in before.fields.items() if before.is_array}
             if moved := [each for each, field in after.fields.items() if names.get(field.key, each) != each]:

@@ -146,7 +146,9 @@ def has_more_numbers(text: str, limit: int) -> bool:
     for part in (strong, names, "_" + packed):
         plain, _, columns = part.partition("_")
         limit -= plain.count(".") + plain.count("-")
-        for column in columns.split(".", 4) if columns else ():
+        if not columns:
+            continue
+        for column in columns.split(".", 4):
             try:
                 limit -= len(unpack_numbers(column, max(limit, 0)))
             except ValueError:

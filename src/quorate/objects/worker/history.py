@@ -287,7 +287,9 @@ class _StateHistory(StateFormats):
         hint, field = self._own.hints[record][name], self._own.layout.records[record].fields[name]
         codec = ObjectCodecBuilder().codec_for(hint)
         for later, state in self._states.items():
-            for default in _recorded_defaults([state.layout] if later > number else [], record, name, field):
+            if later <= number:
+                continue
+            for default in _recorded_defaults([state.layout], record, name, field):
                 try:
                     # The default is itself a value that was written with that schema.
                     reader = ObjectCodecBuilder(self._find_additions(later)).codec_for(hint)
@@ -439,7 +441,9 @@ class _FunctionHistory:
         """Return a field's default in the first schema after `number` in which this code can read the field."""
         own = self._own.of_field(record, name)
         for later, comparison in self._comparisons.items():
-            for old_name, new_name in comparison.pairs if later > number else ():
+            if later <= number:
+                continue
+            for old_name, new_name in comparison.pairs:
                 if new_name == record and name in self._layouts[later].records[old_name].fields:
                     layout = self._layouts[later].of_field(old_name, name)
                     if not argument_differences(layout, Comparison(layout, own, is_json=True)):

@@ -111,7 +111,9 @@ def can_serve_without(world: World, hung: Collection[int], group_id: int | None 
     """
     cluster = world.cluster
     for node in cluster.nodes:
-        for group in () if node in cluster.starting else cluster.nodes[node].groups():
+        if node in cluster.starting:
+            continue
+        for group in cluster.nodes[node].groups():
             configuration = group.replica.configuration()
             working = [
                 voter
@@ -203,9 +205,10 @@ class _HungDiskCheck:
         if len(replicas) < len(groups) or any(g.replica.configuration() != configuration for g in replicas.values()):
             return None
         working = {node: group for node, group in replicas.items() if node not in self._hung}
-        for node in sorted(replicas.keys() - working.keys()) if len(replicas) > 1 else ():
-            if not _is_blocked(self._world, node) and replicas[node].leadership.leader is not None:
-                return f"node {node} reports a leader of group {group_id}, so its clients stay"
+        if len(replicas) > 1:
+            for node in sorted(replicas.keys() - working.keys()):
+                if not _is_blocked(self._world, node) and replicas[node].leadership.leader is not None:
+                    return f"node {node} reports a leader of group {group_id}, so its clients stay"
         if not configuration.quorum().is_quorum(working):
             misled = [node for node, group in working.items() if group.leadership.leader is not None]
             return f"nodes {misled} report a leader of group {group_id}, which cannot commit" if misled else None

@@ -279,7 +279,9 @@ class SimulatedOperator:
     def correct_addresses(self) -> None:
         """Update each member that has `WRONG_PORT`, as etcd's MemberUpdate does. A retry may race with its joining."""
         latest = self.latest_members()
-        for node, member in latest.members.items() if latest is not None else ():
+        if latest is None:
+            return
+        for node, member in latest.members.items():
             if member.address.endswith(f":{WRONG_PORT}"):
                 self._coverage["address updates requested"] += 1
                 self.request_change(UpdateAddresses(node, "", self._cluster.peer_address(node), ""))

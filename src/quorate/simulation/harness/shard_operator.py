@@ -66,7 +66,9 @@ class ShardOperator:
 
     def shard_map(self) -> ShardMap | None:
         """Return the newest slot map that a node has had, or None before the first reshard."""
-        for running in self._operator.serving_nodes().values() if self._cluster.is_sharded else ():
+        if not self._cluster.is_sharded:
+            return self._shard_map
+        for running in self._operator.serving_nodes().values():
             found = running.members.shard_map
             if found is not None and (self._shard_map is None or _age(found) > _age(self._shard_map)):
                 self._coverage["shards dropped"] += len(self.groups().keys() - found.groups.keys())
@@ -89,7 +91,9 @@ class ShardOperator:
         self.shard_map()
         replica_sets = self._operator.latest_directory().replica_sets()
         for shard, group in self.groups().items():
-            for node, replica_id in replica_sets[group].replica_ids.items() if group in replica_sets else ():
+            if group not in replica_sets:
+                continue
+            for node, replica_id in replica_sets[group].replica_ids.items():
                 previous = self._replica_ids.get((shard, node))
                 self._coverage["shard replicas moved"] += previous != replica_id and replica_id > 0
                 self._coverage["shard replicas returned"] += previous not in (None, replica_id)
@@ -201,9 +205,10 @@ def resume_activities(cluster: SimulatedCluster, random: Random) -> None:
 
     def request() -> None:
         node = random.choice(cluster.all_node_ids)
-        for hosted in cluster.nodes[node].routers() if node in cluster.nodes and node not in cluster.starting else ():
-            assert isinstance(hosted.router, ObjectsRouter)
-            cluster.simulation.start(cluster.machine(node), hosted.router.enable_outbound(), "resume")
+        if node in cluster.nodes and node not in cluster.starting:
+            for hosted in cluster.nodes[node].routers():
+                assert isinstance(hosted.router, ObjectsRouter)
+                cluster.simulation.start(cluster.machine(node), hosted.router.enable_outbound(), "resume")
 
     cluster.simulation.after(0.0, request)  # The caller may be running on another machine.
 

@@ -250,7 +250,9 @@ class ShardInvariants:
             return
         self._ranges[shard] = ranges
         for other, other_ranges in self._ranges.items():
-            for start, end, _ in other_ranges if other != shard else ():
+            if other == shard:
+                continue
+            for start, end, _ in other_ranges:
                 if store.ownership.count(start, end, SlotState.NOT_OWNED) != end - start:
                     text = f"shard {other} owns slots {start} to {end - 1}, and shard {shard} owns some of them too"
                     self._on_violation(Violation("slot ownership", text))

@@ -232,7 +232,9 @@ def _injection_errors(injection: Injection, plan: Plan) -> Iterator[str]:
             yield f"{name} is {value}; it must be from 0 to {MAX_DURATION_S:.0f}"
     if not math.isfinite(injection.amount):
         yield f"amount is {injection.amount}; it must be finite"
-    for part in injection.target.split(",") if injection.target else ():
+    if not injection.target:
+        return
+    for part in injection.target.split(","):
         match = TARGET_PATTERN.fullmatch(part)
         if match is None:
             yield (

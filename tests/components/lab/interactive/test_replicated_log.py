@@ -83,8 +83,9 @@ def test_entry_is_volatile_then_durable_then_committed(log: ReplicatedLog) -> No
 def test_writes_around_a_leader_crash_are_applied_once(log: ReplicatedLog, copies_arrive: bool) -> None:
     run, leader = log.run, elect(log)
     run.apply(Action("write"))
-    for message_id in [] if copies_arrive else [*run.in_flight]:
-        run.apply(Action("drop", (message_id,)))
+    if not copies_arrive:
+        for message_id in [*run.in_flight]:
+            run.apply(Action("drop", (message_id,)))
     run.apply(Action("crash", (leader,)))
     assert [entry.label for entry in log.view(leader).log] == ["no-op"]
     run.apply(Action("write"))

@@ -170,12 +170,13 @@ def test_mutated_blocks_match_reference(requests: list[tuple[BlockSpec, list[tup
     for request, edits in requests:
         for block in encode(encoder, request):
             mutated = bytearray(block)
-            for offset, value, operation in edits if mutated else ():
-                offset %= len(mutated) or 1
-                if operation == "insert":
-                    mutated.insert(offset, value)
-                elif mutated:
-                    mutated[offset : offset + 1] = bytes([value]) if operation == "change" else b""
+            if mutated:
+                for offset, value, operation in edits:
+                    offset %= len(mutated) or 1
+                    if operation == "insert":
+                        mutated.insert(offset, value)
+                    elif mutated:
+                        mutated[offset : offset + 1] = bytes([value]) if operation == "change" else b""
             blocks.append(bytes(mutated))
     compare(blocks)
 

@@ -272,8 +272,9 @@ class SlowNodeCluster(PlacedCluster):
         end_s = self.simulation.now_s + duration_s
         while self.simulation.now_s < end_s:
             self.pass_time(0.3)
-            for group in self.shard_groups() if has_writes else ():
-                self.append(group, b"data")
+            if has_writes:
+                for group in self.shard_groups():
+                    self.append(group, b"data")
         return [group.leadership.term for node in (0, 2, 3, 4) for group in self.nodes[node].groups()]
 
 

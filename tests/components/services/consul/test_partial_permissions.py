@@ -92,9 +92,10 @@ def test_listing_has_only_the_readable_keys(cluster: ConsulCluster, user: dict[s
             reply = cluster.get(f"/v1/kv/{prefix}?{query}", headers=user)
             items = [] if reply.status == 404 else reply.json
             assert [item["Key"] if query == "recurse" else item for item in items] == names, (prefix, query)
-        for writes in ([], [operation("delete", "a/missing")]) if prefix else ():  # `get-tree` needs a key.
-            results = cluster.put("/v1/txn", [*writes, operation("get-tree", prefix)], headers=user).json["Results"]
-            assert [result["KV"]["Key"] for result in results or ()] == expected, prefix
+        if prefix:
+            for writes in ([], [operation("delete", "a/missing")]):  # `get-tree` needs a key.
+                results = cluster.put("/v1/txn", [*writes, operation("get-tree", prefix)], headers=user).json["Results"]
+                assert [result["KV"]["Key"] for result in results or ()] == expected, prefix
 
 
 def test_recursive_deletion_needs_the_whole_tree(cluster: ConsulCluster, user: dict[str, str]) -> None:

@@ -37,8 +37,10 @@ def with_one_field_set(value: Any) -> list[Any]:
     """Return a copy of `value` for each empty field in it, with that field set."""
     if not value:
         return [True if value is False else "x"]
+    if not isinstance(value, dict | list):
+        return []
     variants = []
-    for key in value if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else ():
+    for key in value if isinstance(value, dict) else range(len(value)):
         for changed in with_one_field_set(value[key]):
             variants.append(copy.copy(value))
             variants[-1][key] = changed

@@ -312,10 +312,11 @@ class ReplicatedLog(System):
         A ready leader has applied every earlier attempt that can ever be committed, so no write is applied twice.
         """
         status, retried = self.processes[node].status, []
-        for write, term in [*self._pending_terms.items()] if status.ready else ():
-            if term < status.term and not self.run.is_congested and self.run.violation is None:
-                self._propose(node, write)
-                retried.append(write.value)
+        if status.ready:
+            for write, term in [*self._pending_terms.items()]:
+                if term < status.term and not self.run.is_congested and self.run.violation is None:
+                    self._propose(node, write)
+                    retried.append(write.value)
         if not retried:
             return sentence
         return Text("{sentence} The client now retries {values} there.", sentence=sentence, values=", ".join(retried))
@@ -388,9 +389,10 @@ class ReplicatedLog(System):
             self.rule_checker.on_step(node, event, effects, lambda: process.status)
         if effects.committed:
             self._state_checker.check_state(node, len(process.applied_values), checksum_of(process.value))
-        for entry in self._acknowledged_early if process.status.ready else ():
-            if entry.term < process.status.term and not process.log.contains(entry):
-                raise Violation("acknowledged write", f"node {node} leads without the write {label_entry(entry)}")
+        if process.status.ready:
+            for entry in self._acknowledged_early:
+                if entry.term < process.status.term and not process.log.contains(entry):
+                    raise Violation("acknowledged write", f"node {node} leads without the write {label_entry(entry)}")
 
     # --- the picture -------------------------------------------------------------------------
 

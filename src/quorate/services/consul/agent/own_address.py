@@ -80,7 +80,9 @@ class OwnAddress:
     async def _source_address(self) -> str | None:
         """Return the local address from which this node reaches a member on another machine, if there is one."""
         cluster = self._backend.config.cluster
-        for member in () if cluster is None else cluster.members():
+        if cluster is None:
+            return None
+        for member in cluster.members():
             host, _, port = member.address.rpartition(":")
             with contextlib.suppress(OSError, ValueError):
                 for address in filter(_is_routable, await resolve(host.strip("[]"))):

@@ -305,16 +305,17 @@ def _respond(request: Request, outcome: Outcome) -> Response:
 def _render(request: Request, outcome: Outcome, acl: ResultFilter, *, is_read: bool = False) -> Steps[Response]:
     errors = [{"OpIndex": position, "What": error} for position, error in outcome.errors]
     results = []
-    for entry in () if errors else outcome.entries:
-        data = b""
-        if isinstance(entry, tuple):
-            if acl.can_read("key", entry[0]):
-                data = msgspec.json.encode({"KV": to_pair(*entry)})
-        elif acl.can_read(*owner_of(entry)):
-            data = msgspec.json.encode(_row_json(entry, request.backend.settings.datacenter))
-        if data:
-            results.append(msgspec.Raw(data))
-        yield 3 + (len(data) >> 9)
+    if not errors:
+        for entry in outcome.entries:
+            data = b""
+            if isinstance(entry, tuple):
+                if acl.can_read("key", entry[0]):
+                    data = msgspec.json.encode({"KV": to_pair(*entry)})
+            elif acl.can_read(*owner_of(entry)):
+                data = msgspec.json.encode(_row_json(entry, request.backend.settings.datacenter))
+            if data:
+                results.append(msgspec.Raw(data))
+            yield 3 + (len(data) >> 9)
     body: dict[str, Any] = {"Results": None if errors else results, "Errors": errors or None}
     if is_read:
         body |= request.query_metadata(0, acl.is_filtered)

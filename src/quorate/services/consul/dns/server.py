@@ -131,9 +131,10 @@ class DnsServer:
     async def bind(self, host: str, port: int, secondary: Sequence[tuple[str, int]] = ()) -> None:
         """Bind each address for TCP and UDP, or raise `OSError`. No query is answered until `open` is called."""
         # The kernel picks a free TCP port without regard to UDP.
-        for _ in range(0 if port else FREE_PORT_RETRIES):
-            with contextlib.suppress(OSError):
-                return await self._bind(host, port, secondary)
+        if not port:
+            for _ in range(FREE_PORT_RETRIES):
+                with contextlib.suppress(OSError):
+                    return await self._bind(host, port, secondary)
         return await self._bind(host, port, secondary)
 
     async def _bind(self, host: str, port: int, secondary: Sequence[tuple[str, int]]) -> None:

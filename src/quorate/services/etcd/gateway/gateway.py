@@ -228,12 +228,13 @@ class Gateway:
         for message in first_messages:
             handler.on_message(message)
         with contextlib.suppress(GrpcError):
-            for count, value in enumerate(values if route.client_streaming else (), 1):
-                if call.is_done:
-                    return
-                handler.on_message(self._to_protobuf(route, value))
-                if count % REQUEST_BATCH_SIZE == 0:
-                    await self._wait_for_time(CHUNK_COST_US)
+            if route.client_streaming:
+                for count, value in enumerate(values, 1):
+                    if call.is_done:
+                        return
+                    handler.on_message(self._to_protobuf(route, value))
+                    if count % REQUEST_BATCH_SIZE == 0:
+                        await self._wait_for_time(CHUNK_COST_US)
         if not call.is_done:
             handler.on_half_close()
 

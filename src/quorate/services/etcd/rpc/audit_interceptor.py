@@ -87,10 +87,13 @@ def with_audit(
     wrapped[_AUTHENTICATE_PATH] = UnaryMethod(
         lambda call, message: authenticate.handle(_AuditedAuthenticateCall(call, audit, message), message)
     )
-    for path, (request_type, summarize) in _DATA_METHODS.items() if audit.logs_reads or audit.logs_writes else ():
-        method = methods[path]
-        assert isinstance(method, UnaryMethod)
-        wrapped[path] = UnaryMethod(_audit_unary(path, request_type, summarize, method.handle, audit, get_principal))
+    if audit.logs_reads or audit.logs_writes:
+        for path, (request_type, summarize) in _DATA_METHODS.items():
+            method = methods[path]
+            assert isinstance(method, UnaryMethod)
+            wrapped[path] = UnaryMethod(
+                _audit_unary(path, request_type, summarize, method.handle, audit, get_principal)
+            )
     watch, range_stream = methods[_WATCH_PATH], methods[RANGE_STREAM_PATH]
     if audit.logs_reads:
         assert isinstance(watch, StreamingMethod) and isinstance(range_stream, StreamingMethod)

@@ -229,8 +229,9 @@ class SlotMover:
     async def _complete(self, index: SlotIndex, batch: SlotMove) -> None:
         """Transfer released slots to the target, record that in the map, and purge them."""
         if self._locator.map.version < batch.version:
-            for part in index.parts(batch) if batch.start < batch.end else ():
-                await self._send(part)
+            if batch.start < batch.end:
+                for part in index.parts(batch):
+                    await self._send(part)
             # The source may be dropped as soon as the map records its last move.
             self._counts["moved_slots"] += batch.end - batch.start
             while self._locator.map.version < batch.version and not await self._host.finish_slot_move(batch):  # noqa: ASYNC110

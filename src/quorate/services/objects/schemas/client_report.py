@@ -48,7 +48,9 @@ def _reset_fields(old: Schema, new: Schema) -> Iterator[tuple[str, str]]:
     effect = "old clients ignore it, and may reset it if they send the record back"
     for part, before in old.public_functions():
         after = new.functions.get(part, before)
-        for old_name, name in _Arguments(before, after).pairs if after != before else ():
+        if after == before:
+            continue
+        for old_name, name in _Arguments(before, after).pairs:
             known = _by_key(before.records[old_name])
             for field_name, field in after.records[name].fields.items():
                 if old_name in received and field.key not in known:

@@ -25,9 +25,10 @@ class CodeRoutes:
         self._newer_schemas: Final = [schema for number, schema in running.items() if number > own_number]
         self._stranded: Final = {part.name for part in registry.stranded}
         signatures: dict[str, dict[int, bytes]] = {}
-        for number, schema in running.items() if len(running) > 1 else ():
-            for name, parameters in schema.functions.items():
-                signatures.setdefault(name, {})[number] = signature_of(parameters)
+        if len(running) > 1:
+            for number, schema in running.items():
+                for name, parameters in schema.functions.items():
+                    signatures.setdefault(name, {})[number] = signature_of(parameters)
         self._suitable: Final = {
             name: {number for number in found if found[number] == found[max(found)]}
             for name, found in signatures.items()

@@ -98,9 +98,10 @@ async def _serve(shard: ScannedShard, request: ScanParts) -> ScannedParts | None
             if part in found:
                 break
             await asyncio.sleep(0)
-    for keys in _chunks(store.tasks.rows, b"", None) if request.parts else ():
-        found.update(*[task_parts(task.spec) for key in keys if (task := store.tasks.find(key)) is not None])
-        await asyncio.sleep(0)
+    if request.parts:
+        for keys in _chunks(store.tasks.rows, b"", None):
+            found.update(*[task_parts(task.spec) for key in keys if (task := store.tasks.find(key)) is not None])
+            await asyncio.sleep(0)
     if store.ownership.version != ownership_version:
         slots = ()
     return ScannedParts(tuple([part for part in request.parts if part in found]), tuple([each[:2] for each in slots]))

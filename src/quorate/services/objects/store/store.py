@@ -226,9 +226,10 @@ class ObjectsStore(State):
             return self.revision
         if (refusal := self.check_data(commit)) is not None:
             return refusal
-        for slot, key in slots_of(commit) if self.ownership.has_draining else ():
-            if self.ownership.is_draining(slot):
-                return Aborted(AbortReason.LOCKED, key, slot)
+        if self.ownership.has_draining:
+            for slot, key in slots_of(commit):
+                if self.ownership.is_draining(slot):
+                    return Aborted(AbortReason.LOCKED, key, slot)
         self.prepared.add(Prepare(attempt, commit), self.revision)
         return self.revision
 

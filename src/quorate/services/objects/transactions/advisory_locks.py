@@ -48,8 +48,9 @@ class AdvisoryLocks:
             if shard == store.shard:
                 self._local = self._replica.call_queues.lock_objects(part)
                 await self._local.ready
-                for target in part if store.locks else ():
-                    await wait_until_unlocked(store, object_key(target), for_write=True)
+                if store.locks:
+                    for target in part:
+                        await wait_until_unlocked(store, object_key(target), for_write=True)
             else:
                 self.lock_id = self.lock_id or self._replica.group.random.randrange(1, 1 << 60)
                 self.remote_shards.append(shard)

@@ -117,7 +117,9 @@ class ZnodeBrowser:
         while stack:
             relative_path = stack.pop()
             znode = self._store.tree.get(parent + relative_path)
-            for name, child in [] if znode is None else [*znode.children.items()]:
+            if znode is None:
+                continue
+            for name, child in [*znode.children.items()]:
                 scanned += 1
                 path = relative_path + b"/" + name
                 if search in path and path[1:] >= start:

@@ -143,8 +143,9 @@ class DataTree:
             has_list = reader.remaining() > 0 and not (
                 reader.remaining() == 12 and JuteReader(reader.data, reader.offset).int32("count") == DIGEST_VERSION
             )
-            for path in reader.strings("paths") if has_list else ():
-                self._delete(path, zxid)
+            if has_list:
+                for path in reader.strings("paths"):
+                    self._delete(path, zxid)
             self.close_session(session, zxid)
         elif op == Op.CHECK:
             reader.string("path")

@@ -546,9 +546,10 @@ class ObservedReplica:
         self._unsynced.append((key, after & ~before))
         self.when_durable(partial(self._on_durable, delta, (self.table.replica_id, self.table.last_dot)))
         # A deletion runs no method that could report it. It is among the local writes that leave no marks.
-        for request in self._observer.history.boards[key].requests if before and not after else ():
-            if request.place == ALL_PLACES and request.outcome is Outcome.UNKNOWN:
-                request.executions.append(self._execution(key, Receipt(View(before), 0)))
+        if before and not after:
+            for request in self._observer.history.boards[key].requests:
+                if request.place == ALL_PLACES and request.outcome is Outcome.UNKNOWN:
+                    request.executions.append(self._execution(key, Receipt(View(before), 0)))
 
     def _check_returned_marks(self, key: bytes) -> None:
         marks, (previous, seen) = marks_of(decode_entries(self.table.get(key)).values()), self._marks.get(key, (0, 0))
@@ -567,7 +568,9 @@ class ObservedReplica:
 
     def _check_timestamps(self, delta: ObjectDelta, old_state: bytes) -> None:
         written = [entry.timestamp for entry in decode_entries(delta.state).values() if isinstance(entry, Assignment)]
-        for dot, old in decode_entries(old_state).items() if written else ():
+        if not written:
+            return
+        for dot, old in decode_entries(old_state).items():
             if isinstance(old, Assignment) and dot in delta.context and written[0] <= old.timestamp:
                 self._observer.fail("register order", f"a write at time {written[0]} has replaced {old}", self.node_id)
 

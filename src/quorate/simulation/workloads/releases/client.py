@@ -155,9 +155,10 @@ class ShopClients:
         for change, check in self._promised_changes(call).items():
             if change not in release:
                 world.fail(check, f"{text}, although {change} was in effect")
-        for change in changes_of(release, shop.MODEL_FIELD) if call.payment else ():
-            if self._guarantees.withdrawn_s.get(change, call.started_s) < call.started_s:
-                world.fail("routing by schema", f"{text}, although the operator had rolled {change} back")
+        if call.payment:
+            for change in changes_of(release, shop.MODEL_FIELD):
+                if self._guarantees.withdrawn_s.get(change, call.started_s) < call.started_s:
+                    world.fail("routing by schema", f"{text}, although the operator had rolled {change} back")
 
     # --- access rules ------------------------------------------------------------------------
 

@@ -105,10 +105,11 @@ def _raft_stats(backend: Backend) -> dict[str, str]:
     """Describe this node's replica in Raft's terms, whichever protocol it runs."""
     status, node, config = backend.group.describe(), backend.group.node_id, backend.config
     is_leader, is_voter = status.leader == node, node in status.voters
+    members = config.cluster.members() if config.cluster else ()
     servers = (
         f"{{Suffrage:{'Voter' if each.node in status.voters else 'Nonvoter'} "
         f"ID:{agent_id(config.cluster_id, each.node)} Address:{each.address}}}"
-        for each in (config.cluster.members() if config.cluster else ())
+        for each in members
     )
     stats = {
         "state": "Leader" if is_leader else "Candidate" if status.leader is None and is_voter else "Follower",
