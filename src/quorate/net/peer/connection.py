@@ -16,6 +16,14 @@ MAX_HANDSHAKE_FRAME_BYTES = 4096
 HANDSHAKE_TIMEOUT_S = 5.0
 IDLE_TIMEOUT_S = 5.0
 """A connection that receives nothing for this long, not even a keep-alive, is considered half-open and is closed."""
+RECEIPT = b"\xc0"
+"""The body (msgpack's nil) of a frame in which the accepting side confirms that data is still arriving.
+
+On a slow link, a keep-alive can wait behind megabytes of entries for longer than `IDLE_TIMEOUT_S`. A receipt is sent
+only when data arrives, so it cannot hide a link that has stopped. Unlike an echo, it measures no round trip.
+"""
+RECEIPT_INTERVAL_S = 1.5
+"""The time without an echo or a receipt after which one is due. A link whose keep-alives are on time needs none."""
 
 
 class Direction(enum.Enum):

@@ -7,13 +7,15 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder
+from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder, with_length
 from quorate.common.runtime.log_throttle import RejectionLogThrottle
 from quorate.common.security.principal import ANONYMOUS, Principal, principal_of
 from quorate.net.listener import Listener
 from quorate.net.peer.connection import (
     HANDSHAKE_TIMEOUT_S,
     IDLE_TIMEOUT_S,
+    RECEIPT,
+    RECEIPT_INTERVAL_S,
     Direction,
     FramedConnection,
     PeerEventHandler,
@@ -52,6 +54,7 @@ class _IncomingConnection(FramedConnection):
         self.hello: Hello | None = None
         self.timeout_timer: asyncio.TimerHandle | None = None
         self.principal = ANONYMOUS
+        self._receipt_due_s = 0.0
         self._auth: ServerAuthenticator | None = None
         """The authentication in progress, until the peer has proved that it knows the shared secret."""
         self._is_authenticated = False
@@ -80,8 +83,7 @@ class _IncomingConnection(FramedConnection):
         if self.hello is None:
             self._on_handshake_frame(body)
         elif not body:
-            if self.transport is not None:
-                self.transport.write(KEEP_ALIVE)
+            self._confirm(KEEP_ALIVE)
         elif self.hello.purpose is ConnectionPurpose.MESSAGES:
             items = self.listener.decode_items(body)
             self.listener.events.on_messages(self.hello.node, items)
@@ -90,7 +92,15 @@ class _IncomingConnection(FramedConnection):
 
     def on_frames_end(self) -> None:
         if self.hello is not None and self.hello.purpose is ConnectionPurpose.MESSAGES:
+            if self.last_received_s >= self._receipt_due_s:
+                self._confirm(with_length(RECEIPT))
             self.listener.events.on_batch_end(self.hello.node)
+
+    def _confirm(self, frame: bytes) -> None:
+        """Send a frame that shows the peer that its data arrives."""
+        self._receipt_due_s = self.last_received_s + RECEIPT_INTERVAL_S
+        if self.transport is not None:
+            self.transport.write(frame)
 
     def _on_handshake_frame(self, body: bytes) -> None:
         if self._auth is not None:
@@ -109,6 +119,7 @@ class _IncomingConnection(FramedConnection):
         assert self.timeout_timer is not None
         self.timeout_timer.cancel()
         self.hello = hello
+        self._receipt_due_s = self.last_received_s + RECEIPT_INTERVAL_S
         self.listener.pending_handshakes.pop(self, None)
         carries_messages = hello.purpose is ConnectionPurpose.MESSAGES
         max_bytes = self.max_frame_bytes if carries_messages else MAX_SNAPSHOT_FRAME_BYTES

@@ -24,6 +24,7 @@ from quorate.common.security.principal import principal_of
 from quorate.net.peer.connection import (
     HANDSHAKE_TIMEOUT_S,
     IDLE_TIMEOUT_S,
+    RECEIPT,
     Direction,
     FramedConnection,
     PeerEventHandler,
@@ -47,7 +48,7 @@ P-384.
 
 
 class _OutgoingConnection(FramedConnection):
-    """A dialed peer connection, which sends the handshake and then messages. The peer only echoes keep-alives."""
+    """A dialed peer connection, which sends the handshake and then messages. The peer returns echoes and receipts."""
 
     def __init__(self, link: PeerLink, max_frame_bytes: int, is_replacement: bool) -> None:
         super().__init__(max_frame_bytes)
@@ -85,6 +86,8 @@ class _OutgoingConnection(FramedConnection):
                 self.link.round_trips.observe(perf_counter() - self.keep_alives_sent_s.popleft())
             return
         if self.handshake_done.done():
+            if body == RECEIPT:
+                return
             raise FrameError("the accepting side sent a message on a one-way connection")
         response = self._client_handshake.next_frame(body)
         if response is not None:
@@ -176,7 +179,9 @@ class PeerLink:
         if connection is None or connection.transport is None:
             return
         if connection.transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
-            _log.warning("closing the connection to node %d because it is not reading messages", self.peer)
+            _log.warning(
+                "closing the connection to node %d: over %d bytes are waiting to be sent", self.peer, MAX_UNSENT_BYTES
+            )
             connection.abort()
             return
         connection.transport.write(self._encoder.encode(items))

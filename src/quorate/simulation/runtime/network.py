@@ -38,6 +38,8 @@ class LinkState:
     delay_factor: float = 1.0
     delay_s: tuple[float, float] = DEFAULT_DELAY_S
     """Minimum and maximum latency without faults, which models the distance between the hosts."""
+    bytes_per_s: int = 0
+    """The bandwidth of each connection, or 0 for no limit."""
 
 
 class Network:

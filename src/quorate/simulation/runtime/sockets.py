@@ -30,6 +30,8 @@ SOCKET_BUFFER_BYTES: Final = 64 << 10
 """Capacity of the kernel buffers. Only unread bytes beyond it count toward a transport's write buffer."""
 MAX_READ_BYTES: Final = 256 << 10
 """Maximum size of one read, as in asyncio."""
+SEGMENT_BYTES: Final = 16 << 10
+"""A link with limited bandwidth delivers a write in parts of this size, which is that of a TLS record."""
 MAX_PROBE_DELAY_S = 1.0
 """A retransmission reaches a rebooted host within this time."""
 
@@ -112,8 +114,19 @@ class SimulatedTransport:
                 label = describe(self.remote, self.local, item) if describe is not None else f"{len(item)} bytes"
                 if label:
                     message_id = simulation.trace.send(peer.machine.name, sent_s, self.machine.name, label)
+            link = self._network.links.get((self.remote[0], self.local[0]))
+            if link is not None and link.bytes_per_s:
+                item = self._enqueue_leading_segments(item, link.bytes_per_s)
         self._in_flight.append((self._last_arrival_s, item, message_id))
         self._schedule_arrival()
+
+    def _enqueue_leading_segments(self, data: bytes, bytes_per_s: int) -> bytes:
+        """Occupy the connection for as long as `data` needs. Queue all segments but the last, and return that one."""
+        start_s, last_offset = self._last_arrival_s, (len(data) - 1) // SEGMENT_BYTES * SEGMENT_BYTES
+        for end in range(SEGMENT_BYTES, len(data), SEGMENT_BYTES):
+            self._in_flight.append((start_s + end / bytes_per_s, data[end - SEGMENT_BYTES : end], 0))
+        self._last_arrival_s = start_s + len(data) / bytes_per_s
+        return data[last_offset:]
 
     def _schedule_arrival(self) -> None:
         if self._in_flight and not self._arrival_scheduled and self.machine.alive:

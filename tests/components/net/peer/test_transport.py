@@ -79,6 +79,24 @@ def test_partition_is_detected_by_idle_timeout() -> None:
     assert node1.received == [(0, ["together"])]
 
 
+@pytest.mark.parametrize("cut", [None, (0, 1), (1, 0)])
+def test_busy_link_is_closed_only_if_it_drops_packets(cut: tuple[int, int] | None) -> None:
+    simulation = Simulation()
+    node0, node1 = start(simulation, 0, lambda: PeerEndpoint(0)), start(simulation, 1, lambda: PeerEndpoint(1))
+    wait(simulation, 1)
+    simulation.network.link(HOSTS[0], HOSTS[1]).bytes_per_s = 30_000
+    node0.send(1, "x" * 600_000)
+    wait(simulation, 10)
+    assert ("lost outgoing", 1) not in node0.events and not node1.received
+    if cut is None:
+        wait(simulation, 11)
+        assert len(node1.received) == 1
+    else:
+        simulation.network.cut(HOSTS[cut[0]], HOSTS[cut[1]])
+        wait(simulation, 6)
+        assert ("lost outgoing", 1) in node0.events
+
+
 def test_peer_of_another_cluster_is_rejected_and_both_sides_log_it(caplog: pytest.LogCaptureFixture) -> None:
     simulation = Simulation()
     with caplog.at_level(logging.WARNING):
