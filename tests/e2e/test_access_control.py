@@ -232,7 +232,7 @@ def test_up_requires_operator_token_on_etcd_port_and_survives_nohup(tmp_path: Pa
             "the change is in the audit log",
         )
         assert (entry["operation"], entry["user"], entry["auth_method"]) == ("Cluster/MemberAdd", "operator", "token")
-        assert "SIGHUP" not in up.output()
+        assert "SIGHUP" not in up.log_text()
     finally:
         up.stop()
 

@@ -76,7 +76,7 @@ def errors() -> list[object]:
 @pytest.fixture(scope="module")
 def operator(up: UpCommand, browser: Browser, errors: list[object]) -> Page:
     """Return a page that is logged in with the link printed by `quorate up`."""
-    link = re.search(r"http\S+#\S+", up.output())
+    link = re.search(r"http\S+#\S+", up.log_text())
     assert link is not None
     page = browser.new_context(locale="en-GB").new_page()
     page.on("pageerror", errors.append)
@@ -998,7 +998,7 @@ def test_summary_shows_a_rollout_and_refused_code(make_cluster: MakeCluster, bro
 
 def test_page_reports_unreachable_node(up: UpCommand, operator: Page, errors: list[object]) -> None:
     open_view(operator, "cluster")
-    process = re.search(r"^2 +.*? (\d+) +\d", up.output(), re.MULTILINE)
+    process = re.search(r"^2 +.*? (\d+) +\d", up.log_text(), re.MULTILINE)
     assert process is not None
     os.kill(int(process[1]), signal.SIGKILL)
     operator.get_by_role("heading", name="Node 2 is unreachable").wait_for()

@@ -242,7 +242,7 @@ def scale_data_nodes(directory: Path) -> None:
     for index in (101, 102):
         threading.Thread(target=data.run_pre_stop_hook, args=[index], daemon=True).start()
     assert data.run_pre_stop_hook(100), "this pod only restarts"
-    assert [data.pods[index].process.wait(TIMEOUT_S) for index in (101, 102)] == [0, 0]
+    assert [data.pods[index].process.exit_code(TIMEOUT_S) for index in (101, 102)] == [0, 0]
     eventually(lambda: [*replica_counts()] == [0, 1, 2, 100], "the surplus nodes have left", TIMEOUT_S, 0.5)
     eventually(partial(data.pods[100].execute, ["quorate", "status"]), "the cluster is healthy", TIMEOUT_S)
 
@@ -408,7 +408,7 @@ def recover_pods(directory: Path) -> None:
 
     # A StatefulSet that shrinks and grows again reuses the ID and the name of a removed node.
     eventually(partial(operate, pods, "member remove 2 --force"), "node 2 is removed", TIMEOUT_S, 1)
-    pods.pods.pop(2).process.wait(TIMEOUT_S)
+    pods.pods.pop(2).process.exit_code(TIMEOUT_S)
     shutil.rmtree(pods.volume("data", 2))
     add_member(pods, 2)
     assert_greeting(pods)
@@ -502,11 +502,11 @@ def operate_agent_pod(directory: Path) -> None:
     # The servers are paused, so that the agent's timeout does not depend on the speed of this machine.
     agent.delete()
     for server in servers.pods.values():
-        server.process.send_signal(signal.SIGSTOP)
+        server.process.send(signal.SIGSTOP)
     agent.start()
     assert not agent.probe("readinessProbe") and agent.probe("livenessProbe")
     for server in servers.pods.values():
-        server.process.send_signal(signal.SIGCONT)
+        server.process.send(signal.SIGCONT)
     eventually(has_joined, "the new agent has joined", TIMEOUT_S, 0.2)
     assert call("GET", f"catalog/node/{NODE_NAME}")["Node"] == node
     assert call("GET", "kv/leader")[0]["Session"] == session

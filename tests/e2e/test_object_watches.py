@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import pytest
 
 import quorate
 from tests.support.e2e import bank
-from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
+from tests.support.e2e.cluster import READY_TIMEOUT_S, background, eventually
 from tests.support.e2e.shards import change
 from tests.support.fixtures.process_cluster import MakeCluster
 
@@ -36,8 +35,7 @@ def test_watch_survives_a_reshard_a_crash_and_new_code(make_cluster: MakeCluster
     urls = [f"http://{node.config.listen['objects']}" for node in cluster.nodes]
     command = [sys.executable, "-W", "error", "-c", WATCHER, *urls]
     with (
-        output.open("w") as file,
-        subprocess.Popen(command, cwd=tmp_path, stdout=file, stderr=file) as watcher,
+        background(command, output, cwd=tmp_path) as watcher,
         quorate.Objects(urls, timeout=READY_TIMEOUT_S) as objects,
     ):
 
@@ -45,20 +43,16 @@ def test_watch_survives_a_reshard_a_crash_and_new_code(make_cluster: MakeCluster
             balances = [objects.call(bank.Account.add, "a", 1) for _ in range(10)]
             eventually(lambda: str(balances[-1]) in output.read_text().split(), "the watch has the final state")
 
-        try:
-            write_and_wait()
-            change(cluster, "shard", "reshard", "--shards", "2")
-            write_and_wait()
-            cluster.node(0).kill()
-            write_and_wait()
-            code.write_text(code.read_text().replace("money: int = 0", 'money: int = 0\n    note: str = ""'))
-            cluster.start_node(cluster.node(0))
-            assert cluster.node(1).stop() == 0
-            write_and_wait()
-            watcher.send_signal(signal.SIGINT)
-            assert watcher.wait(READY_TIMEOUT_S) == 0
-        finally:
-            watcher.kill()
+        write_and_wait()
+        change(cluster, "shard", "reshard", "--shards", "2")
+        write_and_wait()
+        cluster.node(0).kill()
+        write_and_wait()
+        code.write_text(code.read_text().replace("money: int = 0", 'money: int = 0\n    note: str = ""'))
+        cluster.start_node(cluster.node(0))
+        assert cluster.node(1).stop() == 0
+        write_and_wait()
+        assert watcher.stop(signal.SIGINT) == 0
     *seen, last = (line for line in output.read_text().splitlines() if not line.startswith("failing over from"))
     assert last == "interrupted"
     assert seen == sorted({*seen}, key=int)

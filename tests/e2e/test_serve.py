@@ -93,8 +93,8 @@ def test_shop_serves_http_and_python_across_failover_and_schema_change(serve: Up
     file.write_text(file.read_text().replace("money: int = 0", "money: float = 0.0"))
     serve.start()
     assert serve.exit_code() == 1
-    assert "money changed from int to float" in serve.output()
-    assert "class Purse(quorate.Object, version=2):" in serve.output()
+    assert "money changed from int to float" in serve.log_text()
+    assert "class Purse(quorate.Object, version=2):" in serve.log_text()
     file.write_text(file.read_text().replace("class Purse(quorate.Object)", "class Purse(quorate.Object, version=2)"))
     serve.start()
     serve.wait_until_ready()
@@ -184,15 +184,15 @@ def test_reload_follows_imports_keeps_data_and_survives_errors(serve: UpCommand,
     url = f"http://localhost:{serve.ports['objects']}/counter/a/add"
 
     def edit(path: Path, text: str, expected: str) -> None:
-        start = len(serve.output())
+        start = len(serve.log_text())
         path.write_text(text)
-        eventually(lambda: expected in serve.output()[start:], f"the output has {expected!r}")
+        eventually(lambda: expected in serve.log_text()[start:], f"the output has {expected!r}")
 
     step.parent.mkdir()
     file.write_text(RELOADED_CODE)
     step.write_text("STEP = (")
     serve.start("--reload", "--nodes", "1", "--fresh", "--cors-origin", "http://localhost:5173")
-    eventually(lambda: "step.py:1: " in serve.output(), "the syntax error is reported")
+    eventually(lambda: "step.py:1: " in serve.log_text(), "the syntax error is reported")
     edit(step, "STEP = 1", "Serving Counter")
     assert request_json(url, {}) == 1
     edit(step, "STEP = (", "step.py:1: ")
@@ -224,7 +224,7 @@ def test_undone_access_rule_is_lifted_by_the_printed_command(
         code = f"import quorate\nclass Note(quorate.Object, allow_read={is_open}): n: int = 0"
         (tmp_path / "shop.py").write_text(code)
         if count > 1 and "--reload" in options:
-            eventually(lambda: serve.output().count("Serving Note") == count, "the code is reloaded")
+            eventually(lambda: serve.log_text().count("Serving Note") == count, "the code is reloaded")
         else:
             if count > 1:
                 serve.stop()
@@ -234,7 +234,7 @@ def test_undone_access_rule_is_lifted_by_the_printed_command(
     for count, is_open in enumerate([True, False, True], 1):
         deploy(is_open, count)
         assert can_read() == (count == 1)
-    commands = eventually(lambda: re.findall(r".* schema confirm-access.*", serve.output()), "the command is printed")
+    commands = eventually(lambda: re.findall(r".* schema confirm-access.*", serve.log_text()), "the command is printed")
     subprocess.run(commands[-1], shell=True, check=True, timeout=scaled(60))
     eventually(can_read, "the rule is lifted")
 
@@ -291,7 +291,7 @@ def test_module_of_a_package_is_served_and_reloaded(tmp_path: Path, monkeypatch:
         serve.wait_until_ready()
         assert request_json(url, {}) == 1
         (package / "rules/step.py").write_text("STEP = 20")
-        eventually(lambda: serve.output().count("Serving Counter") == 2, "the code is reloaded")
+        eventually(lambda: serve.log_text().count("Serving Counter") == 2, "the code is reloaded")
         assert request_json(url, {}) == 21
     finally:
         serve.stop()
@@ -308,7 +308,7 @@ def test_locks_and_queues_move_to_a_free_port_and_survive_a_reload(tmp_path: Pat
         taken = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
         serve.start("--etcd-port", str(taken))
         stack.callback(serve.stop)
-        assert serve.exit_code() == 1 and f"port {taken} (--etcd-port, node 0)" in serve.output()
+        assert serve.exit_code() == 1 and f"port {taken} (--etcd-port, node 0)" in serve.log_text()
 
         serve.start("--reload", "--nodes", "1")
         [url] = re.findall(r"export QUORATE_URL=(\S+)", serve.wait_until_ready())
@@ -316,7 +316,7 @@ def test_locks_and_queues_move_to_a_free_port_and_survive_a_reload(tmp_path: Pat
         with client.lock("printer", ttl=120):
             client.queue("mail").put("hello")
             file.write_text(CALLER_CODE + "# edited")
-            eventually(lambda: serve.output().count("Serving Door") == 2, "the code is reloaded")
+            eventually(lambda: serve.log_text().count("Serving Door") == 2, "the code is reloaded")
             keys = subprocess.check_output([sys.executable, "-m", "quorate", "ls", "quorate/"], cwd=tmp_path, text=True)
             assert "locks" in keys and "queues" in keys
 

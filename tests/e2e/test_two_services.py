@@ -188,12 +188,12 @@ def test_commands_printed_by_up_work_verbatim(up: UpCommand) -> None:
     [victim] = re.findall(r"kill -9 (\d+)", up_output)
     os.kill(int(victim), signal.SIGKILL)
     assert run_shell(get) == "hello"
-    eventually(lambda: "was restarted" in up.output(), "up restarts the node")
+    eventually(lambda: "was restarted" in up.log_text(), "up restarts the node")
 
     assert up.stop(signal.SIGINT) == 0
     up.start("--services", "etcd")
     assert up.exit_code() == 1
-    assert "serves zookeeper,etcd,consul, not etcd" in up.output()
+    assert "serves zookeeper,etcd,consul, not etcd" in up.log_text()
     up.start()
     up.wait_until_ready()
     assert run_shell(get) == "hello"

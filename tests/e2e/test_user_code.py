@@ -96,8 +96,8 @@ def test_serve_shows_why_a_worker_cannot_start(tmp_path: Path, monkeypatch: pyte
         assert serve.exit_code() == 1
     finally:
         serve.stop()
-    assert "objects.max_memory_bytes" in serve.output()
-    assert "table.py:2: MemoryError" in serve.output() or sys.platform == "darwin"
+    assert "objects.max_memory_bytes" in serve.log_text()
+    assert "table.py:2: MemoryError" in serve.log_text() or sys.platform == "darwin"
 
 
 def test_cluster_shows_why_a_worker_cannot_start(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ def test_up_serves_keys_and_the_console_until_ctrl_c(tmp_path: Path) -> None:
         assert "<html" in httpx.get(f"http://127.0.0.1:{up.ports['admin']}/", timeout=READY_TIMEOUT_S).text
     finally:
         exit_code = up.stop(signal.SIGINT)
-    assert exit_code == 0, up.output()
+    assert exit_code == 0, up.log_text()
 
 
 @pytest.mark.integration

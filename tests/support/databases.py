@@ -19,6 +19,7 @@ from sqlalchemy.exc import DBAPIError
 
 from quorate.net.port_reservation import PortReservation
 from tests.support.deadlines import scaled
+from tests.support.e2e.cluster import Process
 from tests.support.paths import ROOT
 from tests.support.programs import report_missing, require_modules, require_program
 
@@ -50,7 +51,6 @@ class DatabaseServer(ABC):
         self.options = options
         self._reservation = PortReservation()
         self.port = self._reservation.take_block(1)
-        self._process: subprocess.Popen[bytes] | None = None
 
     @abstractmethod
     def _initialize(self) -> None: ...
@@ -68,6 +68,7 @@ class DatabaseServer(ABC):
 
     def __enter__(self) -> Self:
         self.directory = Path(tempfile.mkdtemp(prefix="quorate-sql-"))
+        self._process = Process(self.directory / "log")
         self.data = self.directory / "data"
         try:
             self._initialize()
@@ -81,34 +82,29 @@ class DatabaseServer(ABC):
         self.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
 
-    def _spawn(self, *command: str) -> subprocess.Popen[bytes]:
-        command = (*self._launcher, *command)
-        with (self.directory / "log").open("ab") as log:
-            return subprocess.Popen(command, stdout=log, stderr=log, user=self._user, cwd=self.directory)
+    def _spawn(self, *command: str) -> None:
+        self._process.spawn([*self._launcher, *command], user=self._user, cwd=self.directory)
 
     def _run(self, *command: str) -> None:
-        assert self._spawn(*command).wait() == 0, self.log()
-
-    def log(self) -> str:
-        return (self.directory / "log").read_text(errors="replace")
+        self._spawn(*command)
+        assert self._process.exit_code(scaled(600)) == 0, self._process.log_tail()
 
     def start(self) -> None:
         """Start the server, and wait until it accepts connections."""
         deadline_s = time.monotonic() + scaled(60)
         while time.monotonic() < deadline_s:
             # PostgreSQL exits while a killed backend still has its shared memory.
-            if self._process is None or self._process.poll() is not None:
-                self._process = self._spawn(*self._command(), *self.options)
+            if not self._process.is_running():
+                self._spawn(*self._command(), *self.options)
             with suppress(DBAPIError):
                 run_sql(self.admin_url, "SELECT 1")
                 return
             with suppress(subprocess.TimeoutExpired):
-                self._process.wait(0.1)
-        raise AssertionError(self.log()[-4000:])
+                self._process.exit_code(0.1)
+        raise AssertionError(self._process.log_tail())
 
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to the server and its children."""
-        assert self._process is not None
         pid = self._process.pid
         children = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False).stdout.split()
         for each in [pid, *map(int, children)]:
@@ -116,9 +112,9 @@ class DatabaseServer(ABC):
                 os.kill(each, number)
 
     def kill(self) -> None:
-        if self._process is not None and self._process.poll() is None:
+        if self._process.is_running():
             self.send_signal(signal.SIGKILL)
-            self._process.wait()
+            self._process.exit_code()
 
 
 class PostgreSqlServer(DatabaseServer):

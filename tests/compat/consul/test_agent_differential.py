@@ -33,8 +33,8 @@ from tests.support.consul.random_requests import (
     get,
     put,
 )
-from tests.support.consul.servers import PATIENT_GOSSIP, Agent, Response, background, quorate_server, reference_server
-from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually, pause
+from tests.support.consul.servers import PATIENT_GOSSIP, Agent, Response, quorate_server, reference_server
+from tests.support.e2e.cluster import READY_TIMEOUT_S, background, eventually, pause
 from tests.support.marks import soak
 from tests.support.programs import require_program
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.consul.cli import Cli
-from tests.support.consul.servers import SERVERS, background
+from tests.support.consul.servers import SERVERS
 from tests.support.deadlines import scaled
-from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
+from tests.support.e2e.cluster import READY_TIMEOUT_S, background, eventually
 from tests.support.programs import require_program
 
 pytestmark = [pytest.mark.processes, pytest.mark.parametrize("server", SERVERS, scope="module")]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -88,7 +87,7 @@ def test_sighup_during_the_start_causes_a_reload(server: Agent, tmp_path: Path) 
     with client_agent(tmp_path / "early", [server.address]) as host:
         host.kill()
         os.mkfifo(pipe := host.config_dir / "slow.hcl")
-        host.process = subprocess.Popen(host.command)
+        host.spawn(host.command)
         with pipe.open("w"):  # The agent is now reading its files.
             pipe.unlink()
             host.write("late.hcl", 'service { name = "late" }')

@@ -21,8 +21,8 @@ from typing import Any
 import pytest
 
 from quorate.net.port_reservation import PortReservation
-from tests.support.consul.servers import Agent, agent_of, background
-from tests.support.e2e.cluster import Cluster, Node, eventually
+from tests.support.consul.servers import Agent, agent_of
+from tests.support.e2e.cluster import Cluster, Node, background, eventually
 from tests.support.e2e.vault import TIMEOUT_S, find_active, unsealed_vaults
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.programs import require_program

@@ -15,9 +15,9 @@ import dns.query
 import pytest
 
 from quorate.net.port_reservation import PortReservation
-from tests.support.consul.servers import Agent, agent_of, background, quorate_server
+from tests.support.consul.servers import Agent, agent_of, quorate_server
 from tests.support.deadlines import scaled
-from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, background, eventually
 from tests.support.programs import require_program
 
 pytestmark = pytest.mark.processes

@@ -15,8 +15,8 @@ import pytest
 from quorate.net.port_reservation import PortReservation
 from quorate.services.consul.agent.protocol import AGENT_TIMEOUT_MS
 from tests.support.consul.client_agents import client_agent
-from tests.support.consul.servers import Agent, agent_of, background
-from tests.support.e2e.cluster import eventually, pause
+from tests.support.consul.servers import Agent, agent_of
+from tests.support.e2e.cluster import background, eventually, pause
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.programs import require_namespaces, require_program
 

@@ -271,6 +271,6 @@ def test_lock_survives_the_kill_command_printed_by_up(up: UpCommand) -> None:
     with quorate.Client(address) as client, client.lock("printer") as lock:
         os.kill(int(victim), signal.SIGKILL)
         assert [holder.token for holder in lock.holders()] == [lock.token], "the lock must survive the failover"
-        eventually(lambda: "was restarted" in up.output(), "`quorate up` restarts the node")
-    assert up.stop(signal.SIGINT) == 0, up.output()
-    assert "All nodes are stopped." in up.output()
+        eventually(lambda: "was restarted" in up.log_text(), "`quorate up` restarts the node")
+    assert up.stop(signal.SIGINT) == 0, up.log_text()
+    assert "All nodes are stopped." in up.log_text()

@@ -24,7 +24,7 @@ from quorate.node.backup.destination import Job, run_job
 from quorate.storage.backup import BackupEncoder, BackupHeader, BackupReceiver
 from tests.support.deadlines import scaled
 from tests.support.deploy_metrics import DEPLOY
-from tests.support.e2e.cluster import Cluster, Node, eventually, fail, pause, quorate, succeed
+from tests.support.e2e.cluster import Cluster, Node, Process, background, eventually, fail, pause, quorate, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.programs import require_modules, require_program
 
@@ -37,7 +37,7 @@ BOTH_ALERTS = ("QuorateBackupFailing", "QuorateBackupOverdue")
 class Seaweed:
     """A running SeaweedFS server with the bucket `backups`."""
 
-    process: subprocess.Popen[bytes]
+    process: Process
     endpoint: str
     files: Any
 
@@ -67,22 +67,16 @@ def seaweed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Seaweed
     files = s3fs.S3FileSystem(endpoint_url=endpoint, use_listings_cache=False, skip_instance_cache=True)
 
     def create_bucket() -> bool:
-        assert process.poll() is None, (tmp_path / "weed.log").read_text()
+        process.assert_running()
         with suppress(OSError), socket.create_connection(("127.0.0.1", ports["s3.port"])):
             files.mkdir("backups")
             return True
         return False
 
-    with (
-        (tmp_path / "weed.log").open("wb") as log,
-        subprocess.Popen(command, cwd=tmp_path, stdout=log, stderr=log) as process,
-    ):
-        try:
-            eventually(create_bucket, "SeaweedFS is ready", every_s=0.2)
-            yield Seaweed(process, endpoint, files)
-        finally:
-            process.kill()
-            reservation.release()
+    with background(command, tmp_path / "weed.log", cwd=tmp_path) as process:
+        eventually(create_bucket, "SeaweedFS is ready", every_s=0.2)
+        yield Seaweed(process, endpoint, files)
+    reservation.release()
 
 
 @pytest.fixture
@@ -153,14 +147,14 @@ def test_backup_in_s3_is_restored_and_outlives_an_outage(make_cluster: MakeClust
     for _ in range(3):
         wait_for_backup(node, max(time.time(), backup_status(node)["last_success_s"]))
 
-    seaweed.process.send_signal(signal.SIGSTOP)  # It still accepts connections, and never responds.
+    seaweed.process.send(signal.SIGSTOP)  # It still accepts connections, and never responds.
     wait_for_problem(node, "timed out")
     assert read_tree(original) == expected
     assert_alerts(original, BOTH_ALERTS)
     assert "backups are FAILING on node 0" in succeed(original.command("status"))
     newest_s = backup_status(node)["last_success_s"]
     assert node.stop() == 0
-    seaweed.process.send_signal(signal.SIGCONT)
+    seaweed.process.send(signal.SIGCONT)
     urls = seaweed.urls()
     assert len(urls) in (2, 3), "the outage may have interrupted the retention"
     [url] = [url for url in urls if time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(newest_s)) in url]

@@ -234,8 +234,8 @@ def test_up_follows_the_services_across_a_restart(tmp_path: Path) -> None:
         run("service", "enable", "etcd")
         run("put", "greeting", "hello")
         run("service", "disable", "zookeeper", "--yes")
-        eventually(lambda: "zookeeper is disabled" in up.output(), "up reports the change")
-        assert "no leader" not in up.output()
+        eventually(lambda: "zookeeper is disabled" in up.log_text(), "up reports the change")
+        assert "no leader" not in up.log_text()
         assert up.stop() == 0
         up.start("--services", "zookeeper")
         banner = up.wait_until_ready()

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from quorate.cli.main import main
 from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
 
-Process = subprocess.Popen[bytes]
+CliProcess = subprocess.Popen[bytes]
 
 
 def cli_argv(*arguments: str) -> list[str]:
@@ -35,7 +35,7 @@ def run_cli(url: str, *arguments: str) -> subprocess.CompletedProcess[bytes]:
 
 
 @contextlib.contextmanager
-def spawn_cli(url: str, *arguments: str) -> Iterator[Process]:
+def spawn_cli(url: str, *arguments: str) -> Iterator[CliProcess]:
     """Start the command in its own process group, as a shell would, and kill it on exit if it is still running."""
     process = subprocess.Popen(
         cli_argv(*arguments),

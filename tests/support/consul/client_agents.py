@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -12,45 +11,34 @@ from typing import Any
 
 from quorate.net.port_reservation import PortReservation
 from tests.support.consul.servers import Agent
-from tests.support.e2e.cluster import eventually
+from tests.support.e2e.cluster import Process
 
 
-class AgentProcess:
+class AgentProcess(Process):
     """One client agent, which can be killed and started again."""
 
     def __init__(self, directory: Path, servers: Sequence[str], ports: Sequence[int]) -> None:
+        super().__init__(directory / "agent.log")
         self.api = Agent(f"127.0.0.1:{ports[0]}", ports[1])
-        self.config_dir, self.data_dir, self._log_path = directory / "conf", directory / "data", directory / "agent.log"
+        self.config_dir, self.data_dir = directory / "conf", directory / "data"
         self.config_dir.mkdir(parents=True)
         self.command = [
             sys.executable, "-m", "quorate", "agent", "--join", ",".join(servers),
             "--config-dir", str(self.config_dir), "--data-dir", str(self.data_dir),
             "--http-port", str(ports[0]), "--dns-port", str(ports[1]),
         ]  # fmt: skip
-        self.process: subprocess.Popen[bytes]
 
     def write(self, name: str, content: str | dict[str, Any]) -> None:
         (self.config_dir / name).write_text(content if isinstance(content, str) else json.dumps(content))
 
     def start(self) -> None:
         """Start the process, and wait until it serves requests. It may not have joined yet."""
-        with self._log_path.open("wb") as log:
-            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.log_path.write_bytes(b"")
+        self.spawn(self.command)
         self.wait_for_log("serving HTTP")
 
     def wait_until_joined(self) -> None:
         self.wait_for_log("joined the cluster")
-
-    def wait_for_log(self, text: str) -> None:
-        eventually(lambda: text in self.log_text() or self.process.poll() is not None, f"the agent logs {text!r}")
-        assert text in self.log_text(), self.log_text()
-
-    def log_text(self) -> str:
-        return self._log_path.read_text(errors="replace")
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
 
 
 @contextlib.contextmanager
@@ -64,6 +52,5 @@ def client_agent(directory: Path, servers: Sequence[str], **settings: Any) -> It
         yield agent
         assert "Traceback" not in agent.log_text()
     finally:
-        agent.kill()
+        agent.close()
         reservation.release()
-        print(agent.log_text()[-3000:])

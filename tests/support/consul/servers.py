@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException, HTTPMessage
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Any
 
 from quorate.net.port_reservation import PortReservation
 from tests.support.consul.token_files import write_token
-from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, background, eventually
 from tests.support.programs import require_program
 
 PATIENT_GOSSIP = {"probe_interval": "60s", "probe_timeout": "30s"}
@@ -83,19 +82,6 @@ class Agent:
             return any(check["Status"] == "passing" for check in self.get(f"health/node/{name}") or [])
 
         eventually(is_healthy, f"{name} is in the catalog")
-
-
-@contextlib.contextmanager
-def background(command: Sequence[str], log_path: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a program until the block ends, and then print the end of its log."""
-    with log_path.open("wb") as log:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-        print(log_path.read_text(errors="replace")[-2000:])
 
 
 @contextlib.contextmanager

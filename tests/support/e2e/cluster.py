@@ -1,4 +1,4 @@
-"""A cluster of real node processes, and clients for it.
+"""The harness for real processes: `Process` runs any server, and `Cluster` runs Quorate nodes and their clients.
 
 Nodes are started as users start them: `python -m quorate node --config FILE`. Each node holds the read end of a pipe
 whose write end belongs to the test process (`--stop-with-fd`), so no node outlives a killed test run. To save time,
@@ -43,6 +43,8 @@ LOAD_PAUSE_S = 0.02
 """The pause between the requests of a background client. Without it, the load would take all CPU time, and slow down
 the operation under test. A test that needs a request in flight at every moment does not pause."""
 
+LOG_TAIL_CHARACTERS = 6000
+
 PROTOCOL = os.environ.get("QUORATE_TEST_PROTOCOL")
 
 SMALL_STORAGE = {"storage": {"segment_bytes": 1 << 16, "snapshot_threshold_bytes": 1 << 17}}
@@ -74,6 +76,83 @@ def eventually(
         pause(every_s or min(0.02 + elapsed_s / 8, 0.25))
 
 
+class Process:
+    """A program that appends its output to a log file. It can be started again after it has exited."""
+
+    def __init__(self, log_path: Path) -> None:
+        self.log_path = log_path
+        self._process: subprocess.Popen[bytes] | fork_server.ForkedProcess | None = None
+
+    def spawn(self, command: Sequence[str | Path], **options: Any) -> None:
+        """Start the program without waiting for it. `options` are those of `subprocess.Popen`."""
+        with self.log_path.open("ab") as log:
+            self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **options)
+
+    @property
+    def process(self) -> subprocess.Popen[bytes] | fork_server.ForkedProcess:
+        assert self._process is not None, f"the process of {self.log_path} was never started"
+        return self._process
+
+    @property
+    def pid(self) -> int:
+        return self.process.pid
+
+    def is_running(self) -> bool:
+        return self._process is not None and self._process.poll() is None
+
+    def assert_running(self) -> None:
+        assert self.is_running(), f"the process of {self.log_path} has exited:\n{self.log_tail()}"
+
+    def send(self, number: signal.Signals) -> None:
+        os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        """If the process is running, send SIGKILL and wait for it to exit."""
+        if self.is_running():
+            self.send(signal.SIGKILL)
+            self.process.wait()
+
+    def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
+        """Signal the process to stop, and return its exit code."""
+        self.send(number)
+        return self.exit_code()
+
+    def exit_code(self, within_s: float = READY_TIMEOUT_S) -> int:
+        """Wait for the process to exit, and return its exit code."""
+        return self.process.wait(within_s)
+
+    def close(self) -> None:
+        """Kill the process, and print the end of its log for the report of a failed test."""
+        self.kill()
+        print(self.log_tail())
+
+    def log_text(self) -> str:
+        return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
+
+    def log_tail(self) -> str:
+        return self.log_text()[-LOG_TAIL_CHARACTERS:]
+
+    def wait_for_log(self, text: str, since: int = 0, within_s: float = READY_TIMEOUT_S) -> str:
+        """Wait for a log line that contains `text` after character offset `since`, and return the first one."""
+
+        def check() -> str | None:
+            was_running = self.is_running()
+            found = next((line for line in self.log_text()[since:].splitlines() if text in line), None)
+            assert found or was_running, f"the process has exited without logging {text!r}:\n{self.log_tail()}"
+            return found
+
+        return eventually(check, f"{self.log_path} contains {text!r}", within_s)
+
+
+@contextlib.contextmanager
+def background(command: Sequence[str | Path], log_path: Path, **options: Any) -> Iterator[Process]:
+    """Run a program with an empty log until the block ends. `options` are those of `subprocess.Popen`."""
+    log_path.write_bytes(b"")
+    with contextlib.closing(Process(log_path)) as process:
+        process.spawn(command, **options)
+        yield process
+
+
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
     """The fields of a node's `/status` response that tests use."""
@@ -94,17 +173,16 @@ class NodeStatus:
         return int(number.partition(".")[0])
 
 
-class Node:
+class Node(Process):
     """One node process and its directory."""
 
     def __init__(self, config: NodeConfig, directory: Path, wrapper: Sequence[str]) -> None:
+        super().__init__(directory / "node.log")
         self.config = config
         self.node = config.node
         self.directory = directory
         self.data = config.data
-        self.log_path = directory / "node.log"
         self.wrapper = tuple(wrapper)
-        self.process: subprocess.Popen[bytes] | fork_server.ForkedProcess | None = None
         self.config_path = directory / "node.toml"
         self.paused = False
         self.source: Path | None = None
@@ -128,7 +206,6 @@ class Node:
     @property
     def pid(self) -> int:
         """The id of the node's own process, even if a wrapper such as strace started it."""
-        assert self.process is not None, f"node {self.node} is not running"
         if not self.wrapper:
             return self.process.pid
         return int(self.require_status().raw["pid"])
@@ -136,44 +213,21 @@ class Node:
     def start(self, stop_fd: int) -> None:
         assert not self.is_running(), f"node {self.node} is already running"
         arguments = ["node", "--config", str(self.config_path), "--stop-with-fd"]
-        with self.log_path.open("ab") as log:
-            if fork_server.is_enabled() and not (self.wrapper or self.variables or self.source or self.python):
+        if fork_server.is_enabled() and not (self.wrapper or self.variables or self.source or self.python):
+            with self.log_path.open("ab") as log:
                 fds = [log.fileno(), log.fileno(), stop_fd]
-                self.process = fork_server.server_for_node(self.node).start([*arguments, "3"], fds)
-                return
-            self.process = subprocess.Popen(
-                [*self.wrapper, self.python or sys.executable, "-m", "quorate", *arguments, str(stop_fd)],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                pass_fds=(stop_fd,),
-                start_new_session=True,
-                env=os.environ | self.variables | ({} if self.source is None else {"PYTHONPATH": str(self.source)}),
-            )
-
-    def is_running(self) -> bool:
-        return self.process is not None and self.process.poll() is None
-
-    def send(self, number: signal.Signals) -> None:
-        os.kill(self.pid, number)
+                self._process = fork_server.server_for_node(self.node).start([*arguments, "3"], fds)
+            return
+        self.spawn(
+            [*self.wrapper, self.python or sys.executable, "-m", "quorate", *arguments, str(stop_fd)],
+            pass_fds=(stop_fd,),
+            start_new_session=True,
+            env=os.environ | self.variables | ({} if self.source is None else {"PYTHONPATH": str(self.source)}),
+        )
 
     def kill(self) -> None:
-        """Send SIGKILL and wait for the process to exit."""
-        assert self.process is not None
-        if self.is_running():
-            self.send(signal.SIGKILL)
-        self.process.wait()
+        super().kill()
         self.paused = False
-
-    def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Signal the node to stop, and return its exit code."""
-        self.send(number)
-        return self.exit_code()
-
-    def exit_code(self, within_s: float = READY_TIMEOUT_S) -> int:
-        """Wait for the process to exit, and return its exit code."""
-        assert self.process is not None
-        return self.process.wait(within_s)
 
     def suspend(self) -> None:
         self.send(signal.SIGSTOP)
@@ -187,7 +241,6 @@ class Node:
         """Terminate the process at the end of a test, whatever its state."""
         if not self.is_running():
             return
-        assert self.process is not None
         if not self.wrapper:
             self.process.terminate()
         # A wrapped node exits because its pipe was closed, and the wrapper exits with it.
@@ -228,17 +281,6 @@ class Node:
 
     def require_status(self) -> NodeStatus:
         return eventually(self.status, f"node {self.node} responds on its admin listener")
-
-    def log_text(self) -> str:
-        return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
-
-    def wait_for_log(self, text: str, since: int = 0, within_s: float = READY_TIMEOUT_S) -> str:
-        """Wait for a log line that contains `text` after character offset `since`, and return the first one."""
-
-        def check() -> str | None:
-            return next((line for line in self.log_text()[since:].splitlines() if text in line), None)
-
-        return eventually(check, f"node {self.node} logs {text!r}", within_s)
 
     def resident_bytes(self) -> int:
         """Return the resident set size of the process."""

@@ -12,6 +12,7 @@ import json
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -21,6 +22,7 @@ from typing import Any, Final
 
 import pytest
 
+from tests.support.e2e.cluster import Process
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 
@@ -121,8 +123,8 @@ class Container:
         self._network = network
         self._namespace, self.address = network.attach()
         self.enter_network = ["nsenter", f"--net=/run/netns/{self._namespace}"]
-        with (network.directory / f"{spec.name}.log").open("ab") as log:
-            self.process = subprocess.Popen(self._wrap(spec.command), stdout=log, stderr=log)
+        self.process = Process(network.directory / f"{spec.name}.log")
+        self.process.spawn(self._wrap(spec.command))
 
     def _wrap(self, command: Sequence[str]) -> list[str]:
         spec, root = self.spec, self._network.directory / "root"
@@ -144,11 +146,13 @@ class Container:
 
     def execute(self, command: Sequence[str]) -> bool:
         """Run a command as `kubectl exec` does, and return whether it succeeded."""
-        assert self.process.poll() is None, f"{self.spec.name} has exited"
+        self.process.assert_running()
         return subprocess.run(self._wrap(command)).returncode == 0
 
     def stop(self, grace_s: float) -> None:
         """Send SIGTERM, require a clean exit within `grace_s`, and make the address unreachable."""
-        self.process.terminate()
-        assert self.process.wait(grace_s) == 0, f"{self.spec.name} exited with {self.process.returncode}"
+        if self.process.is_running():
+            self.process.send(signal.SIGTERM)
+        exit_code = self.process.exit_code(grace_s)
+        assert exit_code == 0, f"{self.spec.name} exited with {exit_code}"
         shell(f"ip link delete {self._namespace}; ip netns delete {self._namespace}")

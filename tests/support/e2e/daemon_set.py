@@ -28,7 +28,7 @@ class DaemonSet:
         """Start a new pod, and wait until it is live. Only a host path keeps the previous pod's files."""
         volumes = {volume["name"]: self._create_volume(volume) for volume in self._spec["volumes"]}
         for container in self._spec["initContainers"]:
-            assert self._run(container, volumes).process.wait(TIMEOUT_S) == 0
+            assert self._run(container, volumes).process.exit_code(TIMEOUT_S) == 0
         self.pod = self._run(self._container, volumes)
         eventually(lambda: self.probe("livenessProbe"), "the pod is live", TIMEOUT_S, 0.2)
 

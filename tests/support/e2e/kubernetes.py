@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import secrets
 import ssl
-import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from http.client import HTTPException, HTTPSConnection
@@ -17,11 +16,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from quorate.net.port_reservation import PortReservation
 from tests.support.deadlines import scaled
-from tests.support.e2e.cluster import eventually
+from tests.support.e2e.cluster import Process, eventually
 from tests.support.programs import require_program
 
 TIMEOUT_S: Final = scaled(300.0)
-LOG_TAIL_CHARACTERS: Final = 6000
 
 
 class ApiError(Exception):
@@ -32,16 +30,15 @@ class ApiError(Exception):
         self.status = status
 
 
-class ApiServer:
+class ApiServer(Process):
     """One kube-apiserver process on loopback, and a client with administrator permissions."""
 
     def __init__(self, directory: Path, etcd_urls: Sequence[str], flags: Sequence[str] = ()) -> None:
+        super().__init__(directory / "kube-apiserver.log")
         directory.mkdir()
         self._reservation = PortReservation()
         [self.port] = self._reservation.take(1)
         self._token = secrets.token_hex(16)
-        self._log_path = directory / "kube-apiserver.log"
-        self._process: subprocess.Popen[bytes] | None = None
         self._tls = ssl.create_default_context()
         self._tls.check_hostname = False
         self._tls.verify_mode = ssl.CERT_NONE  # The server generates a self-signed certificate.
@@ -68,12 +65,11 @@ class ApiServer:
 
     def start(self) -> None:
         """Start the process and wait until it is ready, which includes filling its watch caches."""
-        with self._log_path.open("ab") as log:
-            self._process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.spawn(self._command)
         eventually(self._is_ready, "kube-apiserver is ready", TIMEOUT_S, every_s=0.5)
 
     def _is_ready(self) -> bool:
-        assert self._process is not None and self._process.poll() is None, "kube-apiserver has exited"
+        self.assert_running()
         try:
             return self.request("GET", "/readyz") == b"ok"
         except (ApiError, OSError, HTTPException):
@@ -84,17 +80,9 @@ class ApiServer:
         server = f"--kube-apiserver=https://127.0.0.1:{self.port}"
         return ["--kubeconfig=/dev/null", server, f"--kube-token={self._token}", "--kube-insecure-skip-tls-verify"]
 
-    def kill(self) -> None:
-        if self._process is not None:
-            self._process.kill()
-            self._process.wait()
-
     def close(self) -> None:
-        """Stop the process, and print the end of its log for the report of a failed test."""
-        self.kill()
+        super().close()
         self._reservation.release()
-        if self._log_path.exists():
-            print(self._log_path.read_text(errors="replace")[-LOG_TAIL_CHARACTERS:])
 
     def _send(self, method: str, path: str, body: object, headers: Mapping[str, str]) -> HTTPSConnection:
         connection = HTTPSConnection("127.0.0.1", self.port, timeout=TIMEOUT_S, context=self._tls)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 import urllib.parse
 import urllib.request
 from collections.abc import Mapping, Sequence
@@ -14,7 +13,7 @@ from typing import Any, Final
 from quorate.net.port_reservation import PortReservation
 from tests.support.deadlines import scaled
 from tests.support.deploy_metrics import DEPLOY
-from tests.support.e2e.cluster import eventually
+from tests.support.e2e.cluster import Process, eventually
 from tests.support.programs import require_program
 
 SPEEDUP: Final = 10
@@ -30,10 +29,11 @@ def shorten(rules: str) -> str:
     )
 
 
-class Prometheus:
+class Prometheus(Process):
     """A Prometheus process that scrapes the admin listeners of one cluster every second."""
 
     def __init__(self, directory: Path, targets: Sequence[str], tls_config: Mapping[str, str]) -> None:
+        super().__init__(directory / "prometheus.log")
         directory.mkdir()
         (directory / "alerts.yml").write_text(shorten((DEPLOY / "alerts.yml").read_text()))
         job = {
@@ -48,16 +48,13 @@ class Prometheus:
         self._reservation = PortReservation()
         self._address = f"127.0.0.1:{self._reservation.take(1)[0]}"
         command = [require_program("prometheus"), "--config.file=prometheus.yml", "--storage.tsdb.path=data"]
-        with (directory / "prometheus.log").open("wb") as log:
-            self._process = subprocess.Popen(
-                [*command, f"--web.listen-address={self._address}"], cwd=directory, stdout=log, stderr=log
-            )
+        self.spawn([*command, f"--web.listen-address={self._address}"], cwd=directory)
 
     def query(self, expression: str) -> list[Any]:
         """Return the labels of each series in the result."""
 
         def attempt() -> Any:
-            assert self._process.poll() is None, "Prometheus has exited"
+            self.assert_running()
             url = f"http://{self._address}/api/v1/query?query={urllib.parse.quote(expression)}"
             try:
                 with urllib.request.urlopen(url, timeout=scaled(10)) as response:
@@ -72,6 +69,5 @@ class Prometheus:
         return {labels["alertname"] for labels in self.query(f"ALERTS{{{selector}}}")}
 
     def close(self) -> None:
-        self._process.kill()
-        self._process.wait()
+        super().close()
         self._reservation.release()

@@ -166,7 +166,7 @@ def write_volume(directory: Path, volume: Any, objects: list[Any], secrets: dict
 
 def send_probe(pod: Container, container: Any, kind: str) -> bool:
     """Send a probe as the kubelet does: to the pod's IP address, without presenting or verifying a certificate."""
-    assert pod.process.poll() is None, f"{pod.spec.name} has exited"
+    pod.process.assert_running()
     request, timeout_s = container[kind]["httpGet"], container[kind]["timeoutSeconds"]
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import subprocess
 import urllib.request
 from collections.abc import Iterator
 from http.client import HTTPException
@@ -13,17 +12,18 @@ from typing import Any
 
 from quorate.net.port_reservation import PortReservation
 from tests.support.deadlines import scaled
-from tests.support.e2e.cluster import eventually
+from tests.support.e2e.cluster import Process, eventually
 from tests.support.programs import require_program
 
 TIMEOUT_S = scaled(120)
 
 
-class Vault:
+class Vault(Process):
     """One Vault server process, and a client of its HTTP API."""
 
     def __init__(self, program: str, directory: Path, ports: list[int], backends: dict[str, Any]) -> None:
         port, cluster_port = ports
+        super().__init__(directory / f"vault-{port}.log")
         self.url = f"http://127.0.0.1:{port}"
         self.token = ""
         listener = {"address": f"127.0.0.1:{port}", "cluster_address": f"127.0.0.1:{cluster_port}", "tls_disable": True}
@@ -35,11 +35,9 @@ class Vault:
             "disable_mlock": True,
             "disable_cache": True,  # so that every read reaches the storage
         }
-        config_path, self.log_path = directory / f"vault-{port}.json", directory / f"vault-{port}.log"
+        config_path = directory / f"vault-{port}.json"
         config_path.write_text(json.dumps(config))
-        with self.log_path.open("wb") as log:
-            command = [program, "server", f"-config={config_path}"]
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.spawn([program, "server", f"-config={config_path}"])
 
     def try_call(self, path: str, body: object = None) -> Any:
         """Send a GET, or a POST if there is a body. Return the response, or None if the request failed."""
@@ -54,10 +52,6 @@ class Vault:
     def call(self, path: str, body: object = None) -> Any:
         """Retry a request until it succeeds, as Vault's clients do during a failover."""
         return eventually(lambda: self.try_call(path, body), f"Vault responds to {path}", TIMEOUT_S, every_s=0.2)
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
 
 
 @contextlib.contextmanager
@@ -75,8 +69,7 @@ def unsealed_vaults(directory: Path, backends: list[dict[str, Any]]) -> Iterator
         yield vaults
     finally:
         for vault in vaults:
-            vault.kill()
-            print(vault.log_path.read_text(errors="replace")[-3000:])
+            vault.close()
         reservation.release()
 
 

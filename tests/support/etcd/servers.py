@@ -21,10 +21,8 @@ from typing import Any, Protocol
 
 from quorate.net.port_reservation import PortReservation
 from tests.support.deadlines import scaled
-from tests.support.e2e.cluster import Cluster, eventually
+from tests.support.e2e.cluster import Cluster, Process, eventually
 from tests.support.programs import require_program
-
-LOG_TAIL_CHARACTERS = 4000
 
 
 def require_etcd(*programs: str) -> None:
@@ -66,7 +64,7 @@ class Etcd:
         if first_client_port is not None:
             client_ports[0] = first_client_port
         self.endpoints = [f"127.0.0.1:{port}" for port in client_ports]
-        self._logs = [directory / f"{node_name}{node}.log" for node in range(nodes)]
+        self._processes = [Process(directory / f"{node_name}{node}.log") for node in range(nodes)]
         names = [f"{node_name}{node}" for node in range(nodes)]
         members = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in zip(names, peer_ports, strict=True))
         kill_with_parent = [] if shutil.which("setpriv") is None else ["setpriv", "--pdeathsig", "KILL"]
@@ -83,16 +81,12 @@ class Etcd:
             ]
             for node in range(nodes)
         ]  # fmt: skip
-        self.processes: list[subprocess.Popen[bytes]] = []
         directory.mkdir(parents=True, exist_ok=True)
 
     def __enter__(self) -> Etcd:
         try:
-            for command, path in zip(self._commands, self._logs, strict=True):
-                with path.open("ab") as log:
-                    self.processes.append(
-                        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment())
-                    )
+            for process, command in zip(self._processes, self._commands, strict=True):
+                process.spawn(command, env=environment())
             eventually(self._is_ready, "every etcd node is healthy")
         except BaseException:
             self.__exit__()
@@ -100,15 +94,13 @@ class Etcd:
         return self
 
     def _is_ready(self) -> bool:
-        for process, path in zip(self.processes, self._logs, strict=True):
-            assert process.poll() is None, f"etcd exited:\n{path.read_text(errors='replace')[-LOG_TAIL_CHARACTERS:]}"
+        for process in self._processes:
+            process.assert_running()
         return all(map(is_healthy, self.endpoints))
 
     def __exit__(self, *reason: object) -> None:
-        for process in self.processes:
+        for process in self._processes:
             process.kill()
-        for process in self.processes:
-            process.wait()
         self._ports.release()
 
 

@@ -9,7 +9,6 @@ import asyncio
 import json
 import random
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -35,6 +34,7 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.deadlines import scaled
+from tests.support.e2e.cluster import Process
 from tests.support.zookeeper.jvm import JVM_OPTIONS
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.reference_server import JAR
@@ -72,15 +72,14 @@ def run_zookeeper(directory: Path, snap_count: int, compression: str = "", preal
     arguments += [f"-Dzookeeper.{name}={value}" for name, value in properties.items()]
     arguments += ["-Dznode.container.checkIntervalMs=3600000", "-cp", f"{JAR}:{SNAPPY_JAR}"]
     arguments += ["org.apache.zookeeper.server.quorum.QuorumPeerMain", str(directory / "zoo.cfg")]
-    with (directory / "console.log").open("ab") as console:
-        process = subprocess.Popen(arguments, stdout=console, stderr=subprocess.STDOUT)
+    process = Process(directory / "console.log")
+    process.spawn(arguments)
     try:
         asyncio.run(_wait_until_serving(f"127.0.0.1:{port}", process))
         yield f"127.0.0.1:{port}"
     finally:
         ports.release()
         process.kill()
-        process.wait()
     # The kill can leave a new log that has at most its header of 16 bytes, and so no transaction. The import refuses
     # such a file, because an interrupted copy looks the same.
     for log_file in [*directory.glob("log/version-2/log.*")]:
@@ -88,10 +87,10 @@ def run_zookeeper(directory: Path, snap_count: int, compression: str = "", preal
             log_file.unlink()
 
 
-async def _wait_until_serving(endpoint: str, process: subprocess.Popen[bytes]) -> None:
+async def _wait_until_serving(endpoint: str, process: Process) -> None:
     async with asyncio.timeout(scaled(60)):
         while True:
-            assert process.poll() is None, "ZooKeeper did not start"
+            process.assert_running()
             with suppress(OSError):
                 raw = await RawClient.dial(endpoint)
                 raw.send_bytes(b"srvr")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import subprocess
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -13,7 +12,7 @@ from kazoo.security import make_digest_acl_credential
 
 from quorate.net.port_reservation import PortReservation
 from tests.support.deadlines import scaled
-from tests.support.e2e.cluster import eventually
+from tests.support.e2e.cluster import Process, background, eventually
 from tests.support.programs import require_program
 from tests.support.zookeeper.jvm import JVM_OPTIONS
 
@@ -63,9 +62,9 @@ def reference_servers(directory: Path, count: int = 1) -> Iterator[list[str]]:
         settings = standalone if count == 1 else ["initLimit=30", "syncLimit=15", "reconfigEnabled=true", *members]
         processes = []
         for server in range(count):
-            processes.append(_start_server(java, directory / f"server-{server}", server, settings))
-            stack.callback(processes[-1].wait)
-            stack.callback(processes[-1].kill)
+            home = directory / f"server-{server}"
+            command = _configure_server(java, home, server, settings)
+            processes.append(stack.enter_context(background(command, home / "console.log")))
         for endpoint, process in zip(endpoints, processes, strict=True):
             eventually(
                 partial(_is_serving, endpoint, process), f"ZooKeeper serves {endpoint}", scaled(120), every_s=0.1
@@ -75,7 +74,8 @@ def reference_servers(directory: Path, count: int = 1) -> Iterator[list[str]]:
         )
 
 
-def _start_server(java: str, directory: Path, server: int, settings: list[str]) -> subprocess.Popen[bytes]:
+def _configure_server(java: str, directory: Path, server: int, settings: list[str]) -> list[str]:
+    """Write the files of a server, and return its command line."""
     directory.mkdir(parents=True)
     (directory / "myid").write_text(str(server))
     (directory / "jaas.conf").write_text(JAAS_CONFIG)
@@ -84,12 +84,11 @@ def _start_server(java: str, directory: Path, server: int, settings: list[str]) 
     properties = {**_PROPERTIES, "java.security.auth.login.config": str(directory / "jaas.conf")}
     command = [java, *JVM_OPTIONS, *(f"-D{name}={value}" for name, value in properties.items())]
     command += ["-cp", str(JAR), "org.apache.zookeeper.server.quorum.QuorumPeerMain", str(directory / "zoo.cfg")]
-    with (directory / "console.log").open("wb") as console:
-        return subprocess.Popen(command, stdout=console, stderr=subprocess.STDOUT)
+    return command
 
 
-def _is_serving(endpoint: str, process: subprocess.Popen[bytes]) -> bool:
-    assert process.poll() is None, "ZooKeeper did not start"
+def _is_serving(endpoint: str, process: Process) -> bool:
+    process.assert_running()
     try:
         # ZooKeeper may never respond to a command that it receives during startup.
         return b"Mode: " in _server_report(endpoint, timeout_s=2)

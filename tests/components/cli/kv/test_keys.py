@@ -20,7 +20,7 @@ from quorate.net.port_reservation import PortReservation
 from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest
 from quorate.net.wire.zookeeper.protocol import AclEntry
 from tests.support.cli.runner import (
-    Process,
+    CliProcess,
     cli_argv,
     cli_environment,
     invoke_cli,
@@ -100,7 +100,7 @@ def test_watch_prints_changes_until_interrupted(url: str) -> None:
         assert watch.stderr.read() == b""
 
 
-def reports_change(watch: Process, url: str) -> bool:
+def reports_change(watch: CliProcess, url: str) -> bool:
     assert watch.stdout is not None
     invoke_cli(url, "put", "/watched/begin", "")
     return bool(select.select([watch.stdout], [], [], 0)[0])

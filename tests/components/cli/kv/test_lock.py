@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from quorate import Client, Server
-from tests.support.cli.runner import Process, invoke_cli, run_cli, spawn_cli, spawn_in_terminal
+from tests.support.cli.runner import CliProcess, invoke_cli, run_cli, spawn_cli, spawn_in_terminal
 from tests.support.e2e.cluster import eventually
 from tests.support.process_state import process_state
 
@@ -102,7 +102,7 @@ def test_terminated_waiter_leaves_wait_queue(server: Server) -> None:
 
 
 @pytest.fixture
-def holder(dedicated_server: Server, tmp_path: Path) -> Iterator[Process]:
+def holder(dedicated_server: Server, tmp_path: Path) -> Iterator[CliProcess]:
     """A lock holder whose command keeps writing to the file `log` and ignores SIGTERM."""
     log = tmp_path / "log"
     script = f"(trap '' TERM; while :; do echo first >> {log}; done); true"
@@ -111,7 +111,7 @@ def holder(dedicated_server: Server, tmp_path: Path) -> Iterator[Process]:
         yield process
 
 
-def test_command_is_terminated_when_cluster_is_unreachable(dedicated_server: Server, holder: Process) -> None:
+def test_command_is_terminated_when_cluster_is_unreachable(dedicated_server: Server, holder: CliProcess) -> None:
     dedicated_server.stop()
     # The output pipe reaches EOF only after every process that could write to it has exited.
     output, errors = holder.communicate()
@@ -127,7 +127,7 @@ def test_command_is_terminated_when_lock_key_is_deleted(url: str) -> None:
         assert process.wait() == 125
 
 
-def test_command_is_terminated_when_session_expires(dedicated_server: Server, holder: Process) -> None:
+def test_command_is_terminated_when_session_expires(dedicated_server: Server, holder: CliProcess) -> None:
     dedicated_server.expire_sessions()
     holder.communicate()
     assert holder.returncode == 125
@@ -135,7 +135,7 @@ def test_command_is_terminated_when_session_expires(dedicated_server: Server, ho
 
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP])
 def test_commands_never_overlap_when_holder_is_killed_or_suspended(
-    dedicated_server: Server, holder: Process, tmp_path: Path, signal_number: signal.Signals
+    dedicated_server: Server, holder: CliProcess, tmp_path: Path, signal_number: signal.Signals
 ) -> None:
     log = tmp_path / "log"
     holder.send_signal(signal_number)
