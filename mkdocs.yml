@@ -242,6 +242,7 @@ nav:
       - internals/paxos.md
       - internals/zab.md
       - internals/membership.md
+      - internals/leadership.md
       - internals/etcd.md
       - internals/http2.md
       - internals/simulator.md

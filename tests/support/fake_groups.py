@@ -79,9 +79,6 @@ class FakeGroupBase:
     def expedite_commit_notifications(self) -> None:
         pass
 
-    def transfer_leadership(self, reason: str) -> None:
-        raise AssertionError("unexpected call to transfer_leadership()")
-
     def read(self, options: ReadOptions, callback: Callable[[ReadInfo | None], None]) -> None:
         raise AssertionError("unexpected call to read()")
 

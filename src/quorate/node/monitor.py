@@ -1,14 +1,12 @@
-"""Monitors a node: collects metrics, logs disk and event loop stalls, and transfers leadership if they persist."""
+"""Monitors a node: collects metrics, and logs disk and event loop stalls."""
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.node.config.config import NodeConfig
-from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.monitoring.event_log import (
     EVENT_LEADERSHIP_TRANSFERRED,
     EVENT_STALL,
@@ -18,7 +16,7 @@ from quorate.node.monitoring.event_log import (
 )
 from quorate.node.monitoring.loop_lag import LoopLagMonitor
 from quorate.node.monitoring.metrics import NodeMetrics
-from quorate.node.monitoring.stall_detector import StallCause, StallDetector, TransferAdvice, format_ms
+from quorate.node.monitoring.stall_detector import StallCause, StallDetector, format_ms
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.storage.disk.api import Disk
@@ -27,7 +25,7 @@ _log = logging.getLogger(__name__)
 
 
 class NodeMonitor:
-    """Owns a node's metrics, event log and stall detector, and moves leadership away from a stalling node."""
+    """Owns a node's metrics, event log and stall detector."""
 
     def __init__(
         self,
@@ -46,7 +44,6 @@ class NodeMonitor:
         self._next_sample_ms = 0
         self._requests: dict[str, int] = {}
         """The request counts of the last sample. A sleeping group keeps its count."""
-        self._is_transferring = False
         self._was_disk_hung = False
 
     def on_leadership_change(self, name: str, before: Leadership, after: Leadership) -> None:
@@ -54,27 +51,20 @@ class NodeMonitor:
         self.metrics.on_leadership_changed(name, before, after)
         self.event_log.on_leadership_changed(name, self._node, after)
         if after.role is Role.LEADER and before.role is not Role.LEADER:
-            self.stall_detector.on_leadership_gained(self._now_ms())
+            self.stall_detector.on_elected(self._now_ms())
 
     def _on_loop_stall(self, stall_ms: float) -> None:
         self.stall_detector.on_loop_stall(self._now_ms(), stall_ms)
         if stall_ms >= self.stall_detector.dangerous_ms:
             self.event_log.record(EVENT_STALL, reason=StallCause.LOOP.value, duration_ms=int(stall_ms))
 
-    def tick(self, now_ms: int, led_groups: Sequence[ReplicatedGroup]) -> TransferAdvice | None:
-        """Log recent stalls, and return a `TransferAdvice` if this node should give up leadership of `led_groups`.
-
-        Return None while a transfer is in progress. The caller must pass any other result to `transfer_all`.
-        """
+    def tick(self, now_ms: int, led_groups: Sequence[ReplicatedGroup]) -> None:
+        """Log recent stalls, and update `StallDetector.stall`."""
         for message in self.stall_detector.tick(now_ms):
             _log.warning("%s", message)
         self._log_hung_disk()
-        if not led_groups or self._is_transferring:
-            return None
         is_peer_ahead = self.stall_detector.is_sync_in_flight and any(g.is_disk_behind_peers() for g in led_groups)
-        advice = self.stall_detector.advise_transfer(now_ms, is_peer_ahead)
-        self._is_transferring = advice is not None
-        return advice
+        self.stall_detector.update_stall(now_ms, is_peer_ahead)
 
     def _log_hung_disk(self) -> None:
         if self.stall_detector.is_disk_hung() == self._was_disk_hung:
@@ -115,15 +105,3 @@ class NodeMonitor:
             longest_ms = self.stall_detector.take_longest_sync_ms()
             if longest_ms >= self.stall_detector.dangerous_ms:
                 self.event_log.record(EVENT_STALL, reason=StallCause.DISK.value, duration_ms=int(longest_ms))
-
-    async def transfer_all(
-        self, advice: TransferAdvice, led_groups: Sequence[ReplicatedGroup], leader_transfer: LeaderTransfer
-    ) -> None:
-        """Transfer the leadership of each group, as advised by `tick`."""
-        try:
-            await asyncio.gather(
-                *(leader_transfer.transfer(group, advice.cause.value, advice.message) for group in led_groups)
-            )
-        finally:
-            self._is_transferring = False
-            self.stall_detector.on_transfer_attempted(self._now_ms())

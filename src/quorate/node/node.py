@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
 
@@ -150,6 +150,7 @@ class Node:
             cluster_frontend=self._get_cluster_frontend,
             frontend_config=self._create_frontend_config,
             on_leadership_transferred=self._on_leadership_transferred,
+            best_successors=self._best_successors,
             on_diverged=self._on_diverged,
         )
         self.format_recorder = replication.format_recorder
@@ -211,6 +212,7 @@ class Node:
             newest_membership_version=lambda: self.peer_status.newest_membership_version,
             runs_groups=self.peer_status.runs_groups,
             poll_drain=self._service_operations.poll_drain,
+            best_successors=self._best_successors,
             metrics=self._monitor.metrics,
         )
 
@@ -399,31 +401,32 @@ class Node:
                 self._admission.tick(now_ms)
             else:
                 self._reconciler.tick(now_ms)
-                self._service_operations.tick(now_ms)
-                self.leader_placement.tick(now_ms)
-                self._admin.placement.tick(now_ms)
+                self._check_stalls(now_ms, groups)
+                shards = self._admin.placement
+                self.leader_placement.tick(now_ms, self._leadership_problems(), shards.reports, shards.live_since_ms)
+                shards.tick(now_ms)
                 self._recovery.tick(now_ms)
                 self.peer_status.tick(now_ms)
-                self._check_stalls(now_ms, groups)
                 self._monitor.record_sample(now_ms, groups, self.routers())
             self.disk_space.tick(now_ms)
             self.snapshotter.tick(now_ms, groups)
             self.snapshot_transfers.tick(now_ms)
             for local_log in self._router_set.local_logs.values():
                 local_log.tick(now_ms)
-            for group, successor in self.disk_space.due_transfers(now_ms):
-                self._runtime.spawn(self._transfer_for_full_disk(group, successor), "leader-transfer")
         except Exception as error:
             self._runtime.fail(error)
 
-    async def _transfer_for_full_disk(self, group: ReplicatedGroup, successor: int) -> None:
-        await self.leader_transfer.transfer(group, "full", "the disk is full", successor)
+    def _leadership_problems(self) -> dict[str, str]:
+        """Return the reason for each service whose leader's work, such as running its timers, this node cannot do."""
+        problems = {each.service_name: why for each in self.routers() if (why := each.router.leadership_problem())}
+        if self._recovery.lacks_router():
+            problems[self._groups[CLUSTER_GROUP].service_name] = "it does not run the shards that are being recovered"
+        if self._reconciler is not None and self._reconciler.is_membership_stale:
+            problems |= {group.service_name: "it receives no membership updates" for group in self._groups.values()}
+        return problems | self._catalog.problems()
 
     def _check_stalls(self, now_ms: int, ticked_groups: list[ReplicatedGroup]) -> None:
-        advice = self._monitor.tick(now_ms, [group for group in ticked_groups if group.is_ready_leader()])
-        if advice is not None:
-            led_groups = [group for group in self._groups.values() if group.is_ready_leader()]
-            self._runtime.spawn(self._monitor.transfer_all(advice, led_groups, self.leader_transfer), "leader-transfer")
+        self._monitor.tick(now_ms, [group for group in ticked_groups if group.is_ready_leader()])
         if self._monitor.stall_detector.is_disk_hung():
             self.peer_status.disconnect_all()
         elif self._monitor.stall_detector.is_probe_due():
@@ -473,15 +476,14 @@ class Node:
                 self._admission.set_recovered_members(None)
                 self._notify_routers()
 
-    def request_leader_transfer(self, group: ReplicatedGroup, leader: int, target: int) -> bool:
-        """Ask `leader` to transfer the group's leadership to `target`. Return False if `leader` is not connected."""
-        return self.leader_transfer.request(group, leader, target)
-
     # --- events from replication -------------------------------------------------------------
 
     def _on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
         self._monitor.on_leadership_transferred(group, trigger)
         self.leader_placement.on_leadership_transferred(group, trigger)
+
+    def _best_successors(self, group: ReplicatedGroup, voters: Collection[int]) -> list[int]:
+        return self.leader_placement.best_successors(group, voters)
 
     def _on_diverged(self, reason: str) -> None:
         """Fail the node and schedule a quarantine, if possible, because its data differs from that of a quorum."""
@@ -529,7 +531,7 @@ class Node:
                 self.connectivity.update()
             elif not is_renewal:
                 self.connectivity.on_incoming_closed(peer)
-                self.leader_placement.reset_target_hold(peer)
+                self.leader_placement.history.on_disconnected(peer)
             for group_id, group in self._groups.items():
                 group.on_peer_lost(peer, direction)
                 # When a connection is replaced (`is_renewal`), a leader must resend messages that may have been

@@ -10,7 +10,7 @@ Some constructors draw random numbers, so reordering them changes the run of eve
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from functools import partial
 from typing import Any
 
@@ -219,6 +219,7 @@ class ReplicationStage:
         cluster_frontend: Callable[[], ClusterFrontend | None],
         frontend_config: Callable[[HostedService], FrontendConfig],
         on_leadership_transferred: Callable[[ReplicatedGroup, str], None],
+        best_successors: Callable[[ReplicatedGroup, Collection[int]], list[int]],
         on_diverged: Callable[[str], None],
     ) -> None:
         config, runtime = base.config, base.runtime
@@ -285,13 +286,12 @@ class ReplicationStage:
             quotas=base.quotas,
             on_stopping=base.monitor.event_log.on_peer_stopping,
         )
-        leader_transfer = self.leader_transfer = LeaderTransfer(
-            runtime=runtime,
-            groups=base.groups,
+        self.leader_transfer = LeaderTransfer(
             driver=driver,
             outbox=peers.outbox,
             links=peers.links,
             on_transferred=on_leadership_transferred,
+            best_successors=best_successors,
             max_election_timeout_ms=config.timing.longest_election_timeout_ms,
         )
         metadata = GroupMetadata(base.data_dir, driver)
@@ -331,7 +331,6 @@ class ReplicationStage:
             space=disk_space,
             snapshots=snapshot_transfers,
             peers=peer_status,
-            leader_transfer=leader_transfer,
             monitor=base.monitor,
             on_diverged=on_diverged,
         )
@@ -418,18 +417,16 @@ class AdminStage:
             store=base.members,
             connectivity=peers.connectivity,
             leader_transfer=replication.leader_transfer,
-            routers=replication.router_set.routers,
-            driver=replication.driver,
-            outbox=peers.outbox,
             groups=base.groups,
             disks=replication.disk_space,
-            service_problems=base.catalog.problems,
+            stalls=base.monitor.stall_detector,
         )
         placement = self.placement = PlacementController(
             config=config,
             store=base.members,
             cluster_frontend=cluster_frontend,
             leader_placement=leader_placement,
+            routers=replication.router_set.routers,
             peer_status=replication.peer_status,
             quotas=base.quotas,
             driver=replication.driver,
@@ -448,8 +445,6 @@ class AdminStage:
             group_manager=replication.group_manager,
             routers=replication.router_set.routers,
             catalog=base.catalog,
-            leader_placement=leader_placement,
-            leader_transfer=replication.leader_transfer,
             cluster_listeners=self.cluster_listeners,
             random=base.environment.random,
         )

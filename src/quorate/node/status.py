@@ -140,7 +140,9 @@ class StatusReporter:
             described = replace(status, awaits_slots=status.group in new_shards)
             if status.leader is None:
                 leader, unheard = self._find_leader(group, status), sum(map(self._is_unheard, status.voters))
-                described = replace(described, reported_leader=leader, has_unheard_quorum=group.can_elect(unheard))
+                described = replace(
+                    described, reported_leader=leader, has_unheard_quorum=unheard >= group.election_quorum()
+                )
             if self._peer_status.is_lagging(group):
                 all_voters_lag = self._peer_status.are_all_lagging(status.voters)
                 described = replace(described, lagging=True, all_voters_lag=all_voters_lag)

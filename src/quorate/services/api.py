@@ -415,16 +415,6 @@ class Group(Protocol):
         """
         ...
 
-    def transfer_leadership(self, reason: str) -> None:
-        """Start transferring leadership to another node, if one is available.
-
-        A frontend calls this when this node cannot perform the leader's duties.
-
-        Args:
-            reason: An explanation for the log.
-        """
-        ...
-
     def has_space_for(self, size_bytes: int) -> bool:
         """Return whether the disks would accept writes of this size now. Ask before work that needs later steps."""
         ...

@@ -260,8 +260,8 @@ class Router(Protocol):
         """Return whether nothing needs a punctual `tick`."""
         ...
 
-    def gives_up_leadership(self) -> bool:
-        """Return whether this node would pass a shard's leadership on as soon as it had requests to execute."""
+    def leadership_problem(self) -> str | None:
+        """Return why this node cannot do the work of a shard's leader, and should yield to one that can."""
         ...
 
     def can_lead(self) -> bool:

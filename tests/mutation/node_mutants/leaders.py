@@ -7,27 +7,46 @@ from typing import Final
 from tests.mutation.mutant import Change, Mutant
 
 _CONNECTIVITY: Final = "quorate.node.replication.connectivity"
-_PLACEMENT: Final = "quorate.node.leaders.placement"
+_POLICY: Final = "quorate.node.leaders.policy"
+_CONVERGENCE: Final = "tests/components/node/leaders/test_convergence.py"
 _TESTS: Final = "tests/components/node/leaders/test_placement.py"
 
 MUTANTS: Final = (
     Mutant(
         "leader_keeps_broken_link",
         "Availability: a leader stays on a node that does not reach all members",
-        (Change(_PLACEMENT, "        if better and not self._is_flapping(now_ms):", "        if False:"),),
+        (Change(_POLICY, "return (other.core, other.links) > (own.core, own.links)", "return False"),),
         check=f"{_TESTS}::test_connectivity_outranks_the_preferred_zone",
     ),
     Mutant(
         "leader_ignores_core",
         "Availability: leaders that reach equally many members stay in different cores",
-        (Change(_PLACEMENT, "(node in core, len(", "(bool(core), len("),),
+        (Change(_POLICY, "Rank(can_serve, core,", "Rank(can_serve, core[:0],"),),
         check=f"{_TESTS}::test_leaders_gather_in_one_core_if_no_node_reaches_more_members",
     ),
     Mutant(
         "leader_follows_flapping_link",
         "Availability: leaders return to the preferred zone whenever its link is up",
-        (Change(_PLACEMENT, "self._link_hold.start(now_ms)", "pass"),),
+        (Change(_POLICY, "> last_ms), 2 * last_ms)", "> last_ms), 0)"),),
         check=f"{_TESTS}::test_flapping_link_soon_stops_moving_the_leaders",
+    ),
+    Mutant(
+        "leader_yields_to_lower_rank",
+        "Availability: a leadership moves back and forth between nodes with different faults",
+        (Change(_POLICY, "if other > own and ", "if "),),
+        check=f"{_CONVERGENCE}::test_every_constant_set_of_faults_ends_with_the_best_leader[3]",
+    ),
+    Mutant(
+        "leader_retries_relay_forever",
+        "Availability: a leadership keeps bouncing off a node that cannot serve",
+        (Change(_POLICY, " if record.attempts[node] < MAX_RELAY_ATTEMPTS", ""),),
+        check=f"{_CONVERGENCE}::test_relay_is_given_up_if_the_voter_behind_it_never_catches_up",
+    ),
+    Mutant(
+        "leader_ignores_flapping",
+        "Liveness: a flapping fault keeps the session of a dead client alive",
+        (Change(_POLICY, "record.flaps + 1", "record.flaps"),),
+        check=f"{_TESTS}::test_session_of_a_dead_client_expires_while_a_fault_follows_the_leader",
     ),
     Mutant(
         "leader_moves_while_peer_redials",

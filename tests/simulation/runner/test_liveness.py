@@ -11,7 +11,7 @@ import pytest
 
 from quorate.client.async_client import AsyncClient
 from quorate.node.config.config import PlacementConfig
-from quorate.node.monitoring.stall_detector import MAX_TRANSFER_COOLDOWN_MS
+from quorate.node.leaders.policy import FORGET_MS
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.probe import Probe
 from quorate.simulation.harness.workload import Scenario
@@ -32,7 +32,7 @@ def test_a_campaign_has_every_kind_and_outlasts_the_timeouts() -> None:
     outages = [outage for seed in range(LONG_OUTAGE_PERIOD) for outage in generate_outages(seed)]
     assert {outage.kind for outage in outages} == set(OUTAGE_KINDS)
     longest_s = max(outage.for_s for outage in outages)
-    assert longest_s > max(PlacementConfig().rebuild_delay_s, MAX_TRANSFER_COOLDOWN_MS / 1000)
+    assert longest_s > max(PlacementConfig().rebuild_delay_s, FORGET_MS / 1000)
     plan = Plan(seed=0, outages=tuple(outages))
     assert not find_plan_error(plan)
     assert msgspec.json.decode(msgspec.json.encode(plan), type=Plan) == plan

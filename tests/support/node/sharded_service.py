@@ -67,8 +67,8 @@ class RecordingRouter(NoFrontend):
         for record in self.local_state.snapshot():
             yield record
 
-    def gives_up_leadership(self) -> bool:
-        return False
+    def leadership_problem(self) -> str | None:
+        return None
 
     def can_lead(self) -> bool:
         return True

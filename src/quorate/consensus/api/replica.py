@@ -200,6 +200,8 @@ class ChangeMembers(msgspec.Struct, frozen=True):
     """
 
     target: Configuration
+    successors: tuple[NodeId, ...] = ()
+    """The voters that the leader prefers as its successor, if the change removes it."""
 
 
 class TransferLeadership(msgspec.Struct, frozen=True, gc=False):

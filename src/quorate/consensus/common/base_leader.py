@@ -60,6 +60,7 @@ class BaseLeader(Generic[StateT, ProgressT]):
         often still syncing the votes of other groups, and each leader that stepped down would cause further such syncs.
         """
         self.transfer: PendingTransfer | None = None
+        self.successors: tuple[NodeId, ...] = ()
         self._pending_config_index = self.noop_index if state.is_config_change_pending() else _NO_PENDING_INDEX
         """When this index is committed, the latest configuration is committed too, and the membership change can
         continue.
@@ -473,14 +474,15 @@ class BaseLeader(Generic[StateT, ProgressT]):
     def _most_up_to_date_voter(self, avoid: Collection[NodeId] = ()) -> NodeId | None:
         """Return the best transfer target among the other voters that are not in `avoid`.
 
-        Voters are ranked by responsiveness, then by match index, and then by the time of last contact.
+        Voters are ranked by responsiveness, `ChangeMembers.successors`, match index, and the time of last contact.
         """
         state = self.state
 
-        def rank(node: NodeId) -> tuple[bool, int, int]:
+        def rank(node: NodeId) -> tuple[bool, bool, int, int]:
             last_contact_ms = self._last_contact_ms[node]
             return (
                 state.now_ms - last_contact_ms < state.timing.election_timeout_ms,
+                not state.is_voter and node in self.successors,
                 self._match_indexes[node],
                 last_contact_ms,
             )

@@ -205,6 +205,7 @@ class BaseReplica(Generic[StateT]):
         if not isinstance(role, BaseLeader):
             return Rejection.NOT_LEADER
         if isinstance(event, ChangeMembers):
+            role.successors = event.successors
             return role.change_members(event.target)
         return role.transfer_to(event.target, event.avoid)
 

@@ -53,6 +53,7 @@ from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.monitoring.loop_lag import LoopLagMonitor
 from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.messages import TransferRequest
 from quorate.node.runtime import NodeRuntime
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.local_log import HostedLocalLog
@@ -349,7 +350,7 @@ class AdminOperations:
                 ChangeResponse(problem="this node is not the leader", leader=leader, leader_admin=admin),
                 HTTPStatus.CONFLICT,
             )
-        target = request.node if request.node is not None else self._peer_status.best_successor(led_groups[0])
+        target = request.node if request.node is not None else self._choose_successor(led_groups[0])
         if target is None:
             return _rejection_response("there is no other voter that could become leader")
         if target == self._config.node:
@@ -364,7 +365,7 @@ class AdminOperations:
                 can_lead = group.has_replica_on(target) and (
                     group.replica_set or target not in self._members.data_nodes
                 )
-                successor = target if can_lead else self._peer_status.best_successor(group)
+                successor = target if can_lead else self._choose_successor(group)
                 problem = problem or await self._leader_transfer.transfer(
                     group, "request", "a transfer was requested", successor
                 )
@@ -372,6 +373,10 @@ class AdminOperations:
                     lines.append(f"{group.name}: node {successor} is now the leader")
         done = problem is None and not request.dry_run
         return _change_response(verdict, done, self._members.version, lines, problem, HTTPStatus.OK)
+
+    def _choose_successor(self, group: ReplicatedGroup) -> int | None:
+        lags = self._peer_status.lags()
+        return min(lags.keys() & self._leader_transfer.successors(group), key=lags.__getitem__, default=None)
 
     async def _forward_transfer(self, groups: list[ReplicatedGroup], target: int, is_dry_run: bool) -> Response:
         """Ask each group's leader to hand over to `target`, and wait until it leads all of them."""
@@ -397,7 +402,7 @@ class AdminOperations:
                 if leader == self._config.node:
                     reason = "a transfer was requested"
                     problem = problem or await self._leader_transfer.transfer(group, "request", reason, target)
-                elif not self._leader_transfer.request(group, leader, target):
+                elif not self._leader_transfer.request(group.group_id, leader, TransferRequest(target)):
                     problem = f"node {leader} is not connected"
             await asyncio.sleep(0.02)
         done = problem is None and not is_dry_run

@@ -34,8 +34,6 @@ from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import ServiceCatalog
 from quorate.node.groups.manager import GroupManager
-from quorate.node.leaders.placement import LeaderPlacement
-from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
@@ -55,8 +53,6 @@ DRAIN_POLL_INTERVAL_S: Final = 0.5
 DRAIN_REPORT_TIMEOUT_S: Final = 3.0
 REPORT_TIMEOUT_S: Final = 1.0
 """How long a listing waits for the members. A check before enabling waits longer, because it imports the service."""
-SUCCESSOR_SEARCH_INTERVAL_MS: Final = 2_000
-"""How often a leader that cannot serve its service looks for a voter that can."""
 SETTLE_TIMEOUT_S: Final = 3.0
 """How long a change waits for a leader and for connections to all members."""
 
@@ -96,8 +92,6 @@ class ServiceOperations:
         group_manager: GroupManager,
         routers: Mapping[int, HostedRouter],
         catalog: ServiceCatalog,
-        leader_placement: LeaderPlacement,
-        leader_transfer: LeaderTransfer,
         cluster_listeners: ClusterListeners,
         random: RandomSource,
     ) -> None:
@@ -112,11 +106,8 @@ class ServiceOperations:
         self._routers = routers
         self._catalog = catalog
         self._is_drained: dict[NodeId, bool] = {}
-        self._leader_placement = leader_placement
-        self._leader_transfer = leader_transfer
         self._cluster_listeners = cluster_listeners
         self.queries: Final = AwaitedRequests[ServiceReport](random, self._is_connected)
-        self._next_search_ms = 0
 
     def routes(self) -> dict[Route, Handler]:
         return {
@@ -275,27 +266,6 @@ class ServiceOperations:
                     if self._members.directory.groups_of(name):  # Otherwise the node is deleting its replica.
                         missing.setdefault(name, []).append(node)
         return missing
-
-    # --- leadership --------------------------------------------------------------------------
-
-    def tick(self, now_ms: int) -> None:
-        """Give up leading the groups that this node cannot serve, because a leader's frontend runs their timers."""
-        if now_ms < self._next_search_ms:
-            return
-        if groups := [group for group in self._group_manager.unserved_groups() if group.is_ready_leader()]:
-            self._next_search_ms = now_ms + SUCCESSOR_SEARCH_INTERVAL_MS
-            self._runtime.spawn(self._transfer_to_serving_voters(groups), "leader-transfer")
-
-    async def _transfer_to_serving_voters(self, groups: list[ReplicatedGroup]) -> None:
-        """Transfer each group to the best voter that serves it. If there is none, a new leader would not help."""
-        reports = await self.collect_reports()
-        for group in groups:
-            rank = partial(self._leader_placement.rank, group)
-            for voter in sorted(group.replica.configuration().voters, key=rank, reverse=True):
-                if (report := reports.get(voter)) is not None and group.group_id in report.serving:
-                    reason = f"this node cannot serve {group.service_name}"
-                    if await self._leader_transfer.transfer(group, "code", reason, voter) is None:
-                        break
 
     # --- queries between members -------------------------------------------------------------
 

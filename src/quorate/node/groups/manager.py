@@ -189,11 +189,6 @@ class GroupManager:
         """Return the services whose clients this node serves. Until it is a member, these are the seeds."""
         return self._catalog.served(self._runner.running_services())
 
-    def unserved_groups(self) -> list[ReplicatedGroup]:
-        """Return the running groups whose service this node cannot serve."""
-        problems = self._catalog.problems()
-        return [group for group in self._groups.values() if group.service_name in problems] if problems else []
-
     def describe_replicas(self, directory_version: int) -> tuple[ReplicaReport, ...] | None:
         """Describe the replicas of shards. Return None until this node runs all that the directory version lists."""
         is_busy = self._follow_task is not None and not self._follow_task.done()

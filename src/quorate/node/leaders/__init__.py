@@ -1,5 +1,5 @@
 """Decides which nodes lead the consensus groups.
 
-`placement` has the policy, `core` finds the healthy core of a partly connected cluster, and `transfer` moves
-a leader.
+Read `policy` first. `placement` connects it to a node, `core` finds the healthy core of a partly connected cluster, and
+`transfer` moves a leader.
 """

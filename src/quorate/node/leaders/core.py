@@ -41,9 +41,8 @@ def find_cores(unreachable: Mapping[NodeId, Collection[NodeId]]) -> Iterator[fro
 
 def best_core(cores: Iterable[frozenset[NodeId]], voter_sets: Collection[Collection[NodeId]]) -> frozenset[NodeId]:
     """Return the core with a majority of the most groups, and then the largest. All nodes break ties alike."""
+    return min({*cores}, key=lambda core: (count_lost_quorums(core, voter_sets), -len(core), sorted(core)))
 
-    def rank(core: frozenset[NodeId]) -> tuple[int, int, list[NodeId]]:
-        quorums = sum(2 * len(core.intersection(voters)) > len(voters) for voters in voter_sets)
-        return -quorums, -len(core), sorted(core)
 
-    return min({*cores}, key=rank)
+def count_lost_quorums(core: frozenset[NodeId], voter_sets: Collection[Collection[NodeId]]) -> int:
+    return sum(2 * len(core.intersection(voters)) <= len(voters) for voters in voter_sets)

@@ -20,15 +20,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection
 
 from quorate.consensus.api.replica import NodeId, Role, TransferLeadership
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.messages import PauseForwarding, ResumeForwarding, TransferRequest
+from quorate.node.replication.messages import BalanceLeader, PauseForwarding, ResumeForwarding, TransferRequest
 from quorate.node.replication.outbox import Outbox
-from quorate.node.runtime import NodeRuntime
 
 _log = logging.getLogger(__name__)
 
@@ -45,37 +44,39 @@ class LeaderTransfer:
     def __init__(
         self,
         *,
-        runtime: NodeRuntime,
-        groups: Mapping[int, ReplicatedGroup],
         driver: Driver,
         outbox: Outbox,
         links: PeerTransport,
         on_transferred: Callable[[ReplicatedGroup, str], None],
+        best_successors: Callable[[ReplicatedGroup, Collection[NodeId]], list[NodeId]],
         max_election_timeout_ms: int,
     ) -> None:
         """`on_transferred(group, trigger)` is called after each successful transfer."""
-        self._runtime = runtime
-        self._groups = groups
         self._driver = driver
         self._outbox = outbox
         self._links = links
         self._on_transferred = on_transferred
+        self._best_successors = best_successors
         self._max_election_timeout_ms = max_election_timeout_ms
 
-    def request(self, group: ReplicatedGroup, leader: NodeId, target: NodeId) -> bool:
-        """Ask `leader` to transfer the group's leadership to `target`. Return False if `leader` is not connected."""
-        sent = self._outbox.send(group.group_id, leader, TransferRequest(target))
+    def request(self, group_id: int, leader: NodeId, request: TransferRequest | BalanceLeader) -> bool:
+        """Ask `leader` to transfer a leadership. Return False if `leader` is not connected."""
+        sent = self._outbox.send(group_id, leader, request)
         self._driver.schedule()
         return sent
 
-    def start_for_service(self, group_id: int, reason: str) -> None:
-        """Start transferring a group's leadership to any available node, because its service has asked for that."""
+    def is_available(self, peer: NodeId) -> bool:
+        """Return whether the peer is connected and not stopping."""
+        link = self._links.links.get(peer)
+        return link is not None and link.is_available()
 
-        async def transfer() -> None:
-            if (group := self._groups.get(group_id)) is not None:
-                await self.transfer(group, "code", reason)
+    def _available_voters(self, group: ReplicatedGroup) -> list[NodeId]:
+        return [*filter(self.is_available, group.replica.configuration().voters)]
 
-        self._runtime.spawn(transfer(), "leader-transfer")
+    def successors(self, group: ReplicatedGroup) -> list[NodeId]:
+        """Return the voters that the policy prefers or, if it finds none ready, all available ones."""
+        available = self._available_voters(group)
+        return self._best_successors(group, available) or available
 
     async def transfer(
         self,
@@ -91,7 +92,7 @@ class LeaderTransfer:
             group: A group that this node leads.
             trigger: The metrics label, one of `metrics.TRANSFER_REASONS`.
             reason: An explanation for the log.
-            target: One of the group's voters, or None to let the replica choose the best one.
+            target: One of the group's voters, or None for the most up-to-date of `successors`.
             timeout_ms: The time to wait for the new leader. The maximum election timeout is the default and the upper
                 limit.
 
@@ -119,7 +120,7 @@ class LeaderTransfer:
         deadline_ms = self._driver.now_ms() + timeout_ms
         while (  # noqa: ASYNC110 - the transfer itself polls too
             (group.is_transferring or (group.leadership.role is Role.LEADER and not group.leadership.ready))
-            and _available_voters(group, self._links)
+            and self._available_voters(group)
             and self._driver.now_ms() < deadline_ms
         ):
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -138,10 +139,10 @@ class LeaderTransfer:
         self._driver.schedule()
         while self._driver.now_ms() < start_ms + PAUSE_TIMEOUT_MS and group.leadership.term == term:
             if group.proposals.is_idle() and all(
-                peer in group.paused_peers or not _is_available(links, peer) for peer in peers
+                peer in group.paused_peers or not self.is_available(peer) for peer in peers
             ):
                 break
-            if not _available_voters(group, links):
+            if not self._available_voters(group):
                 break
             await asyncio.sleep(POLL_INTERVAL_S)
         error = await self._run_transfer(group, target, term, wait_ms)
@@ -168,7 +169,6 @@ class LeaderTransfer:
 
         Return None on success, or the reason for the failure.
         """
-        links = self._links
         successor: NodeId | None = None
         deadline_ms = self._driver.now_ms() + wait_ms + TRANSFER_MARGIN_MS
         while self._driver.now_ms() < deadline_ms:
@@ -177,26 +177,17 @@ class LeaderTransfer:
                 return None
             if leadership.leader == group.node_id and leadership.term != term:
                 return "this node was elected again"
-            available = _available_voters(group, links)
+            available = self._available_voters(group)
             if not available:
                 return NO_AVAILABLE_VOTER
             if leadership.term == term and successor not in available:
-                unavailable = tuple(voter for voter in group.replica.configuration().voters if voter not in available)
-                if target in unavailable and target != group.node_id:
+                voters = group.replica.configuration().voters.keys()
+                if target in voters - {*available, group.node_id}:
                     return f"node {target} is stopping or disconnected"
-                effects = self._driver.step(group.group_id, TransferLeadership(target, avoid=unavailable))
+                avoid = tuple(voters - (self.successors(group) if target is None else available))
+                effects = self._driver.step(group.group_id, TransferLeadership(target, avoid))
                 if effects.rejected is not None:
                     return effects.rejected.value
                 successor = group.replica.status().transfer_target
             await asyncio.sleep(POLL_INTERVAL_S)
         return "the target did not become the leader in time"
-
-
-def _available_voters(group: ReplicatedGroup, links: PeerTransport) -> list[NodeId]:
-    """Return the other voters that are connected and not stopping."""
-    return [voter for voter in group.replica.configuration().voters if _is_available(links, voter)]
-
-
-def _is_available(links: PeerTransport, peer: NodeId) -> bool:
-    link = links.links.get(peer)
-    return link is not None and link.is_available()

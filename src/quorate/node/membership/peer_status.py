@@ -142,12 +142,6 @@ class PeerTracker:
         running = self._groups if node == self._admission.node else self._applied_indexes.get(node, {})
         return all(group_id in running for group_id in group_ids)
 
-    def best_successor(self, group: ReplicatedGroup) -> NodeId | None:
-        """Return the other voter with the least lag, or None if no other voter is connected."""
-        lags, voters = self.lags(), group.replica.configuration().voters
-        candidates = [(lags[node], node) for node in voters if node in lags and node != self._admission.node]
-        return min(candidates)[1] if candidates else None
-
     def on_peer_stopping(self, peer: NodeId) -> None:
         """Record that a peer is shutting down, so that it is not chosen as the next leader."""
         if (link := self._links.links.get(peer)) is not None:

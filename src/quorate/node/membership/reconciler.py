@@ -54,9 +54,7 @@ SUBMIT_INTERVAL_MS = 500
 INCARNATION_TIMEOUT_MS = 1_000
 """A member's new data directory is accepted only after the old one has been disconnected for this long."""
 STALE_MEMBERSHIP_TIMEOUT_MS = 5_000
-"""A node gives up all its leaderships after this long without a cluster group leader, if peers report a newer
-membership.
-"""
+"""The membership is stale after this long without a cluster group leader, if peers report a newer one."""
 JOIN_REQUEST_TTL_MS = 5_000
 """A join request expires if the node has not repeated it for this long."""
 
@@ -81,6 +79,7 @@ class MembershipReconciler:
         newest_membership_version: Callable[[], int],
         runs_groups: Callable[[NodeId, Collection[int]], bool],
         poll_drain: Callable[[NodeId], bool],
+        best_successors: Callable[[ReplicatedGroup, Collection[NodeId]], list[NodeId]],
         metrics: NodeMetrics,
     ) -> None:
         self._driver = driver
@@ -100,6 +99,7 @@ class MembershipReconciler:
         self._runs_groups = runs_groups
         self._poll_drain = poll_drain
         """Pauses a member's activities, and returns whether the running ones have ended."""
+        self._best_successors = best_successors
         self._metrics = metrics
         self._next_step_ms = 0
         self._submitted_at_ms: dict[bytes, int] = {}
@@ -111,6 +111,8 @@ class MembershipReconciler:
         self._logged_rejections: dict[int, tuple[int, str]] = {}
         self._up_to_date_ms = self._driver.now_ms()
         """The last time at which this node had the newest membership, or had a leader to receive it from."""
+        self.is_membership_stale = False
+        """If so, this node must not lead: it would steer its groups toward an outdated configuration forever."""
 
     def tick(self, now_ms: int) -> None:
         """Run one reconciliation step, at most once every `STEP_INTERVAL_MS`."""
@@ -124,9 +126,7 @@ class MembershipReconciler:
         leadership = self._frontend.leadership
         if leadership.leader is not None or self._newest_membership_version() <= self._store.version:
             self._up_to_date_ms = now_ms
-        elif now_ms - self._up_to_date_ms > STALE_MEMBERSHIP_TIMEOUT_MS:
-            self._up_to_date_ms = now_ms
-            self._transfer_all_leaderships()
+        self.is_membership_stale = now_ms - self._up_to_date_ms > STALE_MEMBERSHIP_TIMEOUT_MS
         if leadership.role is Role.LEADER and leadership.ready:
             self._advance_membership(now_ms)
         self._update_last_seen(now_ms)
@@ -149,7 +149,8 @@ class MembershipReconciler:
             self._quiescence.keep_awake(group.group_id)
             target = store.group_configuration(group.group_id)
             if self._space.can_change_voters(group, target.voters):
-                rejection = self._driver.step(group.group_id, ChangeMembers(target)).rejected
+                change = ChangeMembers(target, tuple(self._best_successors(group, target.voters)))
+                rejection = self._driver.step(group.group_id, change).rejected
                 reason = "" if rejection is None or rejection is Rejection.CHANGE_IN_PROGRESS else rejection.value
             else:
                 reason = "too few of its voters have the disk space to catch up; delete data or grow their volumes"
@@ -166,16 +167,6 @@ class MembershipReconciler:
                 version,
                 reason,
             )
-
-    def _transfer_all_leaderships(self) -> None:
-        """Transfer the leadership of every group that this node leads.
-
-        A node that was removed while it was down receives no more membership updates, and would steer its groups toward
-        an outdated configuration forever.
-        """
-        for group in self._groups.values():
-            if group.is_ready_leader():
-                group.transfer_leadership("this node is not receiving membership updates")
 
     # --- as leader of the cluster group ------------------------------------------------------
 

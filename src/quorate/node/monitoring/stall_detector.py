@@ -1,4 +1,4 @@
-"""Detects stalls of a node's own event loop and disk, and decides when a slow leader should transfer leadership.
+"""Detects stalls of a node's own event loop and disk, for the log and for `node.leaders.policy`.
 
 Followers detect a failed leader only after an election timeout, and no client is served in the meantime. A stalling
 leader can notice the problem earlier, and a transfer takes only a few milliseconds. But transferring too eagerly is
@@ -24,9 +24,6 @@ disk is hanging. If all disks are equally slow, the nodes take turns being behin
 The node then disconnects from its peers until the fsync returns (see "A hung disk" in docs/internals/storage.md). An
 idle node would never notice, so it probes its disk after each second without an fsync.
 
-**Flapping.** There is no transfer within 10 s of becoming leader, or within 30 s of the previous transfer. Each further
-transfer doubles this cooldown, up to 10 minutes, and each cooldown period without stalls halves it again.
-
 This module does no I/O. The caller passes in all times, as milliseconds of one monotonic clock.
 """
 
@@ -47,9 +44,8 @@ LONG_SYNC_MS: Final = 1_000
 """An fsync that has been running for this long is logged before it finishes, because it may never finish."""
 MIN_HUNG_DISK_MS: Final = 5_000
 PROBE_INTERVAL_MS: Final = 1_000
-ELECTION_COOLDOWN_MS: Final = 10_000
-TRANSFER_COOLDOWN_MS: Final = 30_000
-MAX_TRANSFER_COOLDOWN_MS: Final = 600_000
+STALL_GAP_MS: Final = 2_000
+"""A slow disk is visible only during an fsync, so a stall counts as continuing for this long."""
 MAX_DISK_TIME_PER_TICK_MS: Final = 100.0
 """At most this much of the time between two ticks is attributed to the disk. The rest was an event loop stall."""
 INLINE_SLACK_MS: Final = 50.0
@@ -66,8 +62,8 @@ class StallCause(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class TransferAdvice:
-    """The stall detector's advice that this node give up leadership because its disk or event loop is slow."""
+class Stall:
+    """A pattern of event loop stalls or slow fsyncs that makes this node a poor leader."""
 
     cause: StallCause
     message: str
@@ -96,7 +92,7 @@ class _StallLogThrottle:
 
 
 class StallDetector:
-    """Tracks event loop stalls and slow fsyncs, and advises when this node should transfer leadership.
+    """Tracks event loop stalls and slow fsyncs.
 
     Report events through the `on_...` methods, and call `tick` about every 50 ms. The detector also updates
     `NodeMetrics`. On the hot path, a fast fsync costs only a bisection and a comparison.
@@ -133,9 +129,8 @@ class StallDetector:
         """How long that fsync had been running when another voter was first seen to be ahead."""
         self._last_inline_sync: tuple[float, float] | None = None
         """The end time and duration of the last slow inline fsync, until the stall that it caused is reported."""
-        self._cooldown_until_ms = 0.0
-        self._cooldown_ms = TRANSFER_COOLDOWN_MS
-        self._healthy_since_ms: float | None = None
+        self.stall: Stall | None = None
+        self._stall_seen_ms = self.elected_ms = 0.0
 
     def take_longest_sync_ms(self) -> float:
         """Return the duration of the longest slow fsync since the previous call."""
@@ -190,15 +185,8 @@ class StallDetector:
         self.is_probe_in_flight = False
         self._disk_silent_ms = 0.0
 
-    def on_leadership_gained(self, now_ms: float) -> None:
-        """Start the cooldown that follows becoming the leader of a group."""
-        self._cooldown_until_ms = max(self._cooldown_until_ms, now_ms + ELECTION_COOLDOWN_MS)
-
-    def on_transfer_attempted(self, now_ms: float) -> None:
-        """Start the cooldown after a transfer that `advise_transfer` recommended, whether or not it succeeded."""
-        self._cooldown_until_ms = now_ms + self._cooldown_ms
-        self._cooldown_ms = min(2 * self._cooldown_ms, MAX_TRANSFER_COOLDOWN_MS)
-        self._healthy_since_ms = now_ms
+    def on_elected(self, now_ms: float) -> None:
+        self.elected_ms = now_ms
 
     def tick(self, now_ms: float) -> list[str]:
         """Advance the time, expire old stalls, and return the warnings to log."""
@@ -211,11 +199,6 @@ class StallDetector:
             self._dangerous_stalls.popleft()
         while self._slow_syncs and now_ms - self._slow_syncs[0][0] > WINDOW_MS:
             self._slow_syncs.popleft()
-        if self._dangerous_stalls or self._slow_syncs:
-            self._healthy_since_ms = now_ms
-        elif self._healthy_since_ms is not None and now_ms - self._healthy_since_ms > self._cooldown_ms:
-            self._healthy_since_ms = now_ms
-            self._cooldown_ms = max(self._cooldown_ms // 2, TRANSFER_COOLDOWN_MS)
         return self._pop_warnings(now_ms)
 
     # --- decisions ---------------------------------------------------------------------------
@@ -238,18 +221,18 @@ class StallDetector:
             self.is_probe_in_flight and self._disk_silent_ms >= PROBE_INTERVAL_MS + self.hung_ms
         )
 
-    def advise_transfer(self, now_ms: float, is_peer_ahead: bool) -> TransferAdvice | None:
-        """Return why this node should transfer leadership, or None if it should keep it.
+    def update_stall(self, now_ms: float, is_peer_ahead: bool) -> None:
+        if (stall := self.find_stall(is_peer_ahead)) is not None or now_ms >= self._stall_seen_ms + STALL_GAP_MS:
+            self.stall, self._stall_seen_ms = stall, now_ms
 
-        Call this after `tick` on a leader.
+    def find_stall(self, is_peer_ahead: bool) -> Stall | None:
+        """Return the stalls that make this node a poor leader, if there are any. Call this after `tick`.
 
         `is_peer_ahead` is true if, in a group that this node leads, another voter has persisted an entry that this node
         has not. It matters only while `is_sync_in_flight` is true.
         """
         if self.is_sync_in_flight and is_peer_ahead and self._peer_ahead_after_ms is None:
             self._peer_ahead_after_ms = self._sync_elapsed_ms
-        if now_ms < self._cooldown_until_ms:
-            return None
         window = f"{WINDOW_MS // 1000} s"
         if len(self._dangerous_stalls) >= 2:
             longest_ms = max(stall_ms for _, stall_ms, _ in self._dangerous_stalls)
@@ -262,18 +245,16 @@ class StallDetector:
             details = (
                 f"{len(self._dangerous_stalls)} times in {window}, for up to {format_ms(longest_ms)}{cause_suffix}"
             )
-            return TransferAdvice(cause, f"the event loop stalled {details}")
+            return Stall(cause, f"the event loop stalled {details}")
         if not (self.is_sync_in_flight and is_peer_ahead):
             return None
         longest_ms = max([duration_ms for _, duration_ms, _ in self._slow_syncs], default=0.0)
         if self._sync_elapsed_ms > max(self._overdue_sync_ms, 2 * longest_ms):
-            return TransferAdvice(
-                StallCause.DISK, f"a WAL fsync has not finished after {format_ms(self._sync_elapsed_ms)}"
-            )
+            return Stall(StallCause.DISK, f"a WAL fsync has not finished after {format_ms(self._sync_elapsed_ms)}")
         waited_ms = sum(waited_ms for _, _, waited_ms in self._slow_syncs)
         if waited_ms > WINDOW_MS / 2:
             syncs = f"{len(self._slow_syncs)} slow WAL fsyncs"
-            return TransferAdvice(
+            return Stall(
                 StallCause.DISK,
                 f"this node's WAL lagged behind its peers for {format_ms(waited_ms)} of the last {window}, in {syncs}",
             )

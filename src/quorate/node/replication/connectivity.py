@@ -20,11 +20,13 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from msgspec.structs import replace
+
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S
 from quorate.net.peer.transport import MAX_BACKOFF_S, PeerTransport
 from quorate.node.config.config import TimingConfig
-from quorate.node.replication.messages import SLOW_HEARTBEAT_FACTOR, NodeHeartbeat
+from quorate.node.replication.messages import SLOW_HEARTBEAT_FACTOR, Fitness, NodeHeartbeat
 
 MIN_SILENCE_MS: Final = 750
 """A peer is unreachable after this long without data, or after two election timeouts if that is longer. It allows for
@@ -63,12 +65,11 @@ class Connectivity:
         self.one_way: set[NodeId] = set()
         """The peers whose messages keep arriving, although they receive none from this node."""
         self._unheard_intervals: Counter[NodeId] = Counter()
-        self._outside_core: tuple[NodeId, ...] = ()
-        self._failing_services: tuple[str, ...] = ()
+        self._fitness = Fitness()
         self.version = 0
         """Increases whenever `reachable` or a peer's report changes."""
         self._unreachable: tuple[NodeId, ...] = ()
-        self._cut_off: dict[NodeId, tuple[NodeId, ...]] = {}
+        self._cut_off: dict[NodeId, dict[NodeId, Fitness]] = {}
         """For each node, the reachable peers that report not to reach it."""
         self._cut_off_version = 0
         self._heartbeats: dict[NodeId, NodeHeartbeat] = {}
@@ -79,13 +80,9 @@ class Connectivity:
         self._down_ms: dict[NodeId, int] = {}
         """The last time at which no other peer reached an unreachable peer either."""
 
-    def announce_outside_core(self, nodes: tuple[NodeId, ...]) -> None:
-        """Send `nodes` as `NodeHeartbeat.outside_core` from now on."""
-        self._outside_core = nodes
-
-    def announce_failing_services(self, services: tuple[str, ...]) -> None:
-        """Send `services` as `NodeHeartbeat.failing_services` from now on."""
-        self._failing_services = services
+    def announce(self, fitness: Fitness) -> None:
+        """Send this report from now on. This class keeps its `unreachable` up to date."""
+        self._fitness = fitness
 
     def reaches(self, node: NodeId) -> bool:
         """Return whether messages currently pass in both directions between this node and `node`."""
@@ -93,12 +90,13 @@ class Connectivity:
 
     def unreachable_from(self, peer: NodeId) -> tuple[NodeId, ...] | None:
         """Return the nodes that `peer` reports not to reach, or None if this node does not reach `peer`."""
-        return self._heartbeats[peer].unreachable if peer in self.reachable else None
+        return self._heartbeats[peer].fitness.unreachable if peer in self.reachable else None
 
-    def reports(self) -> dict[NodeId, NodeHeartbeat]:
-        """Return the current heartbeats of this node and of the peers that it reaches."""
-        reports = {peer: self._heartbeats[peer] for peer in self.reachable}
-        return reports | {self._node_id: self.heartbeat_for(self._node_id, is_slow=False)}
+    def reports(self) -> dict[NodeId, Fitness]:
+        """Return the reports of this node, of the peers that it reaches, and of the nodes that only they reach."""
+        heartbeats = {peer: self._heartbeats[peer] for peer in sorted(self.reachable)}
+        relayed = {node: fitness for each in heartbeats.values() for node, fitness in each.cut_off.items()}
+        return relayed | {peer: each.fitness for peer, each in heartbeats.items()} | {self._node_id: self._fitness}
 
     def missing_links(self) -> list[NodeId]:
         """Return the unreachable peers that a third node knows to be running."""
@@ -111,10 +109,7 @@ class Connectivity:
         return [node for node in self.missing_links() if node not in down_ms or now_ms - down_ms[node] > REDIAL_MS]
 
     def heartbeat_for(self, peer: NodeId, *, is_slow: bool) -> NodeHeartbeat:
-        hears_peer, cut_off = peer not in self._silent, self._cut_off.get(peer, ())
-        return NodeHeartbeat(
-            is_slow, hears_peer, self._unreachable, cut_off, self._outside_core, self._failing_services
-        )
+        return NodeHeartbeat(is_slow, peer not in self._silent, self._fitness, self._cut_off.get(peer, {}))
 
     def on_heartbeat(self, peer: NodeId, heartbeat: NodeHeartbeat) -> None:
         if heartbeat != self._heartbeats.get(peer):
@@ -158,12 +153,13 @@ class Connectivity:
             if node not in previous or len(self._cut_off.get(node, ())) == len(self.reachable):
                 self._down_ms[node] = now_ms
 
-    def _invert_reports(self) -> dict[NodeId, tuple[NodeId, ...]]:
-        reporters: dict[NodeId, list[NodeId]] = {}
+    def _invert_reports(self) -> dict[NodeId, dict[NodeId, Fitness]]:
+        reporters: dict[NodeId, dict[NodeId, Fitness]] = {}
         for peer in sorted(self.reachable):
-            for node in self._heartbeats[peer].unreachable:
-                reporters.setdefault(node, []).append(peer)
-        return {node: tuple(peers) for node, peers in reporters.items()}
+            fitness = self._heartbeats[peer].fitness
+            for node in fitness.unreachable:
+                reporters.setdefault(node, {})[peer] = fitness
+        return reporters
 
     def update(self) -> None:
         """Derive the view again, after a connection or a report has changed."""
@@ -174,6 +170,7 @@ class Connectivity:
             if heartbeat.hears_recipient and peer not in self._silent and peer in links and links[peer].is_connected
         )
         self._unreachable = tuple(sorted(links.keys() - self.reachable))
+        self._fitness = replace(self._fitness, unreachable=self._unreachable)
         self._down_ms = {node: self._down_ms[node] for node in self._unreachable if node in self._down_ms}
         self.version += 1
         if self.reachable != previous:

@@ -322,9 +322,6 @@ class ReplicatedGroup:
     def has_space_for(self, size_bytes: int) -> bool:
         return size_bytes <= self._host.space.limits(self.group_id).write_bytes
 
-    def transfer_leadership(self, reason: str) -> None:
-        self._host.leader_transfer.start_for_service(self.group_id, reason)
-
     def expedite_commit_notifications(self) -> None:
         if self.leadership.role is Role.LEADER:
             self._outbox.expedite_commit_notifications()
@@ -383,13 +380,10 @@ class ReplicatedGroup:
         """Return whether this node is the group's leader and is ready to serve."""
         return self.leadership.role is Role.LEADER and self.leadership.ready
 
-    def can_elect(self, voter_count: int) -> bool:
-        """Return whether this many voters form an election quorum.
-
-        A successor that cannot win would still depose the leader, and the group could then serve no reads either.
-        """
+    def election_quorum(self) -> int:
+        """Return the number of voters that can elect a leader."""
         sizes = quorum_sizes(self.protocol.name) if self.replica_set is None else None
-        return 2 * voter_count > len(self.replica.configuration().voters) if sizes is None else voter_count >= sizes[0]
+        return len(self.replica.configuration().voters) // 2 + 1 if sizes is None else sizes[0]
 
     def is_idle(self) -> bool:
         """Return whether nothing in this group is in progress or waits for a timer on this node."""

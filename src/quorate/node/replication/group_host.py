@@ -65,12 +65,6 @@ class PeerProgress(Protocol):
     def reported_index(self, group_id: int, peer: NodeId) -> int: ...
 
 
-class GroupLeaderTransfer(Protocol):
-    """Moves a group's leadership to another node. `leaders.transfer.LeaderTransfer` implements it."""
-
-    def start_for_service(self, group_id: int, reason: str) -> None: ...
-
-
 class GroupMonitor(Protocol):
     """Records a group's changes of leadership. `monitor.NodeMonitor` implements it."""
 
@@ -90,7 +84,6 @@ class GroupHost:
     space: GroupSpace
     snapshots: GroupSnapshots
     peers: PeerProgress
-    leader_transfer: GroupLeaderTransfer
     monitor: GroupMonitor
     on_diverged: Callable[[str], None]
     """Called with the reason if a corruption check finds that this node's data differs from that of a quorum."""

@@ -196,6 +196,21 @@ class TransferRequest(Message, frozen=True, array_like=True, tag="TransferReques
     target: int
 
 
+class Fitness(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A node's report of how well it could lead (see `node.leaders.policy`). The defaults describe a healthy node."""
+
+    unreachable: tuple[int, ...] = ()
+    """The peers that the node does not reach in both directions."""
+    outside_core: tuple[int, ...] = ()
+    """The members outside the best healthy core that contains the node (see `node.leaders.core`)."""
+    lost_quorums: int = 0
+    """The number of replica sets without a majority in that core."""
+    failing_services: tuple[str, ...] = ()
+    space_shortage: int = 0
+    """See `space_policy.space_shortage`."""
+    is_stalling: bool = False
+
+
 class NodeHeartbeat(Message, frozen=True, array_like=True, tag="NodeHeartbeat", gc=False):
     """Shows a peer that the sender is alive, in place of the heartbeats of all sleeping groups (see `quiescence`).
 
@@ -206,14 +221,9 @@ class NodeHeartbeat(Message, frozen=True, array_like=True, tag="NodeHeartbeat", 
     """Whether the next one follows after `SLOW_HEARTBEAT_FACTOR` intervals."""
     hears_recipient: bool = True
     """Whether data from the recipient is arriving at the sender."""
-    unreachable: tuple[int, ...] = ()
-    """The peers that the sender does not reach in both directions."""
-    cut_off: tuple[int, ...] = ()
+    fitness: Fitness = Fitness()
+    cut_off: Mapping[int, Fitness] = {}
     """The peers that the sender reaches, and that report not to reach the recipient."""
-    outside_core: tuple[int, ...] = ()
-    """The members outside the best healthy core that contains the sender (see `node.leaders.core`)."""
-    failing_services: tuple[str, ...] = ()
-    """The enabled services that the sender cannot serve. It would not keep the leadership of their groups."""
 
 
 class Sleep(Message, frozen=True, array_like=True, tag="Sleep", gc=False):

@@ -1,7 +1,7 @@
 """Keeps the replicas of the shards where they belong, without an operator.
 
 Every node tracks which members are alive, and sends them a `ShardReport`. Only the leader of the cluster group acts on
-that. It submits one command of `decisions.next_automatic_command` at a time, and passes the reports on to
+that. It submits one command of `decisions.next_automatic_command` at a time, and balances leaders with
 `LeaderPlacement`. The controller keeps no durable state. A new leader of the cluster group continues from the store,
 which rejects the stale plans of the old one.
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from quorate.consensus.api.replica import NodeId, Role
@@ -27,6 +27,7 @@ from quorate.node.replication.driver import Driver
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, ShardReport
 from quorate.node.replication.outbox import Outbox
 from quorate.node.sharding.decisions import NodeHealth, next_automatic_command
+from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.operations import SHARDED_SERVICE
 from quorate.node.storage.disk_space import DiskSpace
 from quorate.services.membership.commands import MarkBalanced, PlaceShard
@@ -65,6 +66,7 @@ class PlacementController:
         store: ClusterStore,
         cluster_frontend: Callable[[], ClusterFrontend | None],
         leader_placement: LeaderPlacement,
+        routers: Mapping[int, HostedRouter],
         peer_status: PeerTracker,
         quotas: QuotaTracker,
         driver: Driver,
@@ -76,6 +78,7 @@ class PlacementController:
         self._store = store
         self._cluster_frontend = cluster_frontend
         self._leader_placement = leader_placement
+        self._routers = routers
         self._peer_status = peer_status
         self._quotas = quotas
         self._driver = driver
@@ -84,10 +87,10 @@ class PlacementController:
         self._disks = disks
         self._live_peers = live_peers
         self._last_step_ms = self._next_report_ms = 0
-        self._live_since_ms: dict[NodeId, int] = {}
+        self.live_since_ms: dict[NodeId, int] = {}
         self._downtime_ms: Counter[NodeId] = Counter()
         """How long each unreachable member has been so."""
-        self._reports: dict[NodeId, ShardReport] = {}
+        self.reports: dict[NodeId, ShardReport] = {}
         """The last report of each live member, including this node."""
         self._sent_reports: dict[NodeId, tuple[ShardReport, int]] = {}
         """The last report that each live peer was sent, and when."""
@@ -108,10 +111,8 @@ class PlacementController:
         if now_ms >= self._next_report_ms:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
             self._send_report(now_ms)
-        self._leader_placement.check_transfers(self._reports, now_ms)
         if frontend.leadership.role is Role.LEADER and frontend.leadership.ready:
             self._move_replicas(frontend, now_ms)
-            self._leader_placement.balance(self._reports, self._live_since_ms, now_ms)
 
     # --- health ------------------------------------------------------------------------------
 
@@ -119,31 +120,32 @@ class PlacementController:
         """Return this node's view of the members."""
         live = frozenset([self._node_id, *self._live_peers()])
         full_disks = self._disks.full_peers().union([self._node_id] if self._disks.is_full() else [])
-        full_disks |= {node for node, report in self._reports.items() if report.lacks_snapshot_space}
-        full = full_disks.union(node for node, report in self._reports.items() if report.is_full)
+        full_disks |= {node for node, report in self.reports.items() if report.lacks_snapshot_space}
+        full = full_disks.union(node for node, report in self.reports.items() if report.is_full)
         delay_ms = 1000 * self._config.placement.rebuild_delay_s
         downtimes_ms = {node: downtime_ms for node, downtime_ms in self._downtime_ms.items() if node not in live}
         lost = frozenset(node for node, downtime_ms in downtimes_ms.items() if 0 < delay_ms <= downtime_ms)
         down = lost.union(node for node, downtime_ms in downtimes_ms.items() if downtime_ms >= MOVE_TARGET_TIMEOUT_MS)
         quota_bytes = dict.fromkeys(live, self._quotas.quota_of(SHARDED_SERVICE).limit_bytes)  # Until they report.
-        quota_bytes |= {node: report.quota_bytes for node, report in self._reports.items() if report.quota_bytes}
+        quota_bytes |= {node: report.quota_bytes for node, report in self.reports.items() if report.quota_bytes}
         # Of a shard's sizes, the largest remains. A replica that is catching up reports too little.
-        shard_bytes = dict(sorted(size for report in self._reports.values() for size in report.shard_bytes.items()))
+        shard_bytes = dict(sorted(size for report in self.reports.values() for size in report.shard_bytes.items()))
         return NodeHealth(live, full, down | full_disks, lost, quota_bytes, shard_bytes)
 
     def _track_members(self, now_ms: int, elapsed_ms: int) -> None:
         members, live = self._store.members, {self._node_id, *self._live_peers()}
-        self._live_since_ms = {node: self._live_since_ms.get(node, now_ms) for node in members if node in live}
+        self.live_since_ms = {node: self.live_since_ms.get(node, now_ms) for node in members if node in live}
         self._downtime_ms = Counter({n: self._downtime_ms[n] + elapsed_ms for n in members if n not in live})
-        self._reports = {node: report for node, report in self._reports.items() if node in self._live_since_ms}
+        self.reports = {node: report for node, report in self.reports.items() if node in self.live_since_ms}
 
     def _send_report(self, now_ms: int) -> None:
         quota = self._quotas.quota_of(SHARDED_SERVICE)
         unit_bytes = max(quota.own_limit_bytes // 1024, 1)
-        report = self._reports[self._node_id] = ShardReport(
+        report = self.reports[self._node_id] = ShardReport(
             self._leader_placement.led_terms(),
             is_full=quota.is_reached(),
-            can_lead=self._leader_placement.can_lead(now_ms),
+            can_lead=self._leader_placement.can_lead(now_ms)
+            and all(h.router.can_lead() for h in self._routers.values()),
             lacks_snapshot_space=self._disks.has_rejected_snapshot(),
             quota_bytes=quota.own_limit_bytes,
             shard_bytes={shard: used - used % unit_bytes for shard, used in quota.shard_bytes.items()},
@@ -160,7 +162,7 @@ class PlacementController:
 
     def on_report(self, peer: NodeId, report: ShardReport) -> None:
         if peer in self._store.members:
-            self._reports[peer] = report
+            self.reports[peer] = report
 
     # --- replicas ----------------------------------------------------------------------------
 

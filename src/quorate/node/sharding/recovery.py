@@ -210,6 +210,11 @@ class RecoveryCoordinator:
             self._next_round_ms = now_ms + ROUND_INTERVAL_MS
             self._round = self._runtime.spawn(self._run_round(frontend), "shard-recovery")
 
+    def lacks_router(self) -> bool:
+        """Return whether this node could not finish the recovery, so that another must lead the cluster group."""
+        recovery, shard_map = self._store.sharding.active_recovery, self._store.shard_map
+        return bool(recovery and recovery.shards and shard_map and shard_map.groups[FIRST_SHARD] not in self._routers)
+
     async def _run_round(self, frontend: ClusterFrontend) -> None:
         store = self._store
         with suppress(TimeoutError, ChangeRejectedError, OutcomeUnknownError):
@@ -262,7 +267,6 @@ class RecoveryCoordinator:
         if recovery.shards:
             hosted = self._routers.get(shard_map.groups[FIRST_SHARD])
             if hosted is None:
-                frontend.group.transfer_leadership("this node cannot serve the shards that are being recovered")
                 return
             result = await hosted.router.reconcile_shards(shard_map, recovery.shards, recovery.map_version)
             if result is None:

@@ -32,10 +32,10 @@ from quorate.node.storage.space_policy import (
     SpaceAction,
     SpaceState,
     fits_backup,
-    leader_rank,
     negligible_bytes,
     optional_snapshot_bytes,
     plan_space,
+    space_shortage,
 )
 from quorate.storage.disk.api import Disk
 from quorate.storage.snapshots import SnapshotStore
@@ -64,8 +64,6 @@ They outlast an outage, or a leader would meanwhile accept writes that the peer 
 WARNING_INTERVAL_MS: Final = 60_000
 RECOVERY_LOG_DELAY_MS: Final = 3000
 """Near the limit, each snapshot makes room for a few more writes. The log omits recoveries that are this short."""
-TRANSFER_INTERVAL_MS: Final = 1000
-"""The delay before each attempt to transfer leadership. Equal disks fill together, and peers need time to report it."""
 
 
 class _Refusal(NamedTuple):
@@ -136,7 +134,6 @@ class DiskSpace:
         self._logged_state = SpaceState.NORMAL
         self._next_measure_ms = 0
         self._next_report_ms = 0
-        self._next_transfer_ms = 0
         self._next_warning_ms = 0
         self._recovered_at_ms = 0
 
@@ -148,6 +145,9 @@ class DiskSpace:
     def is_full(self) -> bool:
         """Return whether this node rejects the commands that add data."""
         return self.state() is SpaceState.FULL
+
+    def shortage(self) -> int:
+        return space_shortage(self._local_limits(), self._wal.segment_bytes)
 
     def action(self) -> SpaceAction:
         return self._plan.action
@@ -207,8 +207,6 @@ class DiskSpace:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
         if self.is_full():
             self._recovered_at_ms = now_ms + RECOVERY_LOG_DELAY_MS
-        else:
-            self._next_transfer_ms = now_ms + TRANSFER_INTERVAL_MS
         if self.state() is not self._logged_state and (self.is_full() or now_ms >= self._recovered_at_ms):
             self._log_state(now_ms)
 
@@ -444,27 +442,6 @@ class DiskSpace:
     def full_peers(self) -> frozenset[NodeId]:
         """Return the peers whose disk was full at their last report."""
         return frozenset([peer for peer, limits in self._peer_limits.items() if not limits.write_bytes])
-
-    def due_transfers(self, now_ms: int) -> list[tuple[ReplicatedGroup, NodeId]]:
-        """Return each group that this full node should stop leading, with a successor that has more space."""
-        if not self.is_full() or now_ms < self._next_transfer_ms:
-            return []
-        self._next_transfer_ms = now_ms + TRANSFER_INTERVAL_MS
-        segment_bytes = self._wal.segment_bytes
-        own_rank = leader_rank(self._local_limits(), segment_bytes)
-        ranks = {
-            peer: leader_rank(self._peer_limits.get(peer, NO_LIMITS), segment_bytes) for peer in self._available_peers()
-        }
-        transfers: list[tuple[ReplicatedGroup, NodeId]] = []
-        for group in self._groups.values():
-            if group.is_ready_leader():
-                voters = group.replica.configuration().voters
-                peers = [peer for peer in group.replica.status().caught_up if peer in ranks and peer in voters]
-                if peers and group.can_elect(1 + len(peers)):
-                    successor = max(sorted(peers), key=lambda peer: ranks[peer])
-                    if ranks[successor] > own_rank:
-                        transfers.append((group, successor))
-        return transfers
 
     def on_disk_status(self, peer: NodeId, status: DiskStatus) -> None:
         if status.write_bytes >= UNLIMITED_BYTES:

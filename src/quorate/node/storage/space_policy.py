@@ -195,11 +195,8 @@ def fits_backup(usage: DiskUsage, snapshots: Sequence[SnapshotEstimate]) -> bool
     return usage.available_bytes >= 2 * sum([estimate.last_bytes + estimate.log_bytes for estimate in snapshots])
 
 
-def leader_rank(limits: SpaceLimits, segment_bytes: int) -> int:
-    """Return 2 if a node accepts writes, 1 if it accepts only cleanup commands, and 0 if it accepts nothing.
-
-    A leader yields only to a voter with a higher rank, so a leadership cannot move back and forth between full nodes.
-    """
+def space_shortage(limits: SpaceLimits, segment_bytes: int) -> int:
+    """Return 0 if a node accepts writes, 1 if it accepts only cleanup commands, and 2 if it accepts nothing."""
     if limits.write_bytes:
-        return 2
-    return 1 if limits.cleanup_bytes >= negligible_bytes(segment_bytes) else 0
+        return 0
+    return 1 if limits.cleanup_bytes >= negligible_bytes(segment_bytes) else 2

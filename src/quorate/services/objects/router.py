@@ -549,14 +549,14 @@ class ObjectsRouter:
         is_busy = self._forwarder.pending_count() or self.client.pending_count() or self._worker.in_flight_count()
         return not is_busy and self.eventual.is_idle()
 
-    def gives_up_leadership(self) -> bool:
-        # A leader whose code is refused stays, because it lets other nodes run the requests.
-        return self._worker.catalogue is None or self._worker.is_failing()
+    def leadership_problem(self) -> str | None:
+        if self._context.host.is_about_to_leave():
+            return "this node is about to be removed"
+        return "its code is not loaded" if self._worker.catalogue is None or self._worker.is_failing() else None
 
     def can_lead(self) -> bool:
-        if self._context.host.is_about_to_leave():
-            return False
-        return self.catalogue is not None and not self._worker.is_failing()
+        # A leader whose code is refused stays, because it lets other nodes run the requests.
+        return self.catalogue is not None
 
     def stats(self) -> dict[str, int]:
         catalogue = self._worker.catalogue

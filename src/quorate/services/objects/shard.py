@@ -58,7 +58,6 @@ from quorate.services.objects.transactions.resolution import Resolver
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
 
-CODE_LOAD_GRACE_MS: Final = 200
 READ_RETRY_DELAY_S: Final = 0.05
 EXECUTION_TIME_FRACTION: Final = 0.97
 """The fraction of a forwarded request's remaining time that is used for execution. The rest is left for the
@@ -123,8 +122,6 @@ class ShardFrontend:
         """False while too many commits are waiting, to apply backpressure."""
         self.has_caught_up = False
         """Whether the replica has applied everything that was committed before it started."""
-        self._transfer_at_ms = 0
-        """The time at which this node transfers its leadership if it still cannot run the waiting work."""
         self._forwarded: dict[object, QueuedCall] = {}
         """The transactions and deletions that were forwarded to this replica, by request id."""
         self._tasks: Final = BackgroundTasks()
@@ -350,17 +347,6 @@ class ShardFrontend:
         self.task_scheduler.tick()
         self._sweeper.tick()
         self._backfill.tick()
-        has_pending_calls = self.call_queues.pending_count() or self._forwarded
-        has_code = self.context.worker.catalogue is not None and not self.context.worker.is_failing()
-        lacks_code = not has_code and has_pending_calls
-        holds_up_activities = self.store.tasks.index.outbound_count and self.context.host.is_about_to_leave()
-        if not (lacks_code or holds_up_activities) or not self.call_queues.is_leader():
-            self._transfer_at_ms = now_ms + CODE_LOAD_GRACE_MS
-        elif now_ms >= self._transfer_at_ms:
-            # Without code, this node has just started or cannot load it. A node that is accepting calls has loaded it.
-            self._transfer_at_ms = now_ms + 5 * CODE_LOAD_GRACE_MS
-            reason = "the code for its objects is not loaded" if lacks_code else "it is about to be removed"
-            self.group.transfer_leadership(reason)
 
     def data_browser(self) -> None:
         """Return None, because the router's browser covers all shards."""

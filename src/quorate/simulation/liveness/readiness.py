@@ -34,7 +34,7 @@ def is_partitioned_away(cluster: SimulatedCluster, node: int, group_id: int) -> 
         reaches_leader
         and 2 * len(witnesses & voters) >= len(voters)
         and cluster.leader(group_id) not in witnesses
-        and not shard.can_elect(len(reached & shard_voters))
+        and len(reached & shard_voters) < shard.election_quorum()
     )
 
 

@@ -20,7 +20,7 @@ from quorate.node.monitoring.conditions import CONDITION_TYPES
 from quorate.node.monitoring.event_log import EVENT_LEADERSHIP_TRANSFERRED
 from quorate.node.monitoring.metrics import TRANSFER_REASONS
 from quorate.node.monitoring.stall_detector import StallCause
-from quorate.node.replication.messages import StatusRequest, StatusResponse
+from quorate.node.replication.messages import StatusRequest, StatusResponse, TransferRequest
 from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessionSigner, create_login_code
@@ -218,7 +218,7 @@ def test_operator_can_transfer_leadership_through_a_follower() -> None:
     contacted, other = [node for node in range(3) if node != leader]
     group = cluster.group(contacted)
     assert group is not None
-    assert cluster.nodes[contacted].request_leader_transfer(group, leader, other)
+    assert cluster.nodes[contacted].leader_transfer.request(group.group_id, leader, TransferRequest(other))
     cluster.wait_for(lambda: cluster.leader(SERVICE_GROUP) == other or None)
     transfers = [
         event for event in cluster.nodes[leader].event_log.events if event.kind == EVENT_LEADERSHIP_TRANSFERRED

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+from collections.abc import Iterable
 from itertools import permutations, product
-from unittest.mock import Mock
 
 import pytest
 
 from quorate.node.config.config import NodeConfig, PlacementConfig
-from quorate.node.leaders import placement
+from quorate.node.leaders import policy
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.services.membership.commands import SetLeaderZone
+from quorate.services.membership.commands import Remove, SetLeaderZone
 from quorate.simulation.harness.cluster import node_host
-from tests.support.node.simulated_cluster import ZooKeeperCluster
+from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
+from tests.support.zookeeper.raw_client import RawClient
 
 pytestmark = pytest.mark.integration
 
@@ -198,7 +199,7 @@ def test_links_that_fail_in_turn_stop_moving_the_leaders_until_one_stays_broken(
 
 
 def test_node_that_keeps_giving_up_the_leadership_gets_it_back_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(placement, "ABDICATION_MS", 10_000)
+    monkeypatch.setattr(policy, "LONG_PAUSE_MS", 10_000)
     cluster = ZonedCluster()
     cluster.prefer(0)
     node = cluster.nodes[0]
@@ -228,12 +229,8 @@ def test_next_node_of_the_preferred_zone_leads_if_the_first_never_catches_up(mon
     cluster = ZonedCluster(4)
     cluster.simulation.run(cluster.machine(0), cluster.nodes[0].shard_operations.set_leader_zone("a"))
     cluster.wait_for_leaders({0, 1}, 10)
-    can_take_over = placement.LeaderPlacement._can_take_over
-    monkeypatch.setattr(
-        placement.LeaderPlacement,
-        "_can_take_over",
-        lambda self, group, node: node != 2 and can_take_over(self, group, node),
-    )
+    accepts = policy.accepts_request
+    monkeypatch.setattr(policy, "accepts_request", lambda view, group, node: node != 2 and accepts(view, group, node))
     cluster.simulation.run(cluster.machine(0), cluster.nodes[0].shard_operations.set_leader_zone("b"))
     cluster.wait_for_leaders({3}, 15)
 
@@ -286,17 +283,76 @@ def test_leadership_enters_the_core_through_a_node_whose_service_fails() -> None
     cluster.assert_stable(3)
 
 
-def test_leadership_that_keeps_coming_back_is_soon_moved_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("failing", [(), (0,), (1,), (2,), (0, 1), (0, 2), (1, 2), (0, 1, 2)], ids=str)
+def test_leadership_comes_to_rest_beside_a_broken_link(failing: tuple[int, ...]) -> None:
+    """If the service fails on the whole core, nodes 0 and 2, the leadership must not try to enter it."""
     cluster = ZonedCluster()
     cluster.prefer(1)
+    cluster.pass_time(5)
+    for node in failing:
+        cluster.nodes[node]._catalog.report_problem(1, "zookeeper", "its port is in use")
     cluster.partition(0, 1)
-    monkeypatch.setattr(placement.LeaderPlacement, "_transfer", transfer := Mock())
-    cluster.pass_time(2)
-    node = cluster.nodes[1]
-    group = node.groups()[0]
-    for elapsed_s in range(3600):
-        node.leader_placement._move_to_better_node(group, group.now_ms() + 1000 * elapsed_s)
-    assert 10 < transfer.call_count < 25
+    cluster.pass_time(4)
+    cluster.assert_stable(8)
+    assert cluster.leader() == next((node for node in (2, 0, 1) if node not in failing), 2)
+
+
+def stall(cluster: ZonedCluster, nodes: Iterable[int], duration_s: int) -> None:
+    for _ in range(duration_s):
+        for node in nodes:
+            cluster.nodes[node]._monitor._on_loop_stall(200)
+        cluster.pass_time(1)
+
+
+def test_stalling_leader_yields_once_it_is_not_new_and_another_node_does_not_stall() -> None:
+    cluster = ZonedCluster()
+    leader, stalling, other = cluster.leader_first()
+    stall(cluster, [leader], 2)
+    stall(cluster, [leader, stalling, other], 10)
+    assert cluster.leader() == leader
+    stall(cluster, [leader, stalling], 14)
+    assert cluster.leader() == other
+
+
+@pytest.mark.parametrize("unfit_index", [0, 1])
+@pytest.mark.parametrize("cause", ["stop", "removal", "pause", "operator"])
+def test_transfer_that_bypasses_the_plan_avoids_an_unfit_voter(cause: str, unfit_index: int) -> None:
+    cluster = ZonedCluster()
+    leader, *others = cluster.leader_first()
+    node, unfit = cluster.nodes[leader], others.pop(unfit_index)
+    stall(cluster, [unfit], 2)  # A new leader ignores its stalls, so the plan does not correct a wrong choice.
+    if cause == "stop":
+        cluster.stop(leader, lambda: None)
+    elif cause == "removal":
+        cluster.change_membership(Remove(0, leader))
+    elif cause == "pause":
+        cluster.simulation.run(cluster.machine(leader), node.prepare_for_pause(1))
+    else:
+        cluster.simulation.run(cluster.machine(leader), node.operations._handle_transfer({}))
+    cluster.pass_time(0.5)
+    assert [cluster.leader()] == others
+
+
+@pytest.mark.parametrize("fault", ["link", "service"])
+def test_session_of_a_dead_client_expires_while_a_fault_follows_the_leader(fault: str) -> None:
+    """Each fault is shorter than the session's timeout, which restarts with each new leader."""
+    cluster = ZonedCluster()
+    cluster.run(RawClient.open(endpoint_of(0), timeout_ms=10_000))
+    assert cluster.stores[0].sessions
+    for _ in range(20):
+        leader, other, _ = cluster.leader_first()
+        if fault == "link":
+            cluster.partition(leader, other)
+        else:
+            cluster.nodes[leader]._catalog.report_problem(1, "zookeeper", "its worker has crashed")
+        cluster.pass_time(2)
+        if fault == "link":
+            cluster.heal(leader, other)
+        cluster.nodes[leader]._catalog.clear_problem(1)
+        cluster.pass_time(2)
+        if not cluster.stores[leader].sessions:
+            return
+    pytest.fail("the session has not expired")
 
 
 def test_listing_of_shards_names_the_leader_zone_of_a_cluster_without_objects() -> None:

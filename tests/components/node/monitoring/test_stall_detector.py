@@ -6,20 +6,16 @@ The tests control the clock, and the election timeout is 400 ms.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 from unittest.mock import patch
 
 from quorate.node.monitoring.loop_lag import RECENT_WINDOW_S, LoopLagMonitor
 from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.monitoring.stall_detector import (
-    ELECTION_COOLDOWN_MS,
-    MAX_TRANSFER_COOLDOWN_MS,
     SLOW_SYNC_CAUSES,
-    TRANSFER_COOLDOWN_MS,
     WINDOW_MS,
+    Stall,
     StallCause,
     StallDetector,
-    TransferAdvice,
 )
 
 TICK_MS = 50
@@ -63,8 +59,8 @@ class DetectorHarness:
         self.detector.on_sync_finished(self.now_ms, duration_ms)
         self.tick()
 
-    def advice(self, peers_progressing: bool = True) -> TransferAdvice | None:
-        return self.detector.advise_transfer(self.now_ms, peers_progressing)
+    def advice(self, peers_progressing: bool = True) -> Stall | None:
+        return self.detector.find_stall(peers_progressing)
 
     def stall_twice(self) -> None:
         self.stall_for(300)
@@ -177,7 +173,7 @@ def test_two_long_stalls_within_the_window_trigger_a_transfer() -> None:
     harness = DetectorHarness()
     harness.stall_twice()
     advice = harness.advice()
-    assert advice == TransferAdvice(StallCause.LOOP, "the event loop stalled 2 times in 10 s, for up to 300 ms")
+    assert advice == Stall(StallCause.LOOP, "the event loop stalled 2 times in 10 s, for up to 300 ms")
     # The advice does not depend on whether the peers' disks make progress.
     assert harness.advice(peers_progressing=False) == advice
 
@@ -216,13 +212,13 @@ def test_overdue_sync_triggers_a_transfer_only_if_peers_progress() -> None:
     harness.run_for(800)
     assert harness.advice() is None
     harness.run_for(50)
-    assert harness.advice() == TransferAdvice(StallCause.DISK, "a WAL fsync has not finished after 850 ms")
+    assert harness.advice() == Stall(StallCause.DISK, "a WAL fsync has not finished after 850 ms")
     assert harness.advice(peers_progressing=False) is None
     harness.detector.on_sync_finished(harness.now_ms, 850)
     assert harness.advice() is None
 
 
-def sync_while_peers_progress(harness: DetectorHarness, sync_ms: int, peer_sync_ms: int) -> TransferAdvice | None:
+def sync_while_peers_progress(harness: DetectorHarness, sync_ms: int, peer_sync_ms: int) -> Stall | None:
     """Simulate a sync that another voter finishes after `peer_sync_ms`.
 
     Return the first advice given during it, if any.
@@ -262,56 +258,10 @@ def test_occasional_slow_syncs_do_not_trigger_a_transfer() -> None:
         harness.run_for(200)
 
 
-# --- cooldowns -------------------------------------------------------------------------------------------
-
-
-def test_new_leader_does_not_transfer_during_the_election_cooldown() -> None:
-    harness = DetectorHarness()
-    harness.detector.on_leadership_gained(harness.now_ms)
-    harness.stall_twice()
-    assert harness.advice() is None
-    while harness.now_ms < 1_000 + ELECTION_COOLDOWN_MS:
-        harness.stall_twice()
-    assert harness.advice() is not None
-
-
-def cooldowns_ms() -> Iterator[int]:
-    """Yield how long a constantly stalling node waits after each transfer before it advises the next one."""
-    harness = DetectorHarness()
-    while True:
-        harness.stall_twice()
-        if harness.advice() is not None:
-            harness.detector.on_transfer_attempted(harness.now_ms)
-            transferred_ms = harness.now_ms
-            while harness.advice() is None:
-                harness.stall_twice()
-            yield harness.now_ms - transferred_ms
-
-
-def test_cooldown_doubles_after_each_transfer() -> None:
-    cooldowns = cooldowns_ms()
-    for expected_ms in (30_000, 60_000, 120_000, 240_000, 480_000, MAX_TRANSFER_COOLDOWN_MS, MAX_TRANSFER_COOLDOWN_MS):
-        assert expected_ms <= next(cooldowns) < expected_ms + 5_000
-
-
-def test_cooldown_resets_after_a_long_healthy_period() -> None:
-    harness = DetectorHarness()
-    for _ in range(3):
-        harness.detector.on_transfer_attempted(harness.now_ms)
-    harness.run_for(10 * MAX_TRANSFER_COOLDOWN_MS)
-    harness.detector.on_transfer_attempted(harness.now_ms)
-    harness.run_for(TRANSFER_COOLDOWN_MS - 2_000)
-    harness.stall_twice()
-    assert harness.advice() is None
-    harness.run_for(2_000)
-    assert harness.advice() is not None
-
-
-def test_stalls_before_a_transfer_are_not_counted_again() -> None:
+def test_stalls_expire_with_the_window() -> None:
     harness = DetectorHarness()
     harness.stall_twice()
-    harness.detector.on_transfer_attempted(harness.now_ms)
-    harness.stall_for(TRANSFER_COOLDOWN_MS)
+    harness.stall_for(3 * WINDOW_MS)
     assert harness.advice() is None
 
 

@@ -13,7 +13,7 @@ import pytest
 from quorate.node.config.config import NodeConfig, PlacementConfig, ReplicationConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import HostedService
-from quorate.node.leaders.placement import LeaderPlacement
+from quorate.node.leaders import policy
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
 from quorate.services.api import ClusterChangeError
@@ -308,14 +308,14 @@ def test_leaders_avoid_a_node_with_heavy_jitter_until_it_restarts() -> None:
 
 def test_leaders_stop_moving_if_transfers_between_two_zones_are_declined(monkeypatch: pytest.MonkeyPatch) -> None:
     """Under steady writes, a replica in a distant zone is never caught up. The patch saves simulating those writes."""
-    cluster, zone, can_take_over = PlacedCluster(7, 7), {2, 3, 4}, LeaderPlacement._can_take_over
+    cluster, zone, accepts = PlacedCluster(7, 7), {2, 3, 4}, policy.accepts_request
     cluster.pass_time(8)
     cluster.kill(2)
     cluster.pass_time(5)
     monkeypatch.setattr(
-        LeaderPlacement,
-        "_can_take_over",
-        lambda self, group, node: (group.node_id in zone) == (node in zone) and can_take_over(self, group, node),
+        policy,
+        "accepts_request",
+        lambda view, group, node: (view.node in zone) == (node in zone) and accepts(view, group, node),
     )
     cluster.start(2)
     cluster.pass_time(45)

@@ -14,9 +14,9 @@ from quorate.node.storage.space_policy import (
     SpaceAction,
     SpaceState,
     fits_backup,
-    leader_rank,
     optional_snapshot_bytes,
     plan_space,
+    space_shortage,
 )
 
 SEGMENT = 16
@@ -129,7 +129,7 @@ def test_backup_needs_twice_its_size(free: int, fits: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("limits", "rank"), [(NO_LIMITS, 2), (SpaceLimits(1, 1), 2), (SpaceLimits(0, 1), 1), (SpaceLimits(0, 0), 0)]
+    ("limits", "shortage"), [(NO_LIMITS, 0), (SpaceLimits(1, 1), 0), (SpaceLimits(0, 1), 1), (SpaceLimits(0, 0), 2)]
 )
-def test_leader_rank(limits: SpaceLimits, rank: int) -> None:
-    assert leader_rank(limits, SEGMENT) == rank
+def test_space_shortage(limits: SpaceLimits, shortage: int) -> None:
+    assert space_shortage(limits, SEGMENT) == shortage

@@ -65,11 +65,8 @@ def test_named_call_that_runs_during_a_reshard_takes_effect_once() -> None:
 def test_former_leader_reports_the_failure_of_its_request() -> None:
     cluster = SlowReceiver(WEBHOOK, responses=((3, 401), (4, 200)))
     leader = cluster.leader
-
-    async def transfer() -> None:
-        cluster.shard(leader).group.transfer_leadership("test")
-
-    cluster.run(leader, transfer())
+    node = cluster.nodes.nodes[leader]
+    cluster.run(leader, node.leader_transfer.transfer(node.groups()[0], "request", "a test"))
     cluster.wait_until(lambda: list_tasks(cluster, state="failed"))
     assert change(cluster, "retry", list_tasks(cluster)[0]) is None
     cluster.sleep(5)

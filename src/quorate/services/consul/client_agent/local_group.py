@@ -64,8 +64,6 @@ class LocalGroup:
     def now_ms(self) -> int:
         return int(asyncio.get_running_loop().time() * 1000)
 
-    def transfer_leadership(self, reason: str) -> None: ...
-
     def has_space_for(self, size_bytes: int) -> bool:
         return True
 

@@ -153,8 +153,10 @@ def test_node_with_refused_code_hands_on_all_requests(shop: Shop) -> None:
     shop.deploy(1, INCOMPATIBLE)
     assert shop.frontend(1).schemas.is_refused
     for shard_id, shard in shop.frontend(1).shards.items():
-        while shop.leader_of(shard_id) != 1:
-            shop.replicas(shard_id)[shop.leader_of(shard_id)].group.transfer_leadership("test")
+        while (leader := shop.leader_of(shard_id)) != 1:
+            node = shop.nodes.nodes[leader]
+            group = next(group for group in node.groups() if group.shard == shard_id)
+            shop.run(leader, node.leader_transfer.transfer(group, "request", "a test", 1))
             shop.sleep(0.5)
         assert shard.call_queues.is_leader()
     keys = [*"efghij"]
