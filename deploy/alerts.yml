@@ -12,8 +12,8 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "All nodes of cluster {{ $labels.cluster }} are down"
-          description: "Prometheus cannot scrape any node. If the nodes are running, check whether its client certificate has expired."
+          summary: "No node of cluster {{ $labels.cluster }} can be scraped"
+          description: "The nodes may be down. If they are running, check the network and the client certificate of Prometheus."
           runbook: docs/operations/troubleshoot.md#a-node-is-down
       - alert: QuorateNoLeader
         expr: max by (cluster, service) (quorate_has_leader{shard=""}) == 0
@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} has no leader"
-          description: "All writes fail. A majority of the nodes is down, partitioned or without a working disk."
+          description: "All writes fail. A majority of the nodes may be down, partitioned or without a working disk."
           runbook: docs/operations/troubleshoot.md#the-cluster-has-no-leader
       # A node without data has no groups, so it exports no quorate_has_leader.
       - alert: QuorateNoMembers
@@ -30,7 +30,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No running node of cluster {{ $labels.cluster }} has any data"
-          description: "All requests fail. The volumes are lost or not mounted, or the cluster has never formed."
+          description: "All requests fail. The volumes may be lost or not mounted, or the cluster may never have formed."
           runbook: docs/operations/troubleshoot.md#volumes-are-lost
       # The cluster ID has changed, and no recovery or restore has created the current one.
       - alert: QuorateClusterReplaced
@@ -43,7 +43,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The nodes of cluster {{ $labels.cluster }} have formed a new, empty cluster"
-          description: "They started without their data and without `join = true`. Clients see none of their data."
+          description: "The cluster ID has changed, probably because they started without their data and without `join = true`. Clients see none of their data."
           runbook: docs/operations/troubleshoot.md#volumes-are-lost
       - alert: QuorateServiceFailing
         expr: quorate_service_failing == 1
@@ -61,7 +61,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Shard {{ $labels.shard }} of {{ $labels.service }} in cluster {{ $labels.cluster }} has no leader"
-          description: "Requests for its objects fail. A majority of its replicas is down or partitioned."
+          description: "Requests for its objects fail. A majority of its replicas may be down or partitioned."
           runbook: docs/operations/troubleshoot.md#the-cluster-has-no-leader
       # The last known expiry counts, because Prometheus cannot scrape a node whose admin certificate has expired.
       - alert: QuorateCertificateExpired
@@ -104,6 +104,13 @@ groups:
           summary: "Disk full on {{ $labels.instance }}"
           description: "The node rejects writes until disk space is freed."
           runbook: docs/operations/troubleshoot.md#the-disk-is-full
+      - alert: QuorateOutOfDescriptors
+        expr: quorate_condition{code="out_of_descriptors"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is out of file descriptors"
+          description: "The node rejects writes until it can open its next WAL segment."
+          runbook: docs/operations/troubleshoot.md#too-many-open-files
       - alert: QuorateQuotaReached
         expr: max by (cluster, service) (quorate_quota_used_bytes / quorate_quota_limit_bytes) >= 1
         labels: {severity: critical}
@@ -133,7 +140,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the {{ $labels.service }} requests in cluster {{ $labels.cluster }} fail"
-          description: "The clients are not at fault. Run `quorate doctor`, and see the codes in quorate_request_errors_total."
+          description: "These are server errors. Run `quorate doctor`, and see the codes in quorate_request_errors_total."
           runbook: docs/operations/service-levels.md#requests-fail
       - alert: QuorateDataDiverged
         expr: max by (cluster, service, shard) (quorate_divergent_voters) > 0
@@ -160,8 +167,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} in cluster {{ $labels.cluster }} is down"
-          description: "The cluster stays available while the remaining nodes form a quorum."
+          summary: "Node {{ $labels.instance }} in cluster {{ $labels.cluster }} cannot be scraped"
+          description: "It may be down or unreachable. The cluster stays available while the remaining nodes form a quorum."
           runbook: docs/operations/troubleshoot.md#a-node-is-down
       - alert: QuorateNodePartitioned
         expr: |
@@ -181,6 +188,14 @@ groups:
           summary: "{{ $labels.instance }} in cluster {{ $labels.cluster }} is not ready"
           description: "Do not restart another node. The metric quorate_condition and `quorate doctor` give the reason."
           runbook: docs/operations/troubleshoot.md#a-node-is-not-ready
+      - alert: QuorateConnectionLimitReached
+        expr: quorate_condition{code="connection_limit_reached"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has reached its connection limit for {{ $labels.subject }}"
+          description: "Each new connection is refused, or evicts another one."
+          runbook: docs/operations/troubleshoot.md#the-connection-limit-is-reached
       - alert: QuorateQuotaNearlyReached
         expr: max by (cluster, service) (quorate_quota_used_bytes / quorate_quota_limit_bytes) >= 0.8
         for: 5m
@@ -233,7 +248,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} stalled and transferred its leadership"
-          description: "The node's disk or event loop stalled for too long (reason: {{ $labels.reason }})."
+          description: "Its fsyncs or its event loop took too long (reason: {{ $labels.reason }}). A lack of CPU time can cause either."
           runbook: docs/operations/troubleshoot.md#leaders-change-often-or-writes-are-slow
       - alert: QuorateRequestsSlow
         expr: |
@@ -251,7 +266,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Round trips from {{ $labels.instance }} to node {{ $labels.peer }} take up to {{ $value | humanizeDuration }}"
-          description: "The network or one of the two nodes is overloaded. Writes slow down, and elections become likely."
+          description: "The network or one of the two nodes may be overloaded, or a catch-up may fill the link. Writes slow down, and elections become likely."
           runbook: docs/operations/service-levels.md#requests-are-slow
       - alert: QuorateSlowDisk
         expr: quorate_wal_fsync_in_thread == 1
@@ -259,7 +274,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "High WAL fsync latency on {{ $labels.instance }}"
-          description: "Every write waits for an fsync on a quorum of nodes, so write latency may increase."
+          description: "The disk may be slow, or the node may lack CPU time. Write latency may increase."
           runbook: docs/operations/troubleshoot.md#leaders-change-often-or-writes-are-slow
       - alert: QuorateFrequentLeaderChanges
         expr: max by (cluster, service) (increase(quorate_leader_changes_total[10m])) > 3

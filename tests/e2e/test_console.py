@@ -934,7 +934,7 @@ def test_observer_follows_a_reshard_and_a_failure(
     page.route("**/shards", lambda route: route.fulfill(json=listing))
     for name in ("Incoming replica", "Leader, Outgoing replica"):
         expect(grid.locator("tr[data-key='0']").get_by_role("cell", name=name)).to_be_visible()
-    page.get_by_text(f"Slots cannot leave shard 0 yet: a disk of shard {shards} is full.").wait_for()
+    page.get_by_text(f"Slots cannot leave shard 0 yet: shard {shards} lacks disk space or file descriptors.").wait_for()
     assert_usable_on_phone(page)
     page.unroute("**/shards")
 

@@ -256,7 +256,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     replication_messages.ForwardRejected(boot_id=1, sequence=2, disk_full=True),
     replication_messages.ServiceMessage(content=b"b1"),
-    replication_messages.DiskStatus(write_bytes=1, cleanup_bytes=2),
+    replication_messages.DiskStatus(write_bytes=1, cleanup_bytes=2, lacks_descriptors=True),
     replication_messages.SnapshotRequest(commit_index=7, max_bytes=4096),
     replication_messages.PauseForwarding(term=1),
     replication_messages.ForwardingPaused(term=1),

@@ -73,6 +73,9 @@ class FakeGroupBase:
     def format(self) -> int:
         return NEWEST
 
+    def storage_shortage(self) -> RejectReason:
+        return RejectReason.DISK_FULL
+
     def has_space_for(self, size_bytes: int) -> bool:
         return True
 

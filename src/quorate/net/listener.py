@@ -8,7 +8,9 @@ accepts a connection, a scheduler job accepts the others that are waiting.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
+import os
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Sequence
@@ -53,6 +55,7 @@ class Listener:
         self._backlog = backlog
         self._receive_buffer_bytes = receive_buffer_bytes
         self._servers: list[asyncio.Server] = []
+        self._addresses: list[tuple[str, int]] = []
         self._tls_acceptor: TlsAcceptor | None = None
         self._acceptor = Worker(input_scheduler.scheduler, Priority.FOREGROUND, self._accept_waiting)
         self._tasks: dict[asyncio.Task[Any], None] = {}
@@ -77,11 +80,12 @@ class Listener:
             )
         loop = asyncio.get_running_loop()
         backlog = 1 if _accepts_whole_backlog(loop) else self._backlog
-        self._servers = []
+        self._servers, self._addresses = [], [(host, port), *secondary]
         try:
             # With start_serving=True, asyncio yields after it has bound the port, and a cancellation leaks the socket.
-            for address in ((host, port), *secondary):
-                server = await loop.create_server(self._on_accepted, *address, backlog=backlog, start_serving=False)
+            for address in self._addresses:
+                with explain_bind_error("TCP", address):
+                    server = await loop.create_server(self._on_accepted, *address, backlog=backlog, start_serving=False)
                 self._servers.append(server)
             for listener in self._real_sockets():
                 release_in_child(listener)
@@ -94,8 +98,10 @@ class Listener:
 
     async def start_serving(self) -> None:
         assert self._servers
-        for server in self._servers:
-            await server.start_serving()
+        for server, address in zip(self._servers, self._addresses, strict=True):
+            # Several sockets can bind one port until the first of them listens, so a conflict may appear only now.
+            with explain_bind_error("TCP", address):
+                await server.start_serving()
         if _accepts_whole_backlog(asyncio.get_running_loop()):
             for listener in self._real_sockets():
                 with _borrow_socket(listener) as borrowed:
@@ -165,6 +171,20 @@ class Listener:
         del self._tasks[task]
         if not task.cancelled() and task.exception() is not None:
             _log.info("a connection was lost as soon as it was accepted: %s", task.exception())
+
+
+@contextmanager
+def explain_bind_error(protocol: str, address: tuple[Any, ...]) -> Iterator[None]:
+    """Add the address to an `OSError`, because the system's message does not name it."""
+    try:
+        yield
+    except OSError as error:
+        host, port = address[:2]
+        name = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        # The event loops put their own text into `strerror`. A failed lookup has a number that is not an errno.
+        is_system_error = not isinstance(error, socket.gaierror)
+        reason = os.strerror(error.errno).lower() if error.errno and is_system_error else error.strerror or error
+        raise OSError(error.errno or errno.EADDRNOTAVAIL, f"cannot listen on {name} ({protocol}): {reason}") from error
 
 
 def _accepts_whole_backlog(loop: asyncio.AbstractEventLoop) -> bool:

@@ -366,8 +366,8 @@ class Node:
             await self._security.audit.close()
         try:
             self._wal.close()
-        except DiskFullError:
-            _log.warning("the disk is full, so the last records were not written; none of them had been acknowledged")
+        except DiskFullError as error:
+            _log.warning("the last records were not written; none of them had been acknowledged: %s", error)
 
     async def _transfer_leaderships(self, reason_label: str, reason: str) -> None:
         multi_voter_groups = [group for group in self._groups.values() if len(group.replica.configuration().voters) > 1]

@@ -190,6 +190,7 @@ class StatusReporter:
         protections = listener_protections(dataclasses.replace(config, services=services))
         # A node without groups only performs handshakes, and gets no heartbeats.
         connected = {config.node, *self._connectivity.reachable} if groups else self._peer_status.connected_nodes()
+        budget = self._environment.connections
         return NodeStatus(
             version=__version__,
             cluster=config.cluster,
@@ -225,8 +226,13 @@ class StatusReporter:
             wal_segments=len(wal.segments()),
             disk_available_bytes=self._disk_space.available_bytes(),
             disk_needed_bytes=self._disk_space.needed_bytes(),
-            disk_low=self._disk_space.state() is not SpaceState.NORMAL,
-            disk_full=self._disk_space.is_full(),
+            disk_low=self._disk_space.state() is not SpaceState.NORMAL and not wal.lacks_descriptors,
+            disk_full=self._disk_space.is_full() and not wal.lacks_descriptors,
+            out_of_descriptors=wal.lacks_descriptors,
+            peers_out_of_descriptors=tuple(
+                peer for peer in self._disk_space.peers_without_descriptors() if peer in connected
+            ),
+            reached_connection_limits={} if budget is None else budget.reached_limits(config.limits.max_connections),
             disk_hung=self._monitor.stall_detector.is_disk_hung(),
             wal_fsync_ms=round(self._sync_policy.estimate_ms, 3),
             wal_fsync_in_thread=self._sync_policy.use_thread,

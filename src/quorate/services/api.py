@@ -236,8 +236,13 @@ class RejectReason(enum.Enum):
 
     NO_LEADER = "no leader is known"
     DISK_FULL = "the disk is full; delete data, or grow the volume"
+    OUT_OF_DESCRIPTORS = "too many open files: a node has no file descriptor for its WAL; raise its open file limit"
     STOPPING = "the node is stopping"
     OVERLOADED = "too many commands are queued"
+
+
+STORAGE_SHORTAGES: Final = (RejectReason.DISK_FULL, RejectReason.OUT_OF_DESCRIPTORS)
+"""The reasons why a WAL cannot grow. They have the same effects, but different remedies."""
 
 
 class Cost(NamedTuple):
@@ -417,6 +422,10 @@ class Group(Protocol):
 
     def has_space_for(self, size_bytes: int) -> bool:
         """Return whether the disks would accept writes of this size now. Ask before work that needs later steps."""
+        ...
+
+    def storage_shortage(self) -> RejectReason:
+        """Return which of `STORAGE_SHORTAGES` to report for a write that did not fit."""
         ...
 
     def expedite_commit_notifications(self) -> None:

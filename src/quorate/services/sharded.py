@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeAlias
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import EventualStatus, SchemaStatus
-from quorate.services.api import Frontend, FrontendConfig, Group, Service, Store
+from quorate.services.api import Frontend, FrontendConfig, Group, RejectReason, Service, Store
 from quorate.services.common.browse import DataBrowser
 from quorate.services.common.schema_registry import SchemaChange, SchemaRegistry
 from quorate.services.common.shard_map import ShardId, ShardMap, SlotMove, SlotSpans
@@ -66,8 +66,8 @@ class LocalLog(Protocol):
         """Return whether the router must refuse new data, because the disk is full or far behind."""
         ...
 
-    def is_disk_full(self) -> bool:
-        """Return whether `is_full` is true for lack of space."""
+    def storage_shortage(self) -> RejectReason | None:
+        """Return the reason if `is_full` is true because the WAL cannot grow."""
         ...
 
     def has_space_for(self, size_bytes: int) -> bool:

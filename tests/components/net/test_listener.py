@@ -17,6 +17,7 @@ from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.listener import Listener
 from quorate.net.server.input_scheduler import InputScheduler
+from quorate.services.consul.dns.server import UdpSocket
 from tests.support.net.raw_grpc_clients import until
 
 HOST = "127.0.0.1"
@@ -109,3 +110,30 @@ def test_asyncio_reports_descriptor_exhaustion_at_most_twice_per_retry(monkeypat
         assert len(reports) <= 2, "asyncio calls accept `backlog` or `backlog + 1` times, depending on its version"
 
     asyncio.run(work())
+
+
+@every_real_loop
+def test_port_conflict_names_the_address_whenever_it_appears(run: Run) -> None:
+    async def scenario() -> None:
+        scheduler = InputScheduler(Scheduler(), MemoryBudget())
+        first, second = (Listener(asyncio.Protocol, scheduler, 1) for _ in range(2))
+        await first.bind(HOST, 0, start_serving=False)
+        port = first.port
+        expected = rf"cannot listen on {HOST}:{port} \(TCP\): address already in use"
+        with pytest.raises(OSError, match=expected):
+            await second.bind(HOST, port)  # Linux allows this, because the first socket is not listening yet.
+            await first.start_serving()
+        first.close()
+        second.close()
+
+    run(scenario())
+
+
+def test_udp_port_conflict_names_the_address() -> None:
+    async def scenario() -> None:
+        with socket.socket(type=socket.SOCK_DGRAM) as other:
+            other.bind((HOST, 0))
+            with pytest.raises(OSError, match=rf"cannot listen on {HOST}:{other.getsockname()[1]} \(UDP\)"):
+                UdpSocket(socket.AF_INET, other.getsockname(), 512, lambda *_: None)
+
+    asyncio.run(scenario())

@@ -309,7 +309,7 @@ INCIDENTS = [
         cause=block_leader,
         ready=[1, 2],
         alerts=["QuorateNodeDown"],
-        diagnosis="node 0 accepts connections but does not respond: its process is blocked on a hung disk",
+        diagnosis="node 0 accepts connections but does not respond: its process may be suspended, blocked on a hung",
         advice="repair the disk",
         remedy=MonitoredCluster.repair_disks,
     ),

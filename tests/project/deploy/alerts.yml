@@ -176,6 +176,8 @@ tests:
       - {series: 'up{job="quorate", cluster="shop", instance="db0"}', values: "1x30"}
       - {series: 'quorate_members{cluster="shop", instance="db0", role="voter"}', values: "3x30"}
       - {series: 'quorate_members_connected{cluster="shop", instance="db0"}', values: "2x30"}
+      - {series: 'quorate_condition{cluster="shop", instance="db1", code="out_of_descriptors"}', values: "1x30"}
+      - {series: 'quorate_condition{cluster="shop", instance="db1", code="connection_limit_reached"}', values: "1x30"}
       - {series: 'quorate_disk_low{cluster="shop", instance="db1"}', values: "1x30"}
       - {series: 'quorate_disk_full{cluster="shop", instance="db0"}', values: "1x30"}
       - {series: 'quorate_ready{cluster="shop", instance="db0"}', values: "0x30"}
@@ -201,6 +203,8 @@ tests:
           - {labels: '{alertname="QuorateDataDiverged"}', value: 1}
           - {labels: '{alertname="QuorateDiskFull"}', value: 1}
           - {labels: '{alertname="QuorateDiskLow"}', value: 1}
+          - {labels: '{alertname="QuorateOutOfDescriptors"}', value: 1}
+          - {labels: '{alertname="QuorateConnectionLimitReached"}', value: 1}
           - {labels: '{alertname="QuorateFrequentLeaderChanges"}', value: 1}
           - {labels: '{alertname="QuorateEtcdAlarmRaised"}', value: 1}
           - {labels: '{alertname="QuorateMembershipChangeStuck"}', value: 1}

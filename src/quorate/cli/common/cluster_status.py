@@ -46,6 +46,7 @@ from quorate.node.monitoring.conditions import (
     NOT_MEMBER,
     PEER_UNREACHABLE,
     QUOTA_REACHED,
+    report_out_of_descriptors,
     report_resync,
 )
 from quorate.services.registry import SERVICES
@@ -176,6 +177,7 @@ class ClusterView:
             return []
         found = [condition for status in self.statuses() for condition in status.conditions]
         found += [report_resync(member.node) for member in self.newest_status().members if member.role == "resyncing"]
+        found += [report_out_of_descriptors(peer) for each in self.statuses() for peer in each.peers_out_of_descriptors]
         found = [each for each in found if each.severity is not Severity.INFO and each.code not in _ONE_SIDED_CODES]
         found.sort(key=lambda condition: condition.severity is not Severity.CRITICAL)
         return [self._explain(condition) for condition in dict.fromkeys(found)]
@@ -201,7 +203,7 @@ class ClusterView:
         A link between followers carries no entries, but the next election may need it.
         """
         working = {status.node for status in self.statuses() if _accepts_peers(status)}
-        working |= self._running_unqueried_nodes
+        working |= self.running_unqueried_nodes
         links = sorted(sorted(link) for link in self.broken_links if len(link & working) == 2)
         return [f"the link between node {first} and node {second} is broken" for first, second in links]
 
@@ -470,7 +472,7 @@ class ClusterView:
         return [view.node for view in self.nodes if view.response is None]
 
     @cached_property
-    def _running_unqueried_nodes(self) -> set[int]:
+    def running_unqueried_nodes(self) -> set[int]:
         """The unqueried nodes that are known to run, because they rejected the query or a peer is connected to them."""
         connected = {member.node for status in self.statuses() for member in status.members if member.connected}
         rejecting = {view.node for view in self.nodes if view.lacks_tls or view.is_denied}
@@ -483,7 +485,7 @@ class ClusterView:
         """
         if self.leadership(group_id) is not None:
             return True
-        unqueried, running = self.unqueried_nodes(), [*self._running_unqueried_nodes]
+        unqueried, running = self.unqueried_nodes(), [*self.running_unqueried_nodes]
         groups = self.replicas(group_id)
         if not groups:  # a shard that only unqueried nodes hold
             return bool(running)
@@ -576,7 +578,7 @@ def _partition_symptom(
     """Return how a member is cut off from a group's leader, as the middle of a sentence, or None if it is not."""
     if view.response is None:
         is_lost = view.is_unreachable and not is_connected(leader, view.node)
-        return "is down or partitioned: it responds neither to this command nor to" if is_lost else None
+        return "may be down or partitioned: it responds neither to this command nor to" if is_lost else None
     status = view.response.status
     if not _accepts_peers(status):
         return None
@@ -588,7 +590,7 @@ def _partition_symptom(
         return None
     # A connection through a network that silently drops packets stays open for a while.
     if any(group.group == group_id and group.leader != leader.node for group in status.groups):
-        return "is partitioned: it does not follow"
+        return "may be partitioned or busy: it does not follow"
     return None
 
 

@@ -35,7 +35,14 @@ from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
 from quorate.net.wire.admin import Condition, Diagnostics, HealthCheck, NodeStatus, Severity
 from quorate.node.config.shared_settings import declared_settings, is_listed, shared_settings, unknown_settings
 from quorate.node.host.memory_limit import needed_memory_bytes
-from quorate.node.monitoring.conditions import BACKUP_FAILING, DISK_FULL, DISK_HUNG, DISK_LOW, NOT_MEMBER
+from quorate.node.monitoring.conditions import (
+    BACKUP_FAILING,
+    DISK_FULL,
+    DISK_HUNG,
+    DISK_LOW,
+    NOT_MEMBER,
+    OUT_OF_DESCRIPTORS,
+)
 from quorate.node.monitoring.loop_lag import RECENT_WINDOW_S
 
 EXPIRY_FAILURE_S = 14 * 86_400
@@ -58,8 +65,9 @@ MACHINE_DEPENDENT = (
 )
 """Shared settings that differ for a good reason if the machines do. A difference is only a warning."""
 
-FROZEN = "accepts connections but does not respond: its process is blocked on a hung disk, or suspended"
-FROZEN_ADVICE = "run `ps -o stat PID` on its machine: in state D, repair the disk; in state T, send SIGCONT"
+UNRESPONSIVE = "accepts connections but does not respond"
+PROBE_ADVICE = "read the node's log, and check its disk, CPU and open file limit"
+PATH_ADVICE = "try from another host, and check the network path for dropped packets, as with a wrong MTU"
 
 
 class Result(enum.IntEnum):
@@ -156,7 +164,7 @@ def _describe_difference(values: Mapping[int, str]) -> str | None:
 def _check_members(survey: Survey, now_s: float) -> Iterator[Finding]:
     view = survey.view
     if not view.statuses():
-        yield from (Finding(Result.FAIL, f"{address} {FROZEN}", FROZEN_ADVICE) for address in survey.frozen)
+        yield from (_report_unresponsive(str(address), is_heard=False) for address in survey.unresponsive)
         is_stopped = "connection refused" in survey.error  # The other errors include their own advice.
         yield Finding(Result.FAIL, survey.error, "start the nodes, or read their logs" if is_stopped else "")
         return
@@ -181,7 +189,7 @@ def _check_members(survey: Survey, now_s: float) -> Iterator[Finding]:
 def _check_availability(survey: Survey) -> Iterator[Finding]:
     """Yield the reasons why nodes are missing from their groups, and then the groups that have no leader."""
     view = survey.view
-    frozen = [node.node for node in view.nodes if node.admin in survey.frozen]
+    unresponsive = [node.node for node in view.nodes if node.admin in survey.unresponsive]
     hung = [condition for condition in view.conditions if condition.code == DISK_HUNG.code]
     # A voter returns to the state "joining" only if it starts with an empty data directory.
     empty = [status.node for status in view.statuses() if status.state == "joining"]
@@ -207,14 +215,19 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
         )
         return
     yield from map(_to_finding, hung)
-    yield from (Finding(Result.FAIL, f"node {node} {FROZEN}", FROZEN_ADVICE) for node in frozen)
+    yield from (_to_finding(condition) for condition in view.conditions if condition.code == OUT_OF_DESCRIPTORS.code)
+    yield from (
+        _report_unresponsive(f"node {node}", is_heard=node in view.running_unqueried_nodes) for node in unresponsive
+    )
     yield from _findings(Result.FAIL, view.unreachable_leader_warnings(), "run this command near the other nodes")
-    yield from _findings(Result.FAIL, view.absence_warnings(frozen), "check the node's process, log and admin address")
+    yield from _findings(
+        Result.FAIL, view.absence_warnings(unresponsive), "check the node's process, log and admin address"
+    )
     yield from (_to_finding(condition) for condition in view.conditions if condition.code == NOT_MEMBER.code)
     if leaderless := {group: name for group, name in leaderless.items() if not view.may_have_leader(group)}:
-        if silent := [node for node in view.unqueried_nodes() if node not in frozen]:
+        if silent := [node for node in view.unqueried_nodes() if node not in unresponsive]:
             advice = f"start or reconnect {format_nodes(silent)}"
-        elif frozen or hung:
+        elif unresponsive or hung:
             advice = ""
         elif any(not member.connected for status in view.statuses() for member in status.members):
             advice = "all nodes are running, so check the network between their peer ports, and their logs"
@@ -225,7 +238,24 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
         yield Finding(
             Result.FAIL, f"no leader with a confirmed quorum for {format_groups(leaderless.values())}", advice
         )
-    yield from _findings(Result.FAIL, view.partition_warnings(frozen))
+    yield from _findings(Result.FAIL, view.partition_warnings(unresponsive))
+
+
+def _report_unresponsive(name: str, *, is_heard: bool) -> Finding:
+    """Describe a node that timed out after connecting. If a peer hears from it, its process is not blocked."""
+    if is_heard:
+        message = (
+            f"{name} {UNRESPONSIVE} from here, although a peer reaches it: the network may drop large packets, or the "
+            "node may lack CPU time or file descriptors"
+        )
+        return Finding(Result.FAIL, message, f"{PATH_ADVICE}; read the node's log")
+    return Finding(
+        Result.FAIL,
+        f"{name} {UNRESPONSIVE}: its process may be suspended, blocked on a hung disk, or short of CPU time or file "
+        "descriptors, or the network may drop large packets",
+        "read its log, and run `ps -o stat PID` on its machine: in state D, check the disk; in state T, send SIGCONT; "
+        f"otherwise {PATH_ADVICE}",
+    )
 
 
 def _can_elect_without(view: ClusterView, group_id: int, absent: Sequence[int]) -> bool:
@@ -328,14 +358,15 @@ def _check_disk_latency(survey: Survey) -> Iterator[Finding]:
     latencies_ms = {}
     for node, found in _diagnostics(survey).items():
         if found.fsync_ms is None:
-            yield Finding(Result.FAIL, f"a test write on node {node} failed: {found.disk_error}", "check its disk")
+            yield Finding(Result.FAIL, f"a test write on node {node} failed: {found.disk_error}", PROBE_ADVICE)
             continue
         latencies_ms[node] = found.fsync_ms
         if found.fsync_ms > FSYNC_WARNING_MS:
             yield Finding(
                 Result.FAIL if found.fsync_ms > FSYNC_FAILURE_MS else Result.WARN,
                 f"an fsync takes {found.fsync_ms:,.0f} ms on node {node}",
-                "give each node its own SSD, and check the I/O credits of cloud volumes",
+                "this includes any wait for a CPU, so check the node's CPU limit and load; if they are fine, give it "
+                "its own SSD, and check the I/O credits of cloud volumes",
             )
     if latencies_ms:
         yield Finding(Result.OK, f"an fsync takes {max(latencies_ms.values()):.1f} ms on the slowest node")
@@ -349,7 +380,7 @@ def _check_free_space(survey: Survey) -> Iterator[Finding]:
         if status.has_condition(DISK_FULL.code):
             yield Finding(Result.FAIL, f"the disk of node {node} is full", DISK_FULL.advice)
         elif found is not None and found.free_bytes is None:
-            yield Finding(Result.UNKNOWN, f"node {node} was not checked: {found.disk_error}", "check its disk")
+            yield Finding(Result.UNKNOWN, f"node {node} was not checked: {found.disk_error}", PROBE_ADVICE)
         elif found is not None and found.free_bytes is not None:
             all_free_bytes.append(found.free_bytes)
             if status.has_condition(DISK_LOW.code) or found.free_bytes < FREE_SPACE_WARNING_BYTES:

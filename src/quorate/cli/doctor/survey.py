@@ -58,8 +58,8 @@ class Survey:
     """The placement according to the leader of the cluster group, if it was requested and received."""
     error: str = ""
     """Why no node responded, or why the placement is missing."""
-    frozen: Sequence[Address] = ()
-    """The admin addresses at which the kernel accepts connections, but the process does not respond."""
+    unresponsive: Sequence[Address] = ()
+    """The admin addresses that accept a TCP connection, but from which no response arrives."""
 
 
 async def survey_cluster(endpoints: Endpoints, *, with_shards: bool = False) -> Survey:
@@ -71,14 +71,16 @@ async def survey_cluster(endpoints: Endpoints, *, with_shards: bool = False) -> 
                 await asyncio.sleep(LAG_SAMPLE_INTERVAL_S)
                 view = await refresh_view(view, endpoints.credentials)
     except AdminRequestError as error:
-        frozen = await _find_frozen(endpoints.addresses, endpoints.credentials)
-        return Survey(ClusterView(()), error=to_command_error(error).message, frozen=frozen)
+        unresponsive = await _find_unresponsive(endpoints.addresses, endpoints.credentials)
+        return Survey(ClusterView(()), error=to_command_error(error).message, unresponsive=unresponsive)
     if not view.statuses():
         return Survey(view, error="the nodes stopped responding")
     responding = {node.node: node for node in view.nodes if node.response is not None}
-    results, frozen = await asyncio.gather(
+    results, unresponsive = await asyncio.gather(
         asyncio.gather(*(_query_node(node, endpoints.credentials) for node in responding.values())),
-        _find_frozen([node.admin for node in view.nodes if node.admin and node.is_unreachable], endpoints.credentials),
+        _find_unresponsive(
+            [node.admin for node in view.nodes if node.admin and node.is_unreachable], endpoints.credentials
+        ),
     )
     reports = dict(zip(responding, results, strict=True))
     if with_shards and view.shard_leaders() and (leadership := view.leadership(CLUSTER_GROUP)) is not None:
@@ -87,15 +89,15 @@ async def survey_cluster(endpoints: Endpoints, *, with_shards: bool = False) -> 
         try:
             shards = await fetch_shards(admin, endpoints.credentials, REQUEST_TIMEOUT_S)
         except AdminRequestError as error:
-            return Survey(view, reports, error=str(error), frozen=frozen)
-        return Survey(view, reports, shards, frozen=frozen)
-    return Survey(view, reports, frozen=frozen)
+            return Survey(view, reports, error=str(error), unresponsive=unresponsive)
+        return Survey(view, reports, shards, unresponsive=unresponsive)
+    return Survey(view, reports, unresponsive=unresponsive)
 
 
-async def _find_frozen(addresses: Sequence[Address], credentials: Credentials) -> list[Address]:
-    """Return the addresses that accept a connection and then time out. That rules out the network and the machine."""
+async def _find_unresponsive(addresses: Sequence[Address], credentials: Credentials) -> list[Address]:
+    """Return the addresses that accept a connection and then time out."""
 
-    async def is_frozen(address: Address) -> bool:
+    async def is_unresponsive(address: Address) -> bool:
         try:
             _, writer = await asyncio.wait_for(asyncio.open_connection(*address), CONNECT_TIMEOUT_S)
             writer.close()
@@ -104,7 +106,7 @@ async def _find_frozen(addresses: Sequence[Address], credentials: Credentials) -
             return isinstance(error, UnreachableError)
         return False
 
-    results = await asyncio.gather(*map(is_frozen, addresses))
+    results = await asyncio.gather(*map(is_unresponsive, addresses))
     return [address for address, result in zip(addresses, results, strict=True) if result]
 
 

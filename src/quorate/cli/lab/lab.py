@@ -118,8 +118,9 @@ async def _serve(port: int, allowed_hosts: Sequence[str], link: str, opens_brows
     try:
         url = await server.start(port) + (f"#{link}" if link else "")
     except OSError as error:
-        reason = "it is in use" if error.errno == errno.EADDRINUSE else error.strerror
-        raise click.ClickException(f"cannot listen on port {port}: {reason}. Choose another with --port.") from error
+        is_in_use = error.errno == errno.EADDRINUSE
+        problem = f"cannot listen on port {port}: it is in use" if is_in_use else error.strerror
+        raise click.ClickException(f"{problem}. Choose another with --port.") from error
     try:
         click.echo(f"The laboratory is at {url}\nPress Ctrl-C to stop it.")
         if opens_browser:

@@ -25,7 +25,7 @@ from quorate.errors import Conflict, OutcomeUnknown, Refused, Unavailable
 from quorate.net.failover import Failover
 from quorate.net.http1.client import ClientResponse, HttpClient, was_sent
 from quorate.net.http1.failover import HttpNode, NodeRotation, track_service
-from quorate.net.wire.consul import DISK_FULL_PREFIX, LEADER_PATH, reports_no_leader
+from quorate.net.wire.consul import LEADER_PATH, NO_STORAGE_PREFIXES, reports_no_leader
 
 LOG: Final = logging.getLogger("quorate.client.consul")
 SCHEME: Final = "consul://"
@@ -197,7 +197,7 @@ class ConsulKVClient:
                 return _check_status(response, is_read)
             except Unavailable as error:
                 rotation.on_refusal(server, str(error))
-                if str(error).startswith(DISK_FULL_PREFIX) and rotation.stays_full(server):
+                if str(error).startswith(NO_STORAGE_PREFIXES) and rotation.stays_full(server):
                     raise
             except OSError as error:  # includes TimeoutError
                 rotation.on_error(server, error)
@@ -213,7 +213,11 @@ def _check_status(response: ClientResponse, is_read: bool) -> ClientResponse:
     if response.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
         return response
     problem = response.body[:500].decode(errors="replace").strip() or f"status {response.status}"
-    if problem == NO_LEADER or problem.startswith(DISK_FULL_PREFIX) or response.status == HTTPStatus.TOO_MANY_REQUESTS:
+    if (
+        problem == NO_LEADER
+        or problem.startswith(NO_STORAGE_PREFIXES)
+        or response.status == HTTPStatus.TOO_MANY_REQUESTS
+    ):
         raise Unavailable(problem)
     if response.status == HTTPStatus.INSUFFICIENT_STORAGE:
         raise Refused(f"{problem}; delete some keys, or raise the quota")

@@ -87,6 +87,8 @@ AMBIGUOUS_ERRORS: Final = frozenset(
     }
 )
 """Errors that a member can return after it has proposed the request. All other etcd errors are rejections."""
+STORAGE_ERRORS: Final = frozenset({EtcdError.NO_SPACE, EtcdError.OUT_OF_DESCRIPTORS})
+"""Errors of a member that cannot store more data, but still accepts deletions."""
 _BY_STATUS: Final[Mapping[tuple[Code, str], EtcdError]] = MappingProxyType({error.value: error for error in EtcdError})
 _OUTAGE_CODES: Final = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
 _CLUSTER_ERRORS: Final = frozenset(
@@ -140,4 +142,4 @@ def is_no_leader(error: GrpcError) -> bool:
 
 
 def is_no_space(error: GrpcError) -> bool:
-    return (error.code, error.message) == EtcdError.NO_SPACE.value
+    return _BY_STATUS.get((error.code, error.message)) in STORAGE_ERRORS

@@ -30,7 +30,7 @@ from quorate.client.concurrency.cancel_scope import CancelScope
 from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
-from quorate.client.etcd.errors import EtcdClientError
+from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError
 from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_prefix
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key, from_json_value, to_json_value
@@ -38,7 +38,6 @@ from quorate.common.duration import Duration, to_seconds
 from quorate.common.retry_policy import RetryPolicy
 from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import ClientClosed, LockLost, QuorateError
-from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
 T = TypeVar("T")
@@ -275,7 +274,7 @@ class AsyncJob:
                 except ClientClosed:
                     return
                 except EtcdClientError as error:
-                    if if_full is not None and error.error is EtcdError.NO_SPACE:
+                    if if_full is not None and error.error in STORAGE_ERRORS:
                         LOG.warning("cannot store the error of job %s in %r: %s", self.id, self._policy.name, error)
                         operation, if_full = if_full, None
                         continue

@@ -12,7 +12,7 @@ from itertools import accumulate
 from math import inf
 from typing import Final, NamedTuple, TypeAlias
 
-from quorate.client.etcd.errors import EtcdClientError
+from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError
 from quorate.client.kv.expiry import ExpiryLeases, commit_expiring, expiry_leases
 from quorate.client.recipes.job import AsyncJob, JobRecord, QueuePolicy, job_id_of, move_job_op
 from quorate.client.shared.batcher import Batcher
@@ -21,7 +21,6 @@ from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.session import SESSIONS_PREFIX
 from quorate.client.shared.values import decode_key, prefix_range_end
 from quorate.errors import Refused, Unavailable
-from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import (
     Compare,
     KeyValue,
@@ -327,7 +326,7 @@ class JobConsumer:
                 try:
                     await self._context.etcd.txn(TxnRequest(success=[fail_op]))
                 except EtcdClientError as error:
-                    if error.error is not EtcdError.NO_SPACE:
+                    if error.error not in STORAGE_ERRORS:
                         raise
                     await self._context.etcd.txn(TxnRequest(success=[if_full]))
 

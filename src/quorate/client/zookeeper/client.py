@@ -659,7 +659,7 @@ class ZooKeeperClient:
             deadline_s = loop.time() + min(OUTCOME_WAIT_S, self.timeout_ms / 4000)
             while not (connection.is_idle or connection.lost.done()) and loop.time() < deadline_s:
                 await asyncio.wait([connection.lost], timeout=0.05)
-            connection.abort("the disk is full")
+            connection.abort("the server cannot store writes")
 
     def _authenticate(self, connection: ZooKeeperConnection, credentials: str) -> None:
         packet = AuthPacket(b"digest", credentials.encode(errors="surrogateescape")).encode()

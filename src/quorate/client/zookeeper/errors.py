@@ -17,7 +17,7 @@ from quorate.net.wire.zookeeper.protocol import MultiResult
 _ADVICE: Final[Mapping[int, str]] = MappingProxyType(
     {
         ErrorCode.SYSTEM_ERROR: (
-            "; on a Quorate server, this means that the disk is full: delete data, or grow the volume"
+            "; on a Quorate server, a node may lack disk space or file descriptors, and `quorate doctor` shows which"
         ),
         ErrorCode.QUOTA_EXCEEDED: (
             "; the storage quota or a subtree's quota is reached: delete some znodes, or raise limits.quota_bytes or "

@@ -69,6 +69,8 @@ class ProtocolSniffer:
         limit = self._share.limit(self._max_connections)
         max_pending = min(MAX_PENDING_CONNECTIONS, limit, max(MIN_PENDING_CONNECTIONS, limit - self._share.count()))
         if len(self.pending) > max_pending and (victim := self.pending.oldest_anonymous()) is not None:
+            if len(self.pending) + self._share.count() > limit:
+                self._share.on_overflow(limit)
             self._on_dropped()
             victim.drop()
 

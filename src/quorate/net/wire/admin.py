@@ -515,6 +515,12 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     disk_full: bool = False
     disk_hung: bool = False
     """An fsync has not returned for several seconds, so the node has disconnected from its peers."""
+    out_of_descriptors: bool = False
+    """The node rejects writes, because it has no file descriptor for its next WAL segment."""
+    peers_out_of_descriptors: tuple[int, ...] = ()
+    """The reachable peers that report the same. They may be unable to accept a connection on their admin port."""
+    reached_connection_limits: Mapping[str, int] = {}
+    """The connection limit of each service that is at its limit, or has exceeded it in the last minute."""
     wal_fsync_ms: float = 0.0
     wal_fsync_in_thread: bool = False
     directory: DirectoryStatus = DirectoryStatus()

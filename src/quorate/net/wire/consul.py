@@ -10,7 +10,8 @@ from quorate.net.http1.client import ClientResponse
 LEADER_PATH: Final = "/v1/status/leader"
 """Returns the leader's address or an empty string. It needs no token, and a server responds from its own memory."""
 DISK_FULL_PREFIX: Final = "the write was rejected: the disk is full"
-"""Begins the body of a Quorate server's response with the status 500 to a write that it has not executed."""
+NO_STORAGE_PREFIXES: Final = (DISK_FULL_PREFIX, "the write was rejected: too many open files")
+"""These begin the body of a Quorate server's response with the status 500 to a write that it has not executed."""
 
 
 def reports_no_leader(response: ClientResponse) -> bool:

@@ -107,7 +107,7 @@ class LeaderPlacement:
         if problems:
             faults[Fault.CANNOT_SERVE] = "; ".join(f"cannot serve {name}: {why}" for name, why in problems.items())
         if self._disks.is_full():
-            faults[Fault.FULL_DISK] = "the disk is full"
+            faults[Fault.FULL_DISK] = self._disks.storage_shortage().value
         if (stall := self._stalls.stall) is not None and now_ms >= self._stalls.elected_ms + policy.NEW_LEADER_MS:
             faults[Fault(stall.cause.value)] = stall.message
         if any(peer in self._store.members for peer in self._connectivity.broken_links(now_ms)):

@@ -66,6 +66,20 @@ DISK_FULL: Final = ConditionType(
     "Only the reserve is left on the disk, so the node rejects writes that add data. It stays ready for deletions.",
     _DISK_ADVICE,
 )
+OUT_OF_DESCRIPTORS: Final = ConditionType(
+    "out_of_descriptors",
+    Severity.CRITICAL,
+    (HealthCheck.QUORUM, HealthCheck.HEALTH),
+    "The node has no file descriptor for its next WAL segment, so it rejects writes that add data.",
+    "raise the open file limit (`ulimit -n`, or LimitNOFILE= in the systemd unit), and see `ls -l /proc/PID/fd`",
+)
+CONNECTION_LIMIT_REACHED: Final = ConditionType(
+    "connection_limit_reached",
+    Severity.WARNING,
+    (),
+    "A service is at its connection limit, or has refused or evicted a connection for that reason in the last minute.",
+    "look for a client that leaks connections, or raise limits.max_connections and the open file limit",
+)
 BACKUP_FAILING: Final = ConditionType(
     "backup_failing",
     Severity.WARNING,
@@ -159,6 +173,8 @@ CONDITION_TYPES: Final = (
     DISK_HUNG,
     DISK_LOW,
     DISK_FULL,
+    OUT_OF_DESCRIPTORS,
+    CONNECTION_LIMIT_REACHED,
     BACKUP_FAILING,
     PEER_UNREACHABLE,
     ISOLATED,
@@ -205,8 +221,19 @@ def _node_conditions(status: NodeStatus) -> Iterator[Condition]:
         yield DISK_FULL.report(f"{node} is rejecting writes: its disk is full")
     elif status.disk_low:
         yield DISK_LOW.report(f"{node} will soon reject writes: its disk is nearly full")
+    if status.out_of_descriptors:
+        yield report_out_of_descriptors(status.node)
+    for service, limit in status.reached_connection_limits.items():
+        yield CONNECTION_LIMIT_REACHED.report(
+            f"{node} has reached its connection limit of {limit:,} for {service}", service
+        )
     if status.backup is not None and status.backup.problem:
         yield BACKUP_FAILING.report(f"backups are FAILING on {node}: {status.backup.problem}")
+
+
+def report_out_of_descriptors(node: int) -> Condition:
+    """Return the condition of a node without file descriptors. Often only its peers can be asked about it."""
+    return OUT_OF_DESCRIPTORS.report(f"node {node} is rejecting writes: it is out of file descriptors")
 
 
 def report_resync(node: int) -> Condition:

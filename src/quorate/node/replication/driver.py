@@ -511,7 +511,7 @@ class Driver:
             self._wal.write()
         except DiskFullError as error:
             if self._write_retry_timer is None:
-                _log.error("the disk is full: nothing can be persisted until space is freed: %s", error)
+                _log.error("nothing can be persisted until the WAL can grow: %s", error)
                 self._write_retry_timer = self._loop.call_later(DISK_FULL_RETRY_S, self._retry_write)
             return False
         return True

@@ -319,6 +319,9 @@ class ReplicatedGroup:
     def format(self) -> int:
         return self._formats.format()
 
+    def storage_shortage(self) -> RejectReason:
+        return self._host.space.storage_shortage()
+
     def has_space_for(self, size_bytes: int) -> bool:
         return size_bytes <= self._host.space.limits(self.group_id).write_bytes
 

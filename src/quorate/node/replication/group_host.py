@@ -15,6 +15,7 @@ from quorate.node.format_recorder import FormatRecorder
 from quorate.node.replication.messages import PayloadCodec
 from quorate.node.replication.space_limits import SpaceLimits
 from quorate.node.runtime import NodeRuntime
+from quorate.services.api import RejectReason
 
 
 class GroupDriver(Protocol):
@@ -43,6 +44,8 @@ class GroupSpace(Protocol):
     """Says what the disks can store for a group. `storage.disk_space.DiskSpace` implements it."""
 
     def limits(self, group_id: int) -> SpaceLimits: ...
+
+    def storage_shortage(self) -> RejectReason: ...
 
     def is_behind(self, group_id: int) -> bool: ...
 

@@ -89,6 +89,8 @@ class DiskStatus(Message, frozen=True, array_like=True, tag="DiskStatus", gc=Fal
 
     write_bytes: int
     cleanup_bytes: int
+    lacks_descriptors: bool = False
+    """Whether the limits are due to a lack of file descriptors, and not of space."""
 
 
 class SnapshotRequest(Message, frozen=True, array_like=True, tag="SnapshotRequest", gc=False):

@@ -240,7 +240,7 @@ class ProposalQueue:
             self._keep_what_fits(limits, in_flight_bytes, rejected)
         self._send(leadership, uncommitted_bytes)
         if rejected:
-            self.callbacks.on_rejected(rejected, RejectReason.DISK_FULL)
+            self.callbacks.on_rejected(rejected, self._space.storage_shortage())
 
     def _send(self, leadership: Leadership, uncommitted_bytes: Callable[[], int]) -> None:
         if self._pending:
@@ -563,7 +563,7 @@ class ProposalQueue:
         self._in_flight_bytes -= in_flight.weight_bytes
         self._release(in_flight.charges)
         if rejection.disk_full:
-            self.callbacks.on_rejected(in_flight.waiters, RejectReason.DISK_FULL)
+            self.callbacks.on_rejected(in_flight.waiters, self._space.storage_shortage())
         else:
             # The clients of this batch get an error, so their later commands must not be applied either.
             self.callbacks.on_rejected(in_flight.waiters, RejectReason.NO_LEADER)

@@ -39,6 +39,7 @@ from quorate.node.storage.snapshotter import (
     write_chunks,
 )
 from quorate.node.storage.space_policy import SnapshotEstimate
+from quorate.services.api import RejectReason
 from quorate.services.sharded import LocalState, Router
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.format import AppliedThrough, WalRecord
@@ -206,15 +207,16 @@ class HostedLocalLog:
             callback()
 
     def is_full(self) -> bool:
-        return not self._is_writable() or self.is_disk_full()
+        return not self._is_writable() or self.storage_shortage() is not None
 
     def has_space_for(self, size_bytes: int) -> bool:
         unsynced_bytes = self._appended_bytes - self._durable_bytes
         limit_bytes = self._storage.space.limits(self.group_id).cleanup_bytes
         return self._is_writable() and unsynced_bytes + size_bytes <= limit_bytes
 
-    def is_disk_full(self) -> bool:
-        return not self._storage.space.limits(self.group_id).write_bytes
+    def storage_shortage(self) -> RejectReason | None:
+        space = self._storage.space
+        return None if space.limits(self.group_id).write_bytes else space.storage_shortage()
 
     def _is_writable(self) -> bool:
         is_disk_behind = self._appended_bytes - self._durable_bytes > MAX_UNSYNCED_BYTES
@@ -252,7 +254,7 @@ class HostedLocalLog:
 
         On a full disk, any new record may have been a deletion, after which a snapshot frees space.
         """
-        wal, is_disk_full = self._storage.wal, self.is_disk_full()
+        wal, is_disk_full = self._storage.wal, self.storage_shortage() is not None
         retry_at_ms = self._full_disk_retry_at_ms if is_disk_full else self._retry_at_ms
         if self._last_index == self._snapshot_index or self._snapshot_task is not None or now_ms < retry_at_ms:
             return

@@ -37,6 +37,7 @@ from quorate.node.storage.space_policy import (
     plan_space,
     space_shortage,
 )
+from quorate.services.api import RejectReason
 from quorate.storage.disk.api import Disk
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.log import WriteAheadLog
@@ -127,11 +128,14 @@ class DiskSpace:
         """For each group, the term of this node's campaign, and the sizes of the entries that it stores if it wins."""
         self._peer_limits: dict[NodeId, SpaceLimits] = {}
         """The limits of the peers that have any."""
+        self._peer_lacks_descriptors: dict[NodeId, bool] = {}
+        """The cause in each peer's last report, which applies only while the peer has limits."""
         self._limits_expiry_ms: dict[NodeId, int] = {}
         self._informed_peers: set[NodeId] = set()
         """The peers that were reachable at the last tick, if this node has limits."""
         self._reported_limits = NO_LIMITS
         self._logged_state = SpaceState.NORMAL
+        self._has_logged_descriptors = False
         self._next_measure_ms = 0
         self._next_report_ms = 0
         self._next_warning_ms = 0
@@ -207,18 +211,28 @@ class DiskSpace:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
         if self.is_full():
             self._recovered_at_ms = now_ms + RECOVERY_LOG_DELAY_MS
-        if self.state() is not self._logged_state and (self.is_full() or now_ms >= self._recovered_at_ms):
+        has_changed = (self.state(), self._wal.lacks_descriptors) != (self._logged_state, self._has_logged_descriptors)
+        if has_changed and (self.is_full() or now_ms >= self._recovered_at_ms):
             self._log_state(now_ms)
 
     def _log_state(self, now_ms: int) -> None:
         previous, self._logged_state = self._logged_state, self.state()
         sizes = f"{self.available_bytes()} bytes are available, and the next snapshots need {self.needed_bytes()}"
-        if self._logged_state is SpaceState.FULL:
+        lacked_descriptors, self._has_logged_descriptors = self._has_logged_descriptors, self._wal.lacks_descriptors
+        if self._wal.lacks_descriptors:
+            _log.error(
+                "out of file descriptors: writes are rejected until a WAL segment can be opened; raise the open file "
+                "limit (%s)",
+                self._wal.allocation_error,
+            )
+        elif self._logged_state is SpaceState.FULL:
             _log.error(
                 "the disk is full: writes are rejected until there is space; delete data or grow the volume (%s)",
                 self._wal.allocation_error
                 or ("the leader's data does not fit" if self._usage.has_refused_data else sizes),
             )
+        elif lacked_descriptors:
+            _log.info("file descriptors are available again: writes are accepted")
         elif previous is SpaceState.FULL:
             _log.info("the disk has free space again: writes are accepted")
         elif self._logged_state is SpaceState.LOW and now_ms >= self._next_warning_ms:
@@ -400,6 +414,8 @@ class DiskSpace:
         """Return what this node, the group's leader and a quorum can all store. A local log has only this node."""
         self._measure_if_outdated()
         local = self._local_limits()
+        if not local.write_bytes:
+            self._report(is_due=False)  # A follower must know the cause before its forwarded commands are rejected.
         if not local.write_bytes and self.is_behind(group_id):
             return SpaceLimits(0, 0)  # This node could not apply the command, so its client would wait in vain.
         if not self._peer_limits or (group := self._groups.get(group_id)) is None:
@@ -439,6 +455,18 @@ class DiskSpace:
         ]
         return 2 * len(lacking_space) < len(voters) or {*voters} == {*status.voters}
 
+    def storage_shortage(self) -> RejectReason:
+        """Return why a command exceeded `limits`. This node's own shortage comes first, and then a peer's disk."""
+        if self.is_full():
+            lacks_descriptors = self._wal.lacks_descriptors
+        else:
+            lacks_descriptors = 0 < len(self.peers_without_descriptors()) == len(self.full_peers())
+        return RejectReason.OUT_OF_DESCRIPTORS if lacks_descriptors else RejectReason.DISK_FULL
+
+    def peers_without_descriptors(self) -> list[NodeId]:
+        """Return those of `full_peers` that lack file descriptors instead of space."""
+        return sorted([peer for peer in self.full_peers() if self._peer_lacks_descriptors[peer]])
+
     def full_peers(self) -> frozenset[NodeId]:
         """Return the peers whose disk was full at their last report."""
         return frozenset([peer for peer, limits in self._peer_limits.items() if not limits.write_bytes])
@@ -448,6 +476,7 @@ class DiskSpace:
             self._peer_limits.pop(peer, None)
         else:
             self._peer_limits[peer] = SpaceLimits(status.write_bytes, status.cleanup_bytes)
+            self._peer_lacks_descriptors[peer] = status.lacks_descriptors
             self._limits_expiry_ms[peer] = self._now_ms() + LIMITS_TTL_MS
 
     def _expire_peer_limits(self, now_ms: int, available: Collection[NodeId]) -> None:
@@ -496,7 +525,9 @@ class DiskSpace:
         if limits != self._reported_limits or (is_due and limits != NO_LIMITS):
             self._reported_limits = limits
             for link in self._links.links.values():
-                link.enqueue((CLUSTER_GROUP, DiskStatus(limits.write_bytes, limits.cleanup_bytes)))
+                link.enqueue(
+                    (CLUSTER_GROUP, DiskStatus(limits.write_bytes, limits.cleanup_bytes, self._wal.lacks_descriptors))
+                )
             self._schedule()
 
 

@@ -241,11 +241,11 @@ class SnapshotTransfers:
         if self._space.is_full() and self._snapshotter.last_error is not None and now_ms >= self._next_warning_ms:
             self._next_warning_ms = now_ms + RETRY_DELAY_MS
             _log.warning(
-                "group %d (%s): node %d cannot catch up, because this node has no disk space for a new snapshot; "
-                "grow the volume or delete data",
+                "group %d (%s): node %d cannot catch up, because this node cannot write a new snapshot: %s",
                 group.group_id,
                 group.name,
                 peer,
+                self._space.storage_shortage().value,
             )
 
     async def on_snapshot_received(self, peer: int, offer: SnapshotOffer) -> None:

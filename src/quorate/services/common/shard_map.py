@@ -64,7 +64,7 @@ class MoveObstacle(enum.IntEnum):
         reasons = {
             MoveObstacle.NO_LEADER: f"shard {target} has no leader that responds",
             MoveObstacle.QUOTA: f"they would exceed the storage quota of shard {target}",
-            MoveObstacle.DISK_FULL: f"a disk of shard {target} is full",
+            MoveObstacle.DISK_FULL: f"shard {target} lacks disk space or file descriptors",
             MoveObstacle.PURGE: f"shard {target} is still deleting the rows of an earlier move",
             MoveObstacle.LOCKS: "they are locked by a prepared transaction",
         }

@@ -54,6 +54,7 @@ _REJECTIONS: Final[Mapping[RejectReason, tuple[int, str]]] = MappingProxyType(
     {
         RejectReason.NO_LEADER: (500, NO_LEADER),
         RejectReason.DISK_FULL: (500, f"the write was rejected: {RejectReason.DISK_FULL.value}"),
+        RejectReason.OUT_OF_DESCRIPTORS: (500, f"the write was rejected: {RejectReason.OUT_OF_DESCRIPTORS.value}"),
         RejectReason.STOPPING: (500, NODE_STOPPING),
         RejectReason.OVERLOADED: (429, "the write was rejected: too many writes are queued"),
     }

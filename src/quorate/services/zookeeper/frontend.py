@@ -64,6 +64,7 @@ REJECTION_CODES: Final[Mapping[RejectReason, ErrorCode | None]] = MappingProxyTy
         # The write was definitely not applied, and the connection is healthy. ZooKeeper stops when its disk is full,
         # but this server continues to serve reads. The write therefore gets an error that no recipe treats specially.
         RejectReason.DISK_FULL: ErrorCode.SYSTEM_ERROR,
+        RejectReason.OUT_OF_DESCRIPTORS: ErrorCode.SYSTEM_ERROR,
     }
 )
 """The error code for each reason to reject a command. `None` closes the connection without a reply."""

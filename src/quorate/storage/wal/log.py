@@ -263,6 +263,11 @@ class WriteAheadLog:
         """The error that prevented allocating the spare (no disk space or no file descriptor), or `None`."""
         return self._allocation_error or self._growth_error
 
+    @property
+    def lacks_descriptors(self) -> bool:
+        """Whether `is_full` is true because the spare could not be opened, which says nothing about disk space."""
+        return self._allocation_error is not None and self._allocation_error.errno in _FD_LIMIT_ERRNOS
+
     def admit(self, size_bytes: int) -> bool:
         """Return whether the next block can take more entries, and count them if so.
 

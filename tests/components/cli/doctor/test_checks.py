@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from quorate.cli.doctor.checks import Result, run_checks
 from quorate.cli.doctor.survey import NodeReport
 from quorate.cli.main import main
+from quorate.node.config.address import Address
 from quorate.node.config.config import SETTING_KEYS
 from quorate.node.config.shared_settings import PER_NODE, is_listed, shared_settings
 from tests.support.cli.surveys import FakeCluster
@@ -201,3 +202,15 @@ def test_recovered_cluster_needs_three_voters(size: int, is_recovered: bool, war
     cluster = FakeCluster(size)
     cluster.statuses[0].update(recovered=is_recovered)
     assert problems(cluster) == ({"members": Result.WARN} if warns else {})
+
+
+@pytest.mark.parametrize("is_heard", [True, False])
+def test_disk_is_a_possible_cause_of_a_timeout_only_if_no_peer_hears_the_node(is_heard: bool) -> None:
+    cluster, address = FakeCluster(), Address("node-2", 4181)
+    cluster.set_member(2, connected=is_heard)
+    survey = cluster.survey()
+    *others, last = survey.view.nodes
+    view = replace(survey.view, nodes=(*others, replace(last, admin=address, response=None)))
+    message = run_checks(replace(survey, view=view, unresponsive=[address]), {}, now_s=0)[0].findings[0].message
+    assert "the network may drop large packets" in message
+    assert ("hung disk" in message) is not is_heard

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -240,7 +241,7 @@ def test_a_former_leader_does_not_hide_the_new_one() -> None:
         result = run_status(admins[0])
     assert result.exit_code == 1
     assert "node 1 leads in term 4" in result.output
-    assert "node 0 is partitioned: it does not follow node 1" in result.output
+    assert "node 0 may be partitioned or busy: it does not follow node 1" in result.output
 
 
 @pytest.mark.parametrize(("reporter", "lost"), [(0, 2), (2, 0)])
@@ -271,7 +272,7 @@ def test_node_unreachable_from_command_and_leader_is_a_partition() -> None:
     with fake_cluster(status) as admins, patch("quorate.cli.common.cluster_status.fetch_status", fetch):
         result = run_status(admins[0])
     assert result.exit_code == 1
-    assert "node 2 is down or partitioned" in result.output
+    assert "node 2 may be down or partitioned" in result.output
 
 
 @pytest.mark.integration
@@ -282,7 +283,7 @@ def test_a_real_partition_fails_the_command_until_it_heals() -> None:
             nodes.wait_ready()
             result = run_status(nodes.addresses[partition.node])
             assert result.exit_code == 1
-            assert f"node {partition.node} is partitioned" in result.output
+            assert re.search(f"node {partition.node} (is|may be) partitioned", result.output)
         eventually(lambda: run_status(nodes.addresses[0]).exit_code == 0, "the partition has healed")
 
 

@@ -110,6 +110,9 @@ class QueueHarness:
     def is_behind(self, group_id: int) -> bool:
         return False
 
+    def storage_shortage(self) -> RejectReason:
+        return RejectReason.DISK_FULL
+
     def limits(self, group_id: int) -> SpaceLimits:
         return self.space_limits
 

@@ -24,6 +24,7 @@ class EtcdError(enum.Enum):
     COMPACTED = (Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
     FUTURE_REVISION = (Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
     NO_SPACE = (Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
+    OUT_OF_DESCRIPTORS = (Code.RESOURCE_EXHAUSTED, "etcdserver: too many open files: no file descriptor for the WAL")
     LEASE_NOT_FOUND = (Code.NOT_FOUND, "etcdserver: requested lease not found")
     LEASE_EXISTS = (Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
     LEASE_TTL_TOO_LARGE = (Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")

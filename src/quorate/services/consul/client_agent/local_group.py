@@ -9,7 +9,7 @@ from typing import Any
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import Leadership, NodeId, Role
 from quorate.net.wire.admin import GroupStatus
-from quorate.services.api import SINGLE_FLOW, CostFunction, Flows, ReadInfo, ReadOptions
+from quorate.services.api import SINGLE_FLOW, CostFunction, Flows, ReadInfo, ReadOptions, RejectReason
 from quorate.services.consul.store.store import ConsulStore
 
 
@@ -63,6 +63,9 @@ class LocalGroup:
 
     def now_ms(self) -> int:
         return int(asyncio.get_running_loop().time() * 1000)
+
+    def storage_shortage(self) -> RejectReason:
+        return RejectReason.DISK_FULL
 
     def has_space_for(self, size_bytes: int) -> bool:
         return True

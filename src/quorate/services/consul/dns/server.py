@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from quorate.common.forks import release_in_child
 from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
-from quorate.net.listener import Listener
+from quorate.net.listener import Listener, explain_bind_error
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.services.consul.dns.messages import MAX_QUERY_BYTES
 
@@ -66,7 +66,8 @@ class UdpSocket:
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
             elif address[0] == "0.0.0.0":
                 self._socket.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
-            self._socket.bind(address)
+            with explain_bind_error("UDP", address):
+                self._socket.bind(address)
         except OSError:
             self._socket.close()
             raise

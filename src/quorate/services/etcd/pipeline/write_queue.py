@@ -34,6 +34,7 @@ REJECTION_ERRORS: Final[Mapping[RejectReason, EtcdError]] = MappingProxyType(
     {
         RejectReason.NO_LEADER: EtcdError.NO_LEADER,
         RejectReason.DISK_FULL: EtcdError.NO_SPACE,
+        RejectReason.OUT_OF_DESCRIPTORS: EtcdError.OUT_OF_DESCRIPTORS,
         RejectReason.STOPPING: EtcdError.STOPPED,
         RejectReason.OVERLOADED: EtcdError.TOO_MANY_REQUESTS,
     }

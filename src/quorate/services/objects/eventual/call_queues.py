@@ -235,7 +235,7 @@ class CallQueues:
         """Commit changes, or return the reason why they are refused."""
         update = self._writer.prepare(queue.key, slots, changes)
         if not self._writer.has_room_for(update):
-            return log_full(self._host.local_log.is_disk_full())
+            return log_full(self._host.local_log.storage_shortage())
         problem = self._check_size(update.objects[0], slots)
         if problem is None:
             self._writer.commit(slots, update)

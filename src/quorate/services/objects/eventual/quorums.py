@@ -179,7 +179,7 @@ class Quorums:
                     if not isinstance(response, ReplicaState) or not await self._merge(node, response, deadline_s):
                         continue
                 except LogFullError:
-                    return log_full(self._host.local_log.is_disk_full())
+                    return log_full(self._host.local_log.storage_shortage())
                 members = dict.fromkeys(response.peers, False) | members | {node: True}
                 votes[node], digests[node] = response.view, response.digest
                 if self._has_enough(slot, level, votes) and self.satisfies_session(key, options):

@@ -72,11 +72,13 @@ def not_executed(reason: str) -> Problem:
     return Problem("unavailable", "Unavailable", f"not executed: {reason}")
 
 
-def log_full(is_disk_full: bool) -> Problem:
+def log_full(shortage: RejectReason | None) -> Problem:
     """Return the error for a request whose data the local log cannot take."""
-    if is_disk_full:
+    if shortage is RejectReason.DISK_FULL:
         return Problem("unavailable", DISK_FULL, f"not executed: {RejectReason.DISK_FULL.value}")
-    return not_executed("this node's disk is too slow")
+    return not_executed(
+        shortage.value if shortage else "this node's log is not open, or too many writes await an fsync"
+    )
 
 
 def outcome_unknown(reason: str) -> Problem:

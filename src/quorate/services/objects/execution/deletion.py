@@ -9,7 +9,7 @@ import msgspec
 
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
-from quorate.services.api import Group, RejectReason
+from quorate.services.api import STORAGE_SHORTAGES, Group, RejectReason
 from quorate.services.objects.execution.commits import FutureWaiter, submit_command
 from quorate.services.objects.execution.lock_waits import next_release
 from quorate.services.objects.execution.result import (
@@ -39,7 +39,7 @@ from quorate.services.objects.store.store import ObjectsStore
 
 LEADER_POLL_S: Final = 0.02
 REJECTION_BACKOFF_S: Final = 0.25
-_LOCAL_REJECTIONS: Final = (RejectReason.STOPPING, RejectReason.DISK_FULL)
+_LOCAL_REJECTIONS: Final = (RejectReason.STOPPING, *STORAGE_SHORTAGES)
 """The rejections after which another replica may still accept the command."""
 DELETION: Final = Call("", b"")
 """The call that stands for a deletion. Clients cannot call a method with an empty name."""
@@ -116,7 +116,7 @@ async def delete_object(
                 elif isinstance(result, RejectReason):
                     if not local_only and result in _LOCAL_REJECTIONS:
                         return wrong_shard(in_doubt)
-                    if result is RejectReason.DISK_FULL and (not revision or group.now_ms() >= space_deadline_ms):
+                    if result in STORAGE_SHORTAGES and (not revision or group.now_ms() >= space_deadline_ms):
                         # A first attempt that changes nothing needs no stored result, so it succeeds without space.
                         if revision or in_doubt or is_retry:
                             return not_logged(result, in_doubt or is_retry)

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.scheduler import Priority, Scheduler
-from quorate.services.api import Group, RejectReason
+from quorate.services.api import STORAGE_SHORTAGES, Group, RejectReason
 from quorate.services.common.shard_map import MoveObstacle, ShardId, SlotMove
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.quota import Quota
@@ -301,7 +301,7 @@ class SlotMover:
 
 def _obstacle_of(outcome: ApplyResult | RejectReason | None) -> MoveObstacle:
     """Return the lasting cause of an `Adopt` command's failure, if it has one."""
-    if outcome is RejectReason.DISK_FULL:
+    if outcome in STORAGE_SHORTAGES:
         return MoveObstacle.DISK_FULL
     return MoveObstacle.PURGE if _is_locked(outcome) else MoveObstacle.NONE
 

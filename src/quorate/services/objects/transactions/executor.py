@@ -27,7 +27,7 @@ from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import Call, ClassVersions, ObjectName, TaskSpec, TraceContext, TransactionResult
 from quorate.objects.protocol.request_id import generation_of, named_slot
 from quorate.objects.protocol.slots import find_key_parameter, primary_slot
-from quorate.services.api import RejectReason
+from quorate.services.api import STORAGE_SHORTAGES, RejectReason
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.background import Timeouts
 from quorate.services.objects.execution.commits import FutureWaiter, submit_commit
@@ -502,8 +502,10 @@ class TransactionExecutor:
             # A replica also stops when it moves to another node.
             if result in (RejectReason.NO_LEADER, RejectReason.STOPPING):
                 raise AttemptFailed
-            if result is RejectReason.DISK_FULL and txn.may_forward and not self._call_queues.is_leader():
-                raise AttemptFailed  # The leader and a quorum may have space.
+            if result in STORAGE_SHORTAGES:
+                if txn.may_forward and not self._call_queues.is_leader():
+                    raise AttemptFailed  # The leader and a quorum may have space.
+                result = self._group.storage_shortage()  # A participant's vote does not say what it lacks.
             return not_logged(result, txn.in_doubt)
         if isinstance(result, Aborted):
             if result.reason is AbortReason.TOO_OLD:

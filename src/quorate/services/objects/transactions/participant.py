@@ -15,7 +15,7 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import ObjectName
-from quorate.services.api import RejectReason
+from quorate.services.api import STORAGE_SHORTAGES
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import TransactionLock
 from quorate.services.objects.execution.commits import CallbackWaiter, Outcome, submit_commit
@@ -138,7 +138,7 @@ class Participant:
             return
         if isinstance(result, int):
             vote.set_result(Vote(None, self._replica.session_token()))
-        elif result is RejectReason.DISK_FULL:
+        elif result in STORAGE_SHORTAGES:
             vote.set_result(Vote(is_disk_full=True))
         else:
             vote.set_result(Vote(result) if isinstance(result, Aborted) else None)

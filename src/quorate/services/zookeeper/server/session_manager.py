@@ -209,7 +209,9 @@ class SessionManager:
         if session == 0 and not self._group.has_space_for(1):
             self._full_disk_sessions.refill(self._group.now_ms() / 1000)
             if self._full_disk_sessions.tokens < 1:
-                connection.fail("sessions", "requested a new session, but their rate is limited while the disk is full")
+                connection.fail(
+                    "sessions", "requested a new session, but their rate is limited while writes are rejected"
+                )
                 return
             self._full_disk_sessions.consume(1)
         if session == 0 and not (self._session_limit.can_open(connection.peer) or self._make_room(connection)):

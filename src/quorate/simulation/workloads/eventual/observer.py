@@ -38,7 +38,7 @@ from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotContexts
 from quorate.objects.protocol.slots import key_slot
-from quorate.services.api import FrontendConfig
+from quorate.services.api import FrontendConfig, RejectReason
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.eventual.messages import Body, Envelope, FetchedObjects, SpanDescriptions
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
@@ -488,8 +488,8 @@ class ObservedReplica:
             self._coverage["local log full"] += 1
         return is_full
 
-    def is_disk_full(self) -> bool:
-        return self._host.local_log.is_disk_full()
+    def storage_shortage(self) -> RejectReason | None:
+        return self._host.local_log.storage_shortage()
 
     def has_space_for(self, size_bytes: int) -> bool:
         return self._host.local_log.has_space_for(size_bytes)

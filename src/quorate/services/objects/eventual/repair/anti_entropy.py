@@ -187,7 +187,7 @@ class AntiEntropy:
 
     def _adopt(self, update: Update) -> None:
         if not self._table.contexts.covers(update.contexts) and not self._writer.try_log(update):
-            raise PullError("this node's disk is full or too slow")
+            raise PullError("this node's log cannot take more data now")
 
     async def export(
         self, excluded: Collection[NodeId], skipped: set[NodeId], optional_shards: Collection[int]

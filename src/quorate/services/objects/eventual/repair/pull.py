@@ -175,6 +175,6 @@ class Pull:
             if not all(delta.context.covers(self._target.at(object_slot(delta.key))) for delta in objects):
                 raise PullError(f"node {self.node} no longer has the slots")
             if not self._merge(objects):
-                raise PullError("this node's disk is full or too slow")
+                raise PullError("this node's log cannot take more data now")
             for delta in objects:
                 self._wanted.pop(delta.key, None)
