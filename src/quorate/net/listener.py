@@ -55,7 +55,6 @@ class Listener:
         self._backlog = backlog
         self._receive_buffer_bytes = receive_buffer_bytes
         self._servers: list[asyncio.Server] = []
-        self._addresses: list[tuple[str, int]] = []
         self._tls_acceptor: TlsAcceptor | None = None
         self._acceptor = Worker(input_scheduler.scheduler, Priority.FOREGROUND, self._accept_waiting)
         self._tasks: dict[asyncio.Task[Any], None] = {}
@@ -80,10 +79,10 @@ class Listener:
             )
         loop = asyncio.get_running_loop()
         backlog = 1 if _accepts_whole_backlog(loop) else self._backlog
-        self._servers, self._addresses = [], [(host, port), *secondary]
+        self._servers = []
         try:
             # With start_serving=True, asyncio yields after it has bound the port, and a cancellation leaks the socket.
-            for address in self._addresses:
+            for address in ((host, port), *secondary):
                 with explain_bind_error("TCP", address):
                     server = await loop.create_server(self._on_accepted, *address, backlog=backlog, start_serving=False)
                 self._servers.append(server)
@@ -98,10 +97,12 @@ class Listener:
 
     async def start_serving(self) -> None:
         assert self._servers
-        for server, address in zip(self._servers, self._addresses, strict=True):
-            # Several sockets can bind one port until the first of them listens, so a conflict may appear only now.
-            with explain_bind_error("TCP", address):
-                await server.start_serving()
+        # Several sockets can bind one port until the first of them listens. uvloop would not raise that conflict.
+        for listener in self._real_sockets():
+            with explain_bind_error("TCP", listener.getsockname()), _borrow_socket(listener) as borrowed:
+                borrowed.listen(self._backlog)
+        for server in self._servers:
+            await server.start_serving()
         if _accepts_whole_backlog(asyncio.get_running_loop()):
             for listener in self._real_sockets():
                 with _borrow_socket(listener) as borrowed:

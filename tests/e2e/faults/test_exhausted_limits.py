@@ -44,7 +44,7 @@ def test_lack_of_descriptors_is_not_called_a_full_disk(make_cluster: MakeCluster
                     client.put("key", bytes(SEGMENT_BYTES // 16))
         with pytest.raises(quorate.QuorateError, match="too many open files"):
             objects.run(sized_documents.write_all, ["a", "b"], 1)
-        assert "too many open files" in fail(run("put", "key", "value", "--url", f"consul://{listen['consul']}"))
+        assert "too many open files" in run("put", "key", "value", "--url", f"consul://{listen['consul']}").stderr
         output = cluster.command("doctor").stdout
         assert "node 1 is rejecting writes: it is out of file descriptors" in output and "is full" not in output
         exhausted.wait_for_log("out of file descriptors")

@@ -153,7 +153,7 @@ LAGGING: Final = ConditionType(
     Severity.WARNING,
     _BEHIND,
     "A replica has been behind a peer for longer than the grace period. The node stays ready in the same cases as for "
-    "`no_leader`, if its disk is full, or if the group's other voters lag too.",
+    "`no_leader`, if it lacks disk space or file descriptors, or if the group's other voters lag too.",
     _LAG_ADVICE,
 )
 DIVERGED: Final = ConditionType(

@@ -67,7 +67,8 @@ def replica_states(status: NodeStatus, group: GroupStatus) -> Iterator[ReplicaSt
         yield ReplicaState.CATCHING_UP
     elif group.lagging:
         # Deletions must reach a full node. Under overload, each voter may lag in a different group.
-        yield ReplicaState.LAGGING_EXEMPT if status.disk_full or group.all_voters_lag else ReplicaState.LAGGING
+        is_exempt = status.disk_full or status.out_of_descriptors or group.all_voters_lag
+        yield ReplicaState.LAGGING_EXEMPT if is_exempt else ReplicaState.LAGGING
     if group.divergent_voters:
         yield ReplicaState.DIVERGED if status.node in group.divergent_voters else ReplicaState.PEER_DIVERGED
 

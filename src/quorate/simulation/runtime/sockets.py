@@ -30,8 +30,8 @@ SOCKET_BUFFER_BYTES: Final = 64 << 10
 """Capacity of the kernel buffers. Only unread bytes beyond it count toward a transport's write buffer."""
 MAX_READ_BYTES: Final = 256 << 10
 """Maximum size of one read, as in asyncio."""
-SEGMENT_BYTES: Final = 16 << 10
-"""A link with limited bandwidth delivers a write in parts of this size, which is that of a TLS record."""
+SEGMENT_BYTES: Final = 1460
+"""A link with limited bandwidth delivers a write in parts of this size, which is TCP's on Ethernet."""
 MAX_PROBE_DELAY_S = 1.0
 """A retransmission reaches a rebooted host within this time."""
 

@@ -1,0 +1,56 @@
+"""Tests that a link which is busy with a catch-up counts as working at both of its ends."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.node.config.config import ReplicationConfig, StorageConfig
+from quorate.simulation.harness.cluster import node_host
+from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("outage", ["restart", "partition", "short"])
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_follower_stays_reachable_while_it_catches_up(protocol: str, outage: str, seed: int) -> None:
+    cluster = ZooKeeperCluster(3, seed, protocol=protocol, replication=ReplicationConfig())
+    cluster.settings = replace(cluster.settings, storage=StorageConfig())
+    leader = cluster.start_all()
+    late = (leader + 1) % 3
+    others = cluster.nodes.keys() - {late}
+
+    async def write() -> None:
+        async with ZooKeeperClient([endpoint_of(leader)], Random(1)) as client:
+            for number in range(6):
+                await client.create(f"/{number}", bytes(100_000))
+
+    cluster.pass_time(1)
+    if outage == "restart":
+        cluster.kill(late)
+    else:
+        for other in others:
+            cluster.partition(late, other)
+    cluster.pass_time(2 if outage == "short" else 8)
+    cluster.simulation.network.link(node_host(leader), node_host(late)).bytes_per_s = 60_000
+    cluster.run(write())
+    if outage == "restart":
+        cluster.start_and_wait(late)
+    else:
+        for other in others:
+            cluster.heal(late, other)
+    cluster.wait_for(lambda: cluster.nodes[leader].connectivity.reaches(late) or None)
+    cluster.pass_time(2)
+    assert cluster.applied_index(late) < cluster.applied_index(leader)
+
+    def has_caught_up() -> bool | None:
+        assert cluster.nodes[leader].connectivity.reaches(late) and cluster.nodes[late].connectivity.reaches(leader)
+        assert cluster.leader() == leader
+        return cluster.applied_index(late) == cluster.applied_index(leader) or None
+
+    cluster.wait_for(has_caught_up)
