@@ -507,7 +507,7 @@ class Node:
     def on_connected(self, peer: int) -> None:
         self._monitor.event_log.on_peer_connected(peer)
         self.connectivity.update()
-        self._quiescence.wake_groups_on(peer)
+        self._quiescence.on_connected(peer)
         self._driver.schedule()
         self._notify_routers()
 

@@ -11,7 +11,7 @@ import pytest
 import quorate
 from tests.support.deadlines import scaled
 from tests.support.e2e import sized_documents
-from tests.support.e2e.cluster import eventually, fail
+from tests.support.e2e.cluster import eventually
 from tests.support.e2e.cluster import quorate as run
 from tests.support.fixtures.process_cluster import MakeCluster
 

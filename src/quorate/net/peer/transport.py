@@ -191,6 +191,10 @@ class PeerLink:
         transport = None if self._connection is None else self._connection.transport
         return 0 if transport is None else transport.get_write_buffer_size()
 
+    def last_confirmed_s(self) -> float | None:
+        """Return the loop time of the peer's last handshake reply, echo or receipt, or None while disconnected."""
+        return None if self._connection is None else self._connection.last_received_s
+
     def is_available(self) -> bool:
         """Return whether the peer is connected and has not announced its shutdown."""
         return self.is_connected and not self.is_stopping

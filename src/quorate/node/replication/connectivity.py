@@ -2,7 +2,9 @@
 
 An open connection proves little, because a network can drop packets silently, also in only one direction. A node
 therefore *reaches* a peer only while data from the peer keeps arriving, and the peer's `NodeHeartbeat` confirms the
-same for the other direction. Any data counts, so that a heartbeat may wait behind a large frame.
+same for the other direction. Any data counts, so that a heartbeat may wait behind a large frame. For the same
+reason, a report that the peer does not hear this node can be seconds old. A later echo on this node's own connection
+overrides it, because echoes never wait behind the peer's messages.
 
 A silent peer may be down, or only the link to it may be broken. A third node can tell these apart, because a peer that
 is still running reports the loss too. The third node passes that report on in `NodeHeartbeat.cut_off`.
@@ -23,7 +25,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from quorate.consensus.api.replica import NodeId
-from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S
+from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, RECEIPT_INTERVAL_S
 from quorate.net.peer.transport import MAX_BACKOFF_S, PeerTransport
 from quorate.node.config.config import TimingConfig
 from quorate.node.replication.messages import SLOW_HEARTBEAT_FACTOR, Fitness, NodeHeartbeat
@@ -66,6 +68,10 @@ class Connectivity:
         """The peers whose messages keep arriving, although they receive none from this node."""
         self._unheard_intervals: Counter[NodeId] = Counter()
         self._fitness = Fitness()
+        self._confirmed_before_s: dict[NodeId, float | None] = {}
+        """For each peer that reports not to hear this node, `PeerLink.last_confirmed_s` at the first such report."""
+        self._outdated_reports: set[NodeId] = set()
+        """Those of these peers that have confirmed data since then, and keep doing so."""
         self.version = 0
         """Increases whenever `reachable` or a peer's report changes."""
         self._unreachable: tuple[NodeId, ...] = ()
@@ -116,13 +122,25 @@ class Connectivity:
             self._heartbeats[peer] = heartbeat
             self._silent.discard(peer)
             if heartbeat.hears_recipient:
-                self._forget_one_way(peer)
+                self._forget_report(peer)
+            elif (link := self._links.links.get(peer)) is not None:
+                self._confirmed_before_s.setdefault(peer, link.last_confirmed_s())
             self.update()
 
     def on_incoming_closed(self, peer: NodeId) -> None:
         self._heartbeats.pop(peer, None)
-        self._forget_one_way(peer)
+        self._forget_report(peer)
         self.update()
+
+    def _forget_report(self, peer: NodeId) -> None:
+        self._confirmed_before_s.pop(peer, None)
+        self._outdated_reports.discard(peer)
+        self._forget_one_way(peer)
+
+    def _is_report_outdated(self, peer: NodeId, received_s: float) -> bool:
+        confirmed_s = self._links.links[peer].last_confirmed_s()
+        is_recent = confirmed_s is not None and received_s - confirmed_s < RECEIPT_INTERVAL_S
+        return is_recent and confirmed_s != self._confirmed_before_s[peer]
 
     def _forget_one_way(self, peer: NodeId) -> None:
         self.one_way.discard(peer)
@@ -131,6 +149,7 @@ class Connectivity:
     def on_heartbeat_interval(self, now_ms: int) -> None:
         """Detect silent peers. Silence is counted in calls, so that a stall of this node is not blamed on its peers."""
         previous, self._silences, silent = self._silences, {}, set()
+        outdated = set()
         for peer in self._links.links:
             received_s, heartbeat = self._last_received_s(peer), self._heartbeats.get(peer)
             previous_s, intervals = previous.get(peer, (None, 0))
@@ -139,13 +158,16 @@ class Connectivity:
             expected_intervals = SLOW_HEARTBEAT_FACTOR if heartbeat is not None and heartbeat.is_slow else 0
             if received_s is None or intervals >= expected_intervals + self._max_silent_intervals:
                 silent.add(peer)
+            elif peer in self._confirmed_before_s and self._is_report_outdated(peer, received_s):
+                outdated.add(peer)
+                self._forget_one_way(peer)
             elif intervals == 0 and heartbeat is not None and not heartbeat.hears_recipient:
                 self._unheard_intervals[peer] += 1
                 if self._unheard_intervals[peer] == ONE_WAY_INTERVALS:
                     self.one_way.add(peer)
                     self._on_one_way(peer)
-        if silent != self._silent or previous.keys() != self._silences.keys():
-            self._silent = silent
+        if silent != self._silent or outdated != self._outdated_reports or previous.keys() != self._silences.keys():
+            self._silent, self._outdated_reports = silent, outdated
             self.update()
         if self._cut_off_version != self.version:
             self._cut_off, self._cut_off_version = self._invert_reports(), self.version
@@ -167,7 +189,10 @@ class Connectivity:
         self.reachable = frozenset(
             peer
             for peer, heartbeat in self._heartbeats.items()
-            if heartbeat.hears_recipient and peer not in self._silent and peer in links and links[peer].is_connected
+            if (heartbeat.hears_recipient or peer in self._outdated_reports)
+            and peer not in self._silent
+            and peer in links
+            and links[peer].is_connected
         )
         self._unreachable = tuple(sorted(links.keys() - self.reachable))
         self._fitness = replace(self._fitness, unreachable=self._unreachable)

@@ -230,6 +230,12 @@ class Quiescence:
         self._silent_at_ms[peer] = now_ms + self._silence_ms * (SLOW_HEARTBEAT_FACTOR if heartbeat.is_slow else 1)
         self._connectivity.on_heartbeat(peer, heartbeat)
 
+    def on_connected(self, peer: NodeId) -> None:
+        """Wake the peer's groups, after a heartbeat. Behind a backlog, the first one could take seconds to arrive."""
+        if self._timer is not None:
+            self._send(CLUSTER_GROUP, peer, self._connectivity.heartbeat_for(peer, is_slow=False))
+        self.wake_groups_on(peer)
+
     def on_peer_lost(self, peer: NodeId) -> None:
         """Wake the groups that have a replica on a peer, because a connection to it has closed."""
         self.wake_groups_on(peer)
