@@ -19,6 +19,7 @@ from tests.support.node.status_documents import group, member, router_status, st
 
 BEHIND = {"has_applied_read_index": False}
 LEADERLESS = {"leader": None}
+LAGGING = {"lagging": True}
 LEARNER = {"role": "learner"}
 
 
@@ -36,6 +37,9 @@ def obstacles(document: NodeStatus) -> set[str]:
         pytest.param({}, BEHIND | LEARNER | LEADERLESS, set(), id="data node without the core"),
         pytest.param(BEHIND | LEADERLESS, {}, set(), id="lost shard"),
         pytest.param(LEADERLESS | {"reported_leader": 2}, {}, {"leader_unreachable"}, id="broken link"),
+        pytest.param(LAGGING, {}, {"lagging"}, id="lagging voter"),
+        pytest.param(LAGGING | LEARNER, LAGGING, set(), id="lag without clients"),
+        pytest.param(LAGGING | LEADERLESS, {}, set(), id="lag in a lost shard"),
         pytest.param(LEADERLESS, LEADERLESS, {"no_leader", "isolated"}, id="minority"),
     ],
 )
@@ -75,6 +79,10 @@ def test_isolated_node_is_not_ready_although_it_leads_its_only_shard() -> None:
     groups = [group("objects", name="objects/0", voters=[0]), group("cluster") | LEARNER | LEADERLESS]
     members = [member(0), member(1, connected=False)]
     assert obstacles(status(groups=groups, members=members, routers=[router_status(map_version=1)])) == {"isolated"}
+
+
+def test_full_node_stays_ready_although_it_lags() -> None:
+    assert not obstacles(status(groups=[group() | LAGGING], disk_full=True))
 
 
 def test_new_member_waits_for_all_of_its_services() -> None:
