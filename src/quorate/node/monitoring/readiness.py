@@ -10,8 +10,9 @@ hung disk, runs no service, is still starting one, or lacks accepted object code
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Final
 
 from quorate.net.wire.admin import GroupStatus, NodeStatus
@@ -44,16 +45,18 @@ class ReplicaState(enum.Enum):
     PEER_DIVERGED = enum.auto()
 
 
-UNREADY: Final[dict[ReplicaState, tuple[Duty, ...]]] = {
-    ReplicaState.CATCHING_UP: (Duty.SERVICE, Duty.SHARD, Duty.VOTE),
-    ReplicaState.NO_LEADER: (Duty.SERVICE, Duty.SHARD),
-    ReplicaState.LEADER_UNREACHABLE: (Duty.SERVICE, Duty.SHARD),
-    ReplicaState.LEADER_NOT_READY: (Duty.SERVICE,),
-    ReplicaState.LAGGING: (Duty.SERVICE, Duty.SHARD),
-    ReplicaState.LAGGING_EXEMPT: (),
-    ReplicaState.DIVERGED: (Duty.SERVICE, Duty.SHARD, Duty.EXEMPT_SHARD),
-    ReplicaState.PEER_DIVERGED: (),
-}
+UNREADY: Final[Mapping[ReplicaState, tuple[Duty, ...]]] = MappingProxyType(
+    {
+        ReplicaState.CATCHING_UP: (Duty.SERVICE, Duty.SHARD, Duty.VOTE),
+        ReplicaState.NO_LEADER: (Duty.SERVICE, Duty.SHARD),
+        ReplicaState.LEADER_UNREACHABLE: (Duty.SERVICE, Duty.SHARD),
+        ReplicaState.LEADER_NOT_READY: (Duty.SERVICE,),
+        ReplicaState.LAGGING: (Duty.SERVICE, Duty.SHARD),
+        ReplicaState.LAGGING_EXEMPT: (),
+        ReplicaState.DIVERGED: (Duty.SERVICE, Duty.SHARD, Duty.EXEMPT_SHARD),
+        ReplicaState.PEER_DIVERGED: (),
+    }
+)
 """A node is unready if any replica is in one of these states and has one of the duties next to it."""
 
 
