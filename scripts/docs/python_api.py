@@ -30,7 +30,6 @@ from griffe import (
 REFERENCE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 API_PACKAGES: Final = (
     "quorate.celery",
-    "quorate.simulation",
     "quorate.twophase",
     "quorate.client",
     "quorate.common.duration",
@@ -70,7 +69,8 @@ class PublicApi(Extension):
     """Completes the documented classes and functions once Griffe has loaded the package."""
 
     def on_module_instance(self, *, node: object, mod: Module, **_: Any) -> None:
-        if isinstance(node, ast.Module) and mod.path != "quorate" and not mod.path.startswith(API_PACKAGES):
+        is_needed = mod.path in ("quorate", "quorate.simulation") or mod.path.startswith(API_PACKAGES)
+        if isinstance(node, ast.Module) and not is_needed:
             node.body.clear()
 
     def on_package(self, *, pkg: Module, **_: Any) -> None:

@@ -13,6 +13,9 @@ Start with `codec`, which encodes the state of a class and the arguments of a ca
 - `plain_values` presents encoded state as plain values, for migrations.
 - `layout` describes encoded values as data and compares two descriptions, which `layout_builder` derives.
 
+The JSON encoder and decoder are in `quorate.objects.model.json_values`, because they also handle objects and CRDTs,
+which are built on this package.
+
 For every value that an annotation allows, decoding returns an equal value with the same types at every level. Objects
 that were shared are shared again, and no `__init__` or `__post_init__` runs. Any other value is rejected during
 encoding, with an error that gives its path. Equal values produce equal bytes on every node.
