@@ -333,6 +333,11 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     objects_messages.TraceContext(traceparent="s1", tracestate="s2", depth=3),
     objects_messages.Call(method="s1", arguments=b"b2", request_id="s3", task_name="s4", caller="s5"),
+    objects_messages.TransactionCall(arguments=b"b1", request_id="s2", caller="s3"),
+    objects_messages.Deletion(request_id="s1", caller="s2"),
+    objects_messages.ReadFields(),
+    objects_messages.ReadIndexEntries(),
+    objects_messages.Repair(arguments=b"b1"),
     objects_messages.CallBatch(
         work_id=1,
         target=objects_messages.ObjectName(type_name="s2", key="s3"),

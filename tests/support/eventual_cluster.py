@@ -9,7 +9,7 @@ from typing import Any
 
 import quorate
 from quorate import crdt
-from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.messages import READ_FIELDS, Call, ObjectName
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
@@ -92,7 +92,8 @@ class EventualCluster(ObjectsCluster):
         options = EventualOptions(replicas, tuple(token))
         submit: Callable[[Callable[[EventualResult], None]], None] = partial(eventual.submit_delete, target, options)
         if method != "DELETE":
-            submit = partial(eventual.submit_call, target, Call(method, json.dumps(arguments).encode()), options)
+            call = Call(method, json.dumps(arguments).encode()) if method else READ_FIELDS
+            submit = partial(eventual.submit_call, target, call, options)
         return self.run(node, await_result(submit))
 
     def write(self, node: int, key: str, method: str, **arguments: Any) -> EventualResult:

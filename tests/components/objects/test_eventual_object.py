@@ -25,7 +25,15 @@ from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.model.schema import Schema, incompatible_changes
 from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, MAX_SMALL_ENTRIES, decode_changes, encode_entries
-from quorate.objects.protocol.messages import BatchResult, Call, CallBatch, ObjectName, RunTransaction
+from quorate.objects.protocol.messages import (
+    READ_FIELDS,
+    BatchResult,
+    Call,
+    CallBatch,
+    ObjectName,
+    RunTransaction,
+    WorkerOperation,
+)
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.executor import UserCodeExecutor
 from tests.support.interpreters import simulate_untested_interpreter
@@ -111,7 +119,11 @@ class Worker:
 
 
 def run(
-    entries: Entries, *calls: Call, type_name: str = "cart", replica: str = "me", worker: Worker | None = None
+    entries: Entries,
+    *calls: WorkerOperation,
+    type_name: str = "cart",
+    replica: str = "me",
+    worker: Worker | None = None,
 ) -> BatchResult:
     """Run a batch, and apply its changes to `entries` as a node would."""
     state = encode_entries(entries) if replica else None
@@ -152,7 +164,7 @@ def test_fields_round_trip_as_plain_json() -> None:
     cart_type = object_type_of(Cart)
     assert json.loads(cart_type.to_json(cart_type.from_json("ann", json.dumps(fields).encode()))) == fields
     assert cart_type.from_json("ann", b'{"views": 1, "newer": 2}').views.value == 1
-    read, returned = run({}, call("add", item="tea"), call(""), call("copy")).results[1:]
+    read, returned = run({}, call("add", item="tea"), READ_FIELDS, call("copy")).results[1:]
     assert json.loads(returned.value) == {"$key": "ann", **json.loads(read.value)}
     assert json.loads(read.value) == {"items": ["tea"], "views": 0, "note": "tea", "address": [], "counts": {"tea": 1}}
 
@@ -175,7 +187,7 @@ def test_batch_equals_its_successful_calls_run_singly(batch: list[Call]) -> None
             assert result.problem is not None
         else:
             assert run(single, each).results == (result,)
-    assert run(batched, call("")).results == run(single, call("")).results
+    assert run(batched, READ_FIELDS).results == run(single, READ_FIELDS).results
     assert len(batched) == len(single)
 
 
@@ -202,7 +214,7 @@ def test_instance_can_be_copied_and_pickled() -> None:
 
 
 def test_batch_without_a_net_change_has_no_state() -> None:
-    assert run({("me", 1): Tally(("views",), 2, 0, 2, 0)}, call(""), call("remove", item="a")).state is None
+    assert run({("me", 1): Tally(("views",), 2, 0, 2, 0)}, READ_FIELDS, call("remove", item="a")).state is None
 
 
 def test_deleting_a_key_removes_the_own_tally_and_resets_the_others() -> None:
@@ -213,15 +225,15 @@ def test_deleting_a_key_removes_the_own_tally_and_resets_the_others() -> None:
 
 def test_entries_of_unknown_fields_are_kept_and_hidden() -> None:
     entries: Entries = {("other", 1): Element(("coupons", "x"), b"\xc1")}
-    result = run(entries, call("add", item="a"), call("remove", item="a"), call(""))
+    result = run(entries, call("add", item="a"), call("remove", item="a"), READ_FIELDS)
     assert b"coupons" not in result.results[2].value
     assert ("other", 1) in entries
 
 
 def test_entries_of_another_type_fail_only_the_calls_that_use_them() -> None:
     entries: Entries = {("other", 1): Element(("views",), "a")}
-    for method in ("", "view"):
-        assert "Cart.views holds data that was not written as a crdt.Counter" in error_of(run(entries, call(method)))
+    for operation in (READ_FIELDS, call("view")):
+        assert "Cart.views holds data that was not written as a crdt.Counter" in error_of(run(entries, operation))
     assert run(entries, call("add", item="a")).results[0].problem is None
 
 
@@ -341,7 +353,8 @@ def test_worker_that_has_cached_a_large_state_behaves_like_a_new_one(filler_coun
     possible_calls += [call("view"), call("keep"), call("change_kept")]
     for _ in range(150):
         run(entries, choices.choice(possible_calls), replica="peer")
-        calls, replica = [*choices.choices(possible_calls, k=2), Call("", b"")], choices.choice(["me"] * 9 + ["new"])
+        calls: list[WorkerOperation] = [*choices.choices(possible_calls, k=2), READ_FIELDS]
+        replica = choices.choice(["me"] * 9 + ["new"])
         expected, actual = entries.copy(), entries.copy()
         new = run(expected, call("copy"), *calls, replica=replica)
         cached = run(actual, call("copy"), *calls, replica=replica, worker=worker)

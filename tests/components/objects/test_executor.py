@@ -20,6 +20,7 @@ import quorate
 from quorate.objects.model.loader import LoadError, UserCode, load
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import (
+    READ_FIELDS,
     ActivityResult,
     BatchResult,
     Call,
@@ -35,6 +36,7 @@ from quorate.objects.protocol.messages import (
     TaskSpec,
     ToWorker,
     TransactionResult,
+    WorkerOperation,
 )
 from quorate.objects.worker.executor import WorkerEnvironment
 from quorate.objects.worker.inline import InlineWorker
@@ -184,7 +186,7 @@ class FakeNode:
         return await self.received.get()
 
     async def call(
-        self, target: ObjectName, *calls: Call, revision: int = 0, state: bytes | None = None
+        self, target: ObjectName, *calls: WorkerOperation, revision: int = 0, state: bytes | None = None
     ) -> BatchResult:
         response = await self.request(CallBatch(1, target, revision, state, calls, self._cache_tags.get(target, 0)))
         assert isinstance(response, BatchResult)
@@ -221,7 +223,12 @@ def call(method: str, **arguments: Any) -> Call:
 
 def test_calls_see_earlier_changes_and_a_rejected_call_changes_nothing(shop: UserCode) -> None:
     async def scenario(node: FakeNode) -> None:
-        calls = [call("add", count=5, price=2), call("take", count=9), call("take", count=3), call("")]
+        calls: list[WorkerOperation] = [
+            call("add", count=5, price=2),
+            call("take", count=9),
+            call("take", count=3),
+            READ_FIELDS,
+        ]
         response = await node.call(APPLES, *calls)
         assert [result.value for result in response.results] == [b"5", b"", b"6", b'{"items":2,"price":2}']
         assert [result.has_changed for result in response.results] == [True, False, True, False]
@@ -237,11 +244,11 @@ def test_calls_see_earlier_changes_and_a_rejected_call_changes_nothing(shop: Use
         assert (later.results[0].value, later.needs_state) == (b"4", False)
         again = await node.call(APPLES, call("take", count=2), revision=1, state=response.state)
         assert (again.results[0].value, again.state) == (b"4", later.state)
-        fresh = await node.call(APPLES, call(""))
+        fresh = await node.call(APPLES, READ_FIELDS)
         assert fresh.results[0].value == b'{"items":0,"price":0}', (
             "revision 0 without a state means that the object was never written"
         )
-        other = await node.call(ObjectName("stock", "pears"), call(""), revision=3)
+        other = await node.call(ObjectName("stock", "pears"), READ_FIELDS, revision=3)
         assert other.needs_state
 
     run_scenario(scenario, shop)
@@ -266,7 +273,7 @@ def test_calls_see_earlier_changes_and_a_rejected_call_changes_nothing(shop: Use
             "not_found",
             "there is no class shelf; available: stock, purse, cart, order",
         ),
-        (ObjectName("order", "1"), call(""), "not_found", "Order 1"),
+        (ObjectName("order", "1"), READ_FIELDS, "not_found", "Order 1"),
     ],
 )
 def test_invalid_call_gets_a_helpful_error(
@@ -297,7 +304,7 @@ def test_code_never_sees_a_revision_that_is_not_assigned_yet(how: str) -> None:
         page, read = ObjectName("page", "a"), call("edit_and_read_revision", how=how)
         response = await node.call(page, read, call("edit"), read, call("edit"))
         assert [result.value for result in response.results] == [b"0", b"null"]
-        after = await node.call(page, call(""), call("edit"), revision=7)
+        after = await node.call(page, READ_FIELDS, call("edit"), revision=7)
         assert (after.results[0].value, after.results[1].tasks) == (b'{"edits":2}', ())
         assert (await node.call(page, read, revision=8)).results[0].value == b"8"
 
@@ -324,7 +331,7 @@ def test_thread_started_by_a_method_cannot_change_the_state() -> None:
         response = await node.call(target, call("ring_on"))
         RESUME.set()
         assert await asyncio.to_thread(HAS_RUNG.wait, 10)
-        read_result = await node.call(target, call(""), revision=1)
+        read_result = await node.call(target, READ_FIELDS, revision=1)
         assert (response.results[0].value, read_result.results[0].value) == (b"1", b'{"rings":1}')
 
     run_scenario(scenario, UserCode([Alarm]))
@@ -344,7 +351,7 @@ def test_leaked_reference_to_an_object_cannot_change_the_state(
         await node.call(one, call("register"), revision=1, state=state)
         await node.call(other, call("ring_others"))
         assert REGISTRY[0].rings == 105
-        response = await node.call(one, call(""), revision=1)
+        response = await node.call(one, READ_FIELDS, revision=1)
         assert (response.results[0].value, response.state) == (b'{"rings":5}', None)
 
     run_scenario(scenario, UserCode([Alarm]))
@@ -354,7 +361,7 @@ def test_list_that_two_objects_share_does_not_change_the_cached_state() -> None:
     async def scenario(node: FakeNode) -> None:
         await node.call(ObjectName("cart", "a"), call("reset"))
         await node.call(ObjectName("cart", "b"), call("reset"), call("add", quantity={"count": 7}))
-        response = await node.call(ObjectName("cart", "a"), call(""), revision=1)
+        response = await node.call(ObjectName("cart", "a"), READ_FIELDS, revision=1)
         assert response.results[0].value == b'{"counts":[]}'
 
     SHARED_LIST.clear()
@@ -385,7 +392,7 @@ def test_memory_of_other_objects_is_freed_for_a_method_that_needs_it() -> None:
 
 def test_failed_call_leaves_no_changes_or_tasks(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(node: FakeNode) -> None:
-        calls = [call(method) for method in ("ring", "fail", "spoil", "return_invalid", "")]
+        calls: list[WorkerOperation] = [*map(call, ("ring", "fail", "spoil", "return_invalid")), READ_FIELDS]
         response = await node.call(ObjectName("alarm", "1"), *calls)
         ring, *failed, state = response.results
         assert state.value == b'{"rings":1}'
@@ -429,7 +436,7 @@ def test_transaction_writes_only_the_objects_it_changed(shop: UserCode) -> None:
         [order] = [write.target for write in response.writes if write.target.type_name == "order"]
         assert {write.target for write in response.writes} == {APPLES, ANN, order}
         assert json.loads(response.value) == order.key
-        read_result = await node.call(order, call(""), revision=1, state=response.writes[2].state)
+        read_result = await node.call(order, READ_FIELDS, revision=1, state=response.writes[2].state)
         assert json.loads(read_result.results[0].value) == {"customer": "ann", "product": "apples", "count": 3}
 
         unaffordable = await node.run("place_order", states, customer="ann", product="apples", count=4)
@@ -467,7 +474,7 @@ def test_cancelled_transaction_is_stopped() -> None:
         node.worker.send(ObjectState(1, ObjectName("alarm", "a"), 0, None))
         # The read of the second object, sent before the cancellation.
         assert isinstance(await node.received.get(), ReadObject)
-        response = await node.call(ObjectName("alarm", "a"), call(""))
+        response = await node.call(ObjectName("alarm", "a"), READ_FIELDS)
         assert response.results[0].value == b'{"rings":0}'
 
     run_scenario(scenario, UserCode([Alarm, swap]))

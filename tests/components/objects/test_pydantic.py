@@ -360,7 +360,7 @@ def test_cluster_commits_models_that_methods_transactions_and_tasks_change() -> 
     assert cluster.run(0, frontend.call(ann, "add", b'{"line": {"item": "tea"}}')).problem is None
     assert cluster.run(0, frontend.run("repeat", b'{"line": {"item": "jam"}}')).problem is None
     cluster.sleep(2)
-    basket = object_type_of(Basket).from_json("ann", cluster.run(0, frontend.call(ann, "", b"{}")).value)
+    basket = object_type_of(Basket).from_json("ann", cluster.run(0, frontend.read(ann)).value)
     assert basket.order == Order(lines=[Line(item="tea", count=2), Line(item="jam")])
 
 

@@ -109,7 +109,7 @@ def edit(
     object_type = object_type_of(type(instance))
 
     def run(state: bytes | None, work: RepairWork) -> RepairResult:
-        batch = CallBatch(1, ObjectName(object_type.name, "k"), int(bool(state)), state, (work.as_call(),))
+        batch = CallBatch(1, ObjectName(object_type.name, "k"), int(bool(state)), state, (work.as_operation(),))
         return msgspec.json.decode(
             run_repair(object_type, object_type.formats, batch).results[0].value, type=RepairResult
         )

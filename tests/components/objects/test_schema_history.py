@@ -13,6 +13,7 @@ from quorate.crdt.entries import Entries
 from quorate.objects.protocol.eventual import decode_changes, encode_entries
 from quorate.objects.protocol.messages import (
     NEWER_SCHEMA,
+    READ_FIELDS,
     BatchResult,
     Call,
     CallBatch,
@@ -319,10 +320,10 @@ def test_defaults_of_a_dataclass_appear_in_results_reads_and_requests() -> None:
     expected = {"count": 1, "unit": "kg", "size": 2}
     releases = Releases(source)
     assert releases.call(1)["lines"] == releases.call(1, "copy")["lines"] == [{**expected, "count": 0}]
-    added, read = releases.execute(1, Call("add", b'{"lines": [{"count": 1}]}'), Call("", b"{}"))
+    added, read = releases.execute(1, Call("add", b'{"lines": [{"count": 1}]}'), READ_FIELDS)
     assert json.loads(added.value)["lines"] == json.loads(read.value)["lines"] == [expected]
     assert json.loads(added.tasks[0].body) == {"line": expected}
-    assert releases.execute(1, Call("", b"{}"))[0].value == read.value
+    assert releases.execute(1, READ_FIELDS)[0].value == read.value
 
 
 # --- eventually consistent objects ------------------------------------------------------------
@@ -348,7 +349,7 @@ def test_old_code_keeps_the_unknown_fields_of_eventual_values() -> None:
     next_dot = iter(range(1, 100))
 
     def call(release: int, code: str = "") -> Any:
-        calls = (Call("run", json.dumps({"code": code}).encode()) if code else Call("", b"{}"),)
+        calls = (Call("run", json.dumps({"code": code}).encode()) if code else READ_FIELDS,)
         releases.workers[release].handle(
             CallBatch(1, ObjectName("box", "a"), 0, encode_entries(entries), calls, 0, "r")
         )

@@ -120,7 +120,8 @@ class Deployment(HttpCluster):
         return self.nodes.nodes[node].members.schemas
 
     def call(self, node: int, method: str, key: str = "apples") -> Any:
-        result = self.run(node, self.frontend(node).call(ObjectName("stock", key), method, b"{}"))
+        router, stock = self.frontend(node), ObjectName("stock", key)
+        result = self.run(node, router.call(stock, method, b"{}") if method else router.read(stock))
         assert result.problem is None, result.problem
         return json.loads(result.value)
 

@@ -13,6 +13,7 @@ from typing import Any
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.schema import incompatible_changes
 from quorate.objects.protocol.messages import (
+    READ_FIELDS,
     BatchResult,
     Call,
     CallBatch,
@@ -22,6 +23,7 @@ from quorate.objects.protocol.messages import (
     OutboundRequest,
     SetSchemas,
     TaskSpec,
+    WorkerOperation,
 )
 from quorate.objects.protocol.schema_parts import SchemaPart, state_part
 from quorate.objects.worker.executor import UserCodeExecutor, WorkerEnvironment
@@ -76,7 +78,7 @@ class Releases:
         assert self.state is not None
         return state_part("box", self.state).number
 
-    def execute(self, release: int, *calls: Call) -> tuple[CallResult, ...]:
+    def execute(self, release: int, *calls: WorkerOperation) -> tuple[CallResult, ...]:
         self.workers[release].handle(CallBatch(1, ObjectName("box", "a"), int(bool(self.state)), self.state, calls))
         result = self.sent.pop()
         assert isinstance(result, BatchResult)
@@ -85,7 +87,7 @@ class Releases:
 
     def call(self, release: int, method: str = "", **arguments: Any) -> Any:
         """Call a method, or read the fields. Return the value, or the code of the problem."""
-        return _value(*self.execute(release, Call(method, json.dumps(arguments).encode())))
+        return _value(*self.execute(release, Call(method, json.dumps(arguments).encode()) if method else READ_FIELDS))
 
     def schedule(self, release: int, method: str = "start") -> TaskSpec:
         """Call a method that schedules one task, and return the task."""

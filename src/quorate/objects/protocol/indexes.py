@@ -16,8 +16,6 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from quorate.objects.protocol.messages import Call
-
 MAX_INDEXES: Final = 16
 MAX_IN_VALUES: Final = 100
 MAX_VALUE_BYTES: Final = 1024
@@ -46,9 +44,6 @@ OPERATORS: Final = MappingProxyType(
         "null": "is null (`true`) or is not (`false`)",
     }
 )
-
-READ_ENTRIES: Final = Call("", b"entries")
-"""Makes the worker return the encoded entries that its code computes for an object."""
 
 ValueKind: TypeAlias = Literal["string", "number", "boolean", "date", "date-time", "uuid"]
 """The name of a type or of a string format in JSON Schema."""

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final, TypeAlias
+from typing import ClassVar, Final, TypeAlias
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -258,8 +258,8 @@ ClassVersions: TypeAlias = tuple[tuple[str, int], ...]
 """Class names, in the form used in URLs, with their versions."""
 
 
-class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A call of a replicated object's method, with its arguments. An empty method name reads the object's fields."""
+class Call(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+    """A call of a replicated object's method, with its arguments."""
 
     method: str
     arguments: bytes
@@ -281,6 +281,54 @@ class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The versions that the caller can read in the result. A class that is not listed may have any version."""
 
 
+class TransactionCall(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+    """A client's call of a transaction, whose name is the key of the request's target. See `Call` for the fields."""
+
+    arguments: bytes
+    request_id: str = ""
+    caller: str | None = None
+    trace: TraceContext | None = None
+    versions: ClassVersions = ()
+
+
+class Deletion(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
+    """Deletes an object, without running user code."""
+
+    arguments: ClassVar[bytes] = b""
+    request_id: str = ""
+    caller: str | None = None
+    """See `Call.caller`. It is None for an operator, to whom the access rules do not apply."""
+
+
+class ReadFields(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
+    """Returns an object's fields as JSON."""
+
+    arguments: ClassVar[bytes] = b""
+
+
+class ReadIndexEntries(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
+    """Returns the encoded index entries that the worker's code computes for an object."""
+
+    arguments: ClassVar[bytes] = b""
+
+
+class Repair(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
+    """Shows an object to an operator, or validates an operator's edit. It is alone in its batch."""
+
+    arguments: bytes
+    """A `RepairWork` as JSON, which keeps its decimals exact."""
+
+
+LeaderOperation: TypeAlias = Call | TransactionCall | Deletion
+"""The operations that a shard's leader executes once for each request id."""
+ReplicaOperation: TypeAlias = Call | ReadFields
+"""The operations that any replica can run for a client."""
+WorkerOperation: TypeAlias = Call | ReadFields | ReadIndexEntries | Repair
+"""The operations that a worker runs on one object."""
+
+READ_FIELDS: Final = ReadFields()
+
+
 class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="CallBatch"):
     """Asks the worker to run calls on one object in order, each on the state that the previous call produced."""
 
@@ -290,7 +338,7 @@ class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Cal
     """The revision of the state, or 0 if the object does not exist."""
     state: bytes | None
     """None if the worker should use its cached state (`cache_tag`), or if the object does not exist (`revision` 0)."""
-    calls: tuple[Call, ...]
+    calls: tuple[WorkerOperation, ...]
     cache_tag: int = 0
     """The `BatchResult.cache_tag` of the execution that produced the state to use."""
     replica: str = ""

@@ -8,15 +8,13 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from quorate.objects.protocol.messages import Call, SetSchemas
+from quorate.objects.protocol.messages import Repair, SetSchemas
 
 MAX_WRITE_BYTES: Final = 8 << 20
 """The limit on the body of a `WriteRequest`. JSON can need six times the size of the largest stored state."""
 MAX_WRITE_OBJECTS: Final = 50
 MAX_WRITE_NAME_CHARS: Final = 8_000
 """The limit on all the class names and keys of a `WriteRequest`, so that its audit record can list every object."""
-REPAIR_PREFIX: Final = b"repair:"
-"""Begins the arguments of a call without a method that carries a `RepairWork`. Clients cannot send such a call."""
 WriteMode: TypeAlias = Literal["edit", "import", "overwrite"]
 """An edit needs the record's revision. An import also creates a missing object. `overwrite` accepts any revision."""
 Outcome: TypeAlias = Literal["created", "updated", "deleted", "unchanged", "conflict", "invalid", "unknown"]
@@ -85,8 +83,8 @@ class RepairWork(msgspec.Struct, frozen=True):
     stored: bool = False
     replacement: ObjectRecord | None = None
 
-    def as_call(self) -> Call:
-        return Call("", REPAIR_PREFIX + msgspec.json.encode(self))
+    def as_operation(self) -> Repair:
+        return Repair(msgspec.json.encode(self))
 
 
 class RepairResult(msgspec.Struct, frozen=True):

@@ -82,7 +82,7 @@ from quorate.objects.protocol.eventual import (
     encode_changes,
     is_large,
 )
-from quorate.objects.protocol.indexes import READ_ENTRIES, encoded_entries
+from quorate.objects.protocol.indexes import encoded_entries
 from quorate.objects.protocol.messages import (
     ACTIVITY_SCHEME,
     ActivityResult,
@@ -97,16 +97,18 @@ from quorate.objects.protocol.messages import (
     ObjectState,
     OutboundRequest,
     Problem,
+    ReadIndexEntries,
     ReadObject,
+    Repair,
     RunActivity,
     RunTransaction,
     SetSchemas,
     TaskSpec,
     ToWorker,
     TransactionResult,
+    WorkerOperation,
     activity_name,
 )
-from quorate.objects.protocol.repair_messages import REPAIR_PREFIX
 from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, function_part_name
 from quorate.objects.protocol.slots import extend_to_slot
 from quorate.objects.worker.activities import ActivityAttempt, send_outbound
@@ -321,7 +323,7 @@ class UserCodeExecutor:
         start_s = self._environment.clock_s()
         try:
             self._environment.on_progress(batch.work_id, 0)
-            if batch.calls and not batch.calls[0].method and batch.calls[0].arguments.startswith(REPAIR_PREFIX):
+            if batch.calls and type(batch.calls[0]) is Repair:
                 return run_repair(object_type, self._history.formats(object_type), batch)
             cached = self._load_object(object_type, batch)
             if cached is None:
@@ -348,11 +350,14 @@ class UserCodeExecutor:
         revision: int | PendingRevision = batch.revision
         replaced_tasks: set[str] = set()
         for index, call in enumerate(batch.calls):
-            if call.task_name and call.task_name in replaced_tasks:
-                break
             self._environment.on_progress(batch.work_id, index)  # restarts the time limit for each call
             if index:
                 setcontext(self._code.decimal_context.copy())
+            if not isinstance(call, Call):
+                results.append(self._run_read(object_type, cached, call))
+                continue
+            if call.task_name and call.task_name in replaced_tasks:
+                break
             previous_label = TASK_LABEL.set(call.task_label) if call.task_label else None
             try:
                 if call.trace is None:
@@ -412,6 +417,14 @@ class UserCodeExecutor:
             oldest = next(iter(self._cache))
             self._cache_bytes -= self._cache.pop(oldest).cost_bytes()
 
+    def _run_read(self, object_type: ObjectType[Any], cached: _CachedObject, read: WorkerOperation) -> CallResult:
+        if isinstance(read, ReadIndexEntries):
+            return CallResult(encoded_entries(cached.state))
+        if not cached.is_pristine and object_type.has_records:
+            # The JSON of a record depends on more than its fields, for example on which of them were assigned.
+            cached.decode_again(object_type)
+        return self._read_fields(object_type, cached.instance)
+
     def _run_call(
         self,
         object_type: ObjectType[Any],
@@ -421,13 +434,6 @@ class UserCodeExecutor:
         revision: int | PendingRevision,
     ) -> CallResult | None:
         """Run one call.  Return None, and leave the state unchanged, if the call read a pending revision."""
-        if not call.method:
-            if call.arguments == READ_ENTRIES.arguments:
-                return CallResult(encoded_entries(cached.state))
-            if not cached.is_pristine and object_type.has_records:
-                # The JSON of a record depends on more than its fields, for example on which of them were assigned.
-                cached.decode_again(object_type)
-            return self._read_fields(object_type, cached.instance)
         decoded = self._decode_call(object_type, call)
         if isinstance(decoded, Problem):
             return CallResult(problem=decoded)
@@ -489,7 +495,7 @@ class UserCodeExecutor:
             if index:
                 setcontext(self._code.decimal_context.copy())
             reference_count = sys.getrefcount(store) if self._can_count_references else None
-            if call.trace is None:
+            if not isinstance(call, Call) or call.trace is None:
                 result = self._run_eventual_call(object_type, batch.target.key, store, call)
             else:
                 name, key = object_type.cls.__name__, batch.target.key
@@ -525,10 +531,12 @@ class UserCodeExecutor:
         store.last_number, store.clock = FIRST_PROVISIONAL_DOT - 1, HybridClock(now_ms)
         return store
 
-    def _run_eventual_call(self, object_type: EventualType, key: str, store: EntryStore, call: Call) -> CallResult:
+    def _run_eventual_call(
+        self, object_type: EventualType, key: str, store: EntryStore, call: WorkerOperation
+    ) -> CallResult:
         """Run one call on a new instance, and leave its changes in the store's journal."""
         instance = object_type.bind(object.__new__(object_type.cls), key, store)
-        if not call.method:
+        if not isinstance(call, Call):
             return self._read_fields(object_type, instance)
         decoded = self._decode_call(object_type, call)
         if isinstance(decoded, Problem):

@@ -9,7 +9,7 @@ from typing import Final, Protocol
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.net.http1.messages import BadRequestError
-from quorate.objects.protocol.messages import Catalogue, ObjectName
+from quorate.objects.protocol.messages import READ_FIELDS, Catalogue, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel
 from quorate.services.common.browse import (
@@ -26,7 +26,7 @@ from quorate.services.common.browse import (
 )
 from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult
 from quorate.services.objects.execution.result import KeyPage, ObjectReadOptions, RequestResult, await_result
-from quorate.services.objects.http.common import READ_FIELDS, RequestError
+from quorate.services.objects.http.common import RequestError
 from quorate.services.objects.http.eventual import EventualExecutor
 from quorate.services.objects.http.list_query import ListQuery
 from quorate.services.objects.routing.listing import ALL_SLOTS, KeyLister, ScanFailed
@@ -58,9 +58,7 @@ class ObjectAccess(Protocol):
 
     async def list(self, type_name: str, after_key: str, limit: int, read_options: ObjectReadOptions) -> KeyPage: ...
 
-    async def call(
-        self, target: ObjectName, method: str, arguments: bytes, *, read_options: ObjectReadOptions
-    ) -> RequestResult: ...
+    async def read(self, target: ObjectName, options: ObjectReadOptions) -> RequestResult: ...
 
     async def delete(self, target: ObjectName) -> RequestResult: ...
 
@@ -155,7 +153,7 @@ class ObjectsBrowser:
         size_bytes = (await self._scan(key, key + b"\0", range(slot, slot + 1))).sizes.get(key)
         if size_bytes is None:
             return None
-        result = await self._frontend.call(target, "", b"{}", read_options=LOCAL_READ)
+        result = await self._frontend.read(target, LOCAL_READ)
         if result.problem is None:
             size_bytes = len(result.value)  # The console compares this with the value, to tell whether that was cut.
         value = as_text(result.value[:MAX_VALUE_BYTES]) if with_value and result.problem is None else None

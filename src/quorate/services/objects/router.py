@@ -21,7 +21,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from functools import partial
-from typing import Final, Literal, Protocol
+from typing import Final, Literal, Protocol, cast
 
 import msgspec
 
@@ -29,7 +29,18 @@ from quorate.common.runtime.scheduler import Priority
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import ChangeResponse, EventualStatus, SchemaCheck, SchemaStatus
 from quorate.objects.protocol.indexes import Query
-from quorate.objects.protocol.messages import Call, Catalogue, ClassVersions, ObjectName, Problem, TraceContext
+from quorate.objects.protocol.messages import (
+    READ_FIELDS,
+    Call,
+    Catalogue,
+    ClassVersions,
+    Deletion,
+    ObjectName,
+    Problem,
+    ReplicaOperation,
+    TraceContext,
+    TransactionCall,
+)
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.api import FrontendConfig, Group
@@ -39,7 +50,6 @@ from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.eventual.coordinator import Coordinator
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.execution.background import BackgroundTasks
-from quorate.services.objects.execution.deletion import DELETION
 from quorate.services.objects.execution.result import (
     MAYBE_EXECUTED,
     STRONG_READ,
@@ -81,7 +91,7 @@ from quorate.services.objects.routing.messages import (
     SubmitCommand,
     ValidateReads,
 )
-from quorate.services.objects.routing.reads import ReadRouter
+from quorate.services.objects.routing.reads import OnRead, ReadRouter
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
 from quorate.services.objects.routing.watches import WatchHub
 from quorate.services.objects.schemas.newer_code import NewerCodeClient, NewerCodeServer
@@ -200,18 +210,18 @@ class ObjectsRouter:
     def submit_call(
         self,
         target: ObjectName,
-        call: Call,
+        call: ReplicaOperation,
         on_result: Callable[[RequestResult], None],
         *,
         is_retry: bool = False,
         read_options: ObjectReadOptions | None = None,
         timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None:
-        """Start a method call, and report its result through a callback.
+        """Start a method call or a read of the fields, and report its result through a callback.
 
         Args:
             target: The object to call.
-            call: The method and arguments. If its request id is empty, one is generated.
+            call: The operation. If a method call has no request id, one is generated.
             on_result: Receives the result exactly once. It must not raise.
             is_retry: Whether the client has sent this request before without learning the outcome.
             read_options: If given, the call runs on any replica at this consistency level. It is still forwarded to the
@@ -221,6 +231,10 @@ class ObjectsRouter:
         Raises:
             ValueError: The request id is invalid.
         """
+        if not isinstance(call, Call):
+            # A read of the fields has no effects, so its result is never None.
+            self._reads.submit(target, call, read_options or STRONG_READ, timeout_s, cast("OnRead", on_result))
+            return
         if read_options is None:
             self._forwarder.submit(target, call, timeout_s, on_result, is_retry=is_retry)
             return
@@ -249,6 +263,10 @@ class ObjectsRouter:
             )
         )
 
+    async def read(self, target: ObjectName, options: ObjectReadOptions = STRONG_READ) -> RequestResult:
+        """Return an object's fields."""
+        return await await_result(partial(self.submit_call, target, READ_FIELDS, read_options=options))
+
     async def run(
         self,
         transaction: str,
@@ -268,7 +286,7 @@ class ObjectsRouter:
         Raises:
             ValueError: The request id is invalid.
         """
-        call = Call("", arguments, request_id, caller=caller, trace=trace, versions=versions)
+        call = TransactionCall(arguments, request_id, caller, trace, versions)
         return await self._execute(ObjectName("", transaction), call, is_retry, timeout_s)
 
     async def list(
@@ -296,10 +314,12 @@ class ObjectsRouter:
 
         The result's value is `true` if it existed. Raises `ValueError` for an invalid request id.
         """
-        return await self._execute(target, Call("", DELETION.arguments, request_id, caller=caller), is_retry, timeout_s)
+        return await self._execute(target, Deletion(request_id, caller), is_retry, timeout_s)
 
-    async def _execute(self, target: ObjectName, call: Call, is_retry: bool, timeout_s: float) -> RequestResult:
-        """Run a deletion, or a transaction if the target's class name is empty. Generate an id if there is none.
+    async def _execute(
+        self, target: ObjectName, call: TransactionCall | Deletion, is_retry: bool, timeout_s: float
+    ) -> RequestResult:
+        """Run a deletion or a transaction. Generate an id if there is none.
 
         If this node has a replica of the only shard, the request starts on it. That is only an optimization, which
         saves the leader's CPU: whenever the replica cannot simply proceed, the request goes to the leader.
@@ -323,7 +343,12 @@ class ObjectsRouter:
         return result
 
     async def _execute_locally(
-        self, shard: ShardFrontend, target: ObjectName, call: Call, is_retry: bool, timeout_s: float
+        self,
+        shard: ShardFrontend,
+        target: ObjectName,
+        call: TransactionCall | Deletion,
+        is_retry: bool,
+        timeout_s: float,
     ) -> RequestResult:
         """Run a request on this node's replica, and forward it if the replica refuses its slot."""
         start_ms = shard.group.now_ms()
@@ -336,7 +361,9 @@ class ObjectsRouter:
         was_rejected = result.problem is not None and result.problem.code in ("too_old", "unavailable")
         return outcome_unknown() if in_doubt and was_rejected else result
 
-    async def _forward(self, target: ObjectName, call: Call, is_retry: bool, timeout_s: float) -> RequestResult:
+    async def _forward(
+        self, target: ObjectName, call: TransactionCall | Deletion, is_retry: bool, timeout_s: float
+    ) -> RequestResult:
         return await await_result(partial(self._forwarder.submit, target, call, timeout_s, is_retry=is_retry))
 
     # --- services.sharded.Router -----------------------------------------------------------------------

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.messages import Call, Deletion, LeaderOperation, ObjectName, TransactionCall
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.common.shard_map import ShardId
@@ -23,7 +23,7 @@ from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
 from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter, Outcome, Waiter, submit_commit
-from quorate.services.objects.execution.deletion import delete_object, is_deletion
+from quorate.services.objects.execution.deletion import delete_object
 from quorate.services.objects.execution.quota import Purpose, Quota, opaque_key_bytes
 from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.read_only_calls import ReadOnlyCalls
@@ -174,7 +174,7 @@ class ShardFrontend:
 
     # --- admission of opaque request ids ---------------------------------------------------------------
 
-    def is_cache_full_for(self, call: Call) -> bool:
+    def is_cache_full_for(self, call: LeaderOperation) -> bool:
         """Return whether the id is opaque and new while the cache has no room for the caller, on this replica.
 
         Such a request has to pass `_check_admission` first. An invalid id may raise `ValueError`.
@@ -190,7 +190,7 @@ class ShardFrontend:
             return False
         return not store.results.callers.has_room_for(call.caller or "", limit_bytes)
 
-    async def _check_admission(self, call: Call, timeout_s: float) -> RequestResult | None:
+    async def _check_admission(self, call: LeaderOperation, timeout_s: float) -> RequestResult | None:
         """Return the error for an opaque id that cannot be accepted, or None.
 
         The check follows a read index, because a lagging replica must not reject the retry of a known key.
@@ -226,19 +226,19 @@ class ShardFrontend:
             queued.respond(rejection)
 
     def _execute_admitted(self, queued: QueuedCall) -> None:
-        if queued.target.type_name and not is_deletion(queued.call):
+        if isinstance(queued.call, Call):
             self.call_queues.submit(queued)
         elif (existing := self._forwarded.get(queued.join_key)) is not None:
             existing.join(queued)
         else:
             self._forwarded[queued.join_key] = queued
-            self.spawn(self._run_forwarded(queued))
+            self.spawn(self._run_forwarded(queued, queued.call))
 
     def _remaining_s(self, queued: QueuedCall) -> float:
         return (queued.deadline_ms - self.group.now_ms()) / 1000 * EXECUTION_TIME_FRACTION
 
-    async def _run_forwarded(self, queued: QueuedCall) -> None:
-        target, call, is_retry = queued.target, queued.call, not queued.is_retry
+    async def _run_forwarded(self, queued: QueuedCall, call: TransactionCall | Deletion) -> None:
+        target, is_retry = queued.target, not queued.is_retry
         try:
             while is_retry != queued.is_retry:
                 # If a retry arrives during the execution, run the request again so that its result is cached.
@@ -254,10 +254,16 @@ class ShardFrontend:
         queued.respond(result)
 
     def run(
-        self, target: ObjectName, call: Call, *, is_retry: bool, timeout_s: float, local_only: bool
+        self,
+        target: ObjectName,
+        call: TransactionCall | Deletion,
+        *,
+        is_retry: bool,
+        timeout_s: float,
+        local_only: bool,
     ) -> Awaitable[RequestResult]:
-        """Run a deletion, or a transaction if the target's class name is empty. See `TransactionExecutor.run`."""
-        if target.type_name:
+        """Run a deletion or a transaction. See `TransactionExecutor.run`."""
+        if isinstance(call, Deletion):
             return delete_object(
                 self.store, self.group, target, call, is_retry=is_retry, timeout_s=timeout_s, local_only=local_only
             )

@@ -20,7 +20,7 @@ from quorate.node.admin.operations import MembershipChangeResult
 from quorate.node.disaster_recovery import inspect_backup
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.storage.snapshotter import SnapshotError
-from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.messages import READ_FIELDS, Call, ObjectName
 from quorate.services.api import ClusterChangeError
 from quorate.services.membership.commands import Add, Remove
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
@@ -69,7 +69,7 @@ class PageCluster(ObjectsCluster):
     def call(self, node: int, key: str, method: str) -> Any:
         async def submit() -> EventualResult:
             result = asyncio.get_running_loop().create_future()
-            target, call = ObjectName("page", key), Call(method, b"{}")
+            target, call = ObjectName("page", key), Call(method, b"{}") if method else READ_FIELDS
             self.frontend(node).eventual.submit_call(target, call, EventualOptions(), result.set_result)
             return cast(EventualResult, await result)
 

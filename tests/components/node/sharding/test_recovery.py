@@ -108,7 +108,7 @@ def recover(cluster: ObjectsCluster, lost: Sequence[int], replica_count: int = 3
 
 def read(cluster: ObjectsCluster, cell: ObjectName, options: ObjectReadOptions = STRONG_READ) -> RequestResult:
     node = min(cluster.routers())
-    return cluster.run(node, cluster.frontend(node).call(cell, "", b"{}", read_options=options))
+    return cluster.run(node, cluster.frontend(node).read(cell, options))
 
 
 def is_lost(cluster: ObjectsCluster, cell: ObjectName, token: SessionToken) -> bool:

@@ -80,7 +80,8 @@ class JobCluster(ObjectsCluster):
 
     def call(self, method: str = "", key: str = "a", **arguments: Any) -> Any:
         node, body = min(self.routers()), json.dumps(arguments).encode()
-        result = self.run(node, self.frontend(node).call(ObjectName("job", key), method, body))
+        router, job = self.frontend(node), ObjectName("job", key)
+        result = self.run(node, router.call(job, method, body) if method else router.read(job))
         assert result.problem is None
         return json.loads(result.value)
 

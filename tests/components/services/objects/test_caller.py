@@ -85,7 +85,7 @@ def test_concurrent_calls_and_tasks_see_their_own_callers(cluster: ObjectsCluste
         cluster.run(node, call_all(node))
     cluster.run(0, cluster.frontend(0).call(ObjectName("book", "a"), "sign_later", b"{}", caller="ann"))
     cluster.sleep(2)
-    names = json.loads(cluster.run(0, cluster.frontend(0).call(BOOK, "", b"{}")).value)["names"]
+    names = json.loads(cluster.run(0, cluster.frontend(0).read(BOOK)).value)["names"]
     assert names[8 * len(cluster.routers()) :] == [None, None]
 
 

@@ -91,7 +91,11 @@ class Jobs(SynchronizedCluster):
         """Call a method, or run a transaction if the key is empty."""
         node, body = min(self.routers()), json.dumps(arguments).encode()
         router = self.frontend(node)
-        result = self.run(node, router.call(ObjectName("job", key), method, body) if key else router.run(method, body))
+        job = ObjectName("job", key)
+        if method:
+            result = self.run(node, router.call(job, method, body) if key else router.run(method, body))
+        else:
+            result = self.run(node, router.read(job))
         assert result.problem is None
         return json.loads(result.value)
 

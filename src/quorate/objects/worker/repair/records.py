@@ -15,7 +15,6 @@ from quorate.objects.model.json_values.encoder import check_unchanged
 from quorate.objects.model.reflection import ObjectType, SchemaMismatchError, StateFormats, encode_input
 from quorate.objects.protocol.messages import BatchResult, CallBatch, CallResult
 from quorate.objects.protocol.repair_messages import (
-    REPAIR_PREFIX,
     ObjectRecord,
     RepairRefused,
     RepairResult,
@@ -29,10 +28,10 @@ from quorate.values.declared_types import UNDECLARED, DeclaredType, is_record
 
 
 def run_repair(object_type: ObjectType[Any], formats: StateFormats, batch: CallBatch) -> BatchResult:
-    """Run a batch whose only call carries `RepairWork`. Raises `NewerSchema`."""
+    """Run a batch whose only operation is a `Repair`. Raises `NewerSchema`."""
     if batch.revision and batch.state is None:
         return BatchResult(batch.work_id, (), needs_state=True)
-    work = decode_exactly(batch.calls[0].arguments.removeprefix(REPAIR_PREFIX), RepairWork)
+    work = decode_exactly(batch.calls[0].arguments, RepairWork)
     target = _RepairedObject(object_type, formats, batch)
     current = target.load(work.stored)
     try:

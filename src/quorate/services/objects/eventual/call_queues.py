@@ -17,7 +17,15 @@ from typing import Final
 from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.objects.protocol.causal_token import limit_gaps
 from quorate.objects.protocol.eventual import MAX_HEADER_BYTES, Changes, decode_changes
-from quorate.objects.protocol.messages import BatchResult, Call, CallBatch, ObjectName, Problem
+from quorate.objects.protocol.messages import (
+    BatchResult,
+    Call,
+    CallBatch,
+    ObjectName,
+    Problem,
+    ReadFields,
+    ReplicaOperation,
+)
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.objects.eventual.monitor import ReplicationMonitor
 from quorate.services.objects.eventual.placement import Placement, ReplicatedRange
@@ -50,7 +58,7 @@ class QueuedCall:
 
     def __init__(
         self,
-        operation: Call | BuiltIn,
+        operation: ReplicaOperation | BuiltIn,
         deadline_s: float,
         version: int,
         on_result: Callable[[EventualResult | None], None],
@@ -165,7 +173,7 @@ class CallQueues:
 
     def _start_batch(self, queue: _ObjectQueue, slots: ReplicatedRange) -> None:
         batch: list[QueuedCall] = []
-        calls: list[Call] = []
+        calls: list[ReplicaOperation] = []
         size_bytes = 0
         while queue.calls and len(batch) < MAX_BATCH_CALLS and size_bytes < MAX_BATCH_BYTES:
             queued = queue.calls[0]
@@ -173,13 +181,15 @@ class CallQueues:
             if isinstance(operation, BuiltIn) or not self._can_run(queue, slots, queued):
                 break
             # A read of the fields reports the hash of the stored state, so it does not follow a method.
-            if batch and (queued.is_alone or batch[0].is_alone or (calls[-1].method and not operation.method)):
+            if batch and not isinstance(operation, Call) and isinstance(calls[-1], Call):
+                break
+            if batch and (queued.is_alone or batch[0].is_alone):
                 break
             batch.append(queue.calls.popleft())
             calls.append(operation)
             size_bytes += len(operation.arguments)
         state, replica_id = self._table.get(queue.key), self._writer.replica_id_for(slots)
-        has_revision = not calls[0].method and self._table.exists(queue.key)
+        has_revision = isinstance(calls[0], ReadFields) and self._table.exists(queue.key)
         revision = self._table.hash_of(queue.key) >> 10 | 1 if has_revision else 0
         work_id = self._worker.register(partial(self._on_batch_result, queue, batch, replica_id, revision))
         self._worker.send(CallBatch(work_id, queue.target, 1, state, tuple(calls), replica=replica_id))
@@ -218,7 +228,7 @@ class CallQueues:
         for call, call_result in zip(batch, result.results, strict=False):
             call.is_logged = call_result.has_changed
             self._monitor.write_count += call_result.has_changed
-            is_read = isinstance(call.operation, Call) and not call.operation.method
+            is_read = isinstance(call.operation, ReadFields)
             results.append(
                 EventualResult(
                     call_result.value, call_result.problem, observed, revision * is_read, call_result.class_version

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from quorate.consensus.api.replica import NodeId
-from quorate.objects.protocol.messages import Call, ObjectName, Problem
+from quorate.objects.protocol.messages import Deletion, ObjectName, Problem, ReadFields, ReplicaOperation
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.common.quota import SMALL_WRITE_BYTES
@@ -123,16 +123,20 @@ class Coordinator:
     # --- client operations -------------------------------------------------------------------
 
     def submit_call(
-        self, target: ObjectName, call: Call, options: EventualOptions, on_result: Callable[[EventualResult], None]
+        self,
+        target: ObjectName,
+        call: ReplicaOperation,
+        options: EventualOptions,
+        on_result: Callable[[EventualResult], None],
     ) -> None:
-        """Start a method call, or a read of the fields if the method is empty. `on_result` is called exactly once."""
+        """Start a method call or a read of the fields. `on_result` is called exactly once."""
         self._submit(Forward(target, call, options), on_result)
 
     def submit_delete(
         self, target: ObjectName, options: EventualOptions, on_result: Callable[[EventualResult], None]
     ) -> None:
         """Start the deletion of everything that the responding replicas know of an object."""
-        self._submit(Forward(target, None, options), on_result)
+        self._submit(Forward(target, Deletion(), options), on_result)
 
     async def list(self, type_name: str, after_key: str, limit: int, options: EventualOptions) -> EventualPage:
         """Return a page of a class's keys after `after_key`."""
@@ -161,7 +165,7 @@ class Coordinator:
             and (not options.required or self.quorums.satisfies_session(object_key(request.target), options))
         ):
             on_local_result = partial(self._on_local_result, request, self.table.version, deadline_s, on_result)
-            operation = BuiltIn.DELETE if request.call is None else request.call
+            operation = BuiltIn.DELETE if isinstance(request.call, Deletion) else request.call
             self._queues.submit(request.target, QueuedCall(operation, deadline_s, self.table.version, on_local_result))
         else:
             self._tasks.spawn(self._route(request, deadline_s, on_result))
@@ -240,7 +244,7 @@ class Coordinator:
         if not self._placement.range_of(object_slot(key)).is_local:
             return None
         done: asyncio.Queue[EventualResult | None] = asyncio.Queue()
-        operation = BuiltIn.DELETE if request.call is None else request.call
+        operation = BuiltIn.DELETE if isinstance(request.call, Deletion) else request.call
         self._queues.submit(request.target, QueuedCall(operation, deadline_s, version, done.put_nowait))
         result = await done.get()
         return None if result is None else await self._replicate(request, result, version, deadline_s)
@@ -337,7 +341,9 @@ class Coordinator:
 
     async def _serve_forwarded(self, sender: NodeId, call_id: int, request: Forward) -> None:
         slots, result = self._placement.range_of(key_slot(request.target.key)), None
-        can_run = request.call is None or (self._worker.catalogue is not None and not self._worker.is_failing())
+        can_run = isinstance(request.call, Deletion) or (
+            self._worker.catalogue is not None and not self._worker.is_failing()
+        )
         if slots.is_local and can_run and self._find_problem() is None:
             deadline_s = asyncio.get_running_loop().time() + request.options.timeout_s
             result = await self._coordinate(request, deadline_s)
@@ -393,4 +399,4 @@ def _may_run_elsewhere(result: EventualResult) -> bool:
 
 
 def _is_read(request: Forward) -> bool:
-    return request.call is not None and not request.call.method
+    return isinstance(request.call, ReadFields)

@@ -8,7 +8,7 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.crdt.context import CausalContext, Dot
-from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.messages import Deletion, ObjectName, ReplicaOperation
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.objects.eventual.records import ObjectDelta
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult
@@ -79,8 +79,7 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
     """Asks a replica to coordinate a client's request. The reply is `Forwarded`."""
 
     target: ObjectName
-    call: Call | None
-    """None deletes the object."""
+    call: ReplicaOperation | Deletion
     options: EventualOptions
 
 

@@ -26,13 +26,13 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
-from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName
+from quorate.objects.protocol.messages import BatchResult, Call, CallResult, LeaderOperation, ObjectName
 from quorate.objects.protocol.request_id import generation_of
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import Group, RejectReason
@@ -106,7 +106,7 @@ class QueuedCall:
     def __init__(
         self,
         target: ObjectName,
-        call: Call,
+        call: LeaderOperation,
         result_key: bytes,
         deadline_ms: int,
         caller: object,
@@ -150,8 +150,9 @@ class QueuedCall:
             self.other_callers = {**(self.other_callers or {}), other.caller: other.on_result}
         self.is_retry = self.is_retry or other.is_retry
 
-    def _content(self) -> tuple[ObjectName, str, bytes, bytes]:
-        return self.target, self.call.method, normalize_arguments(self.call.arguments), self.task_id
+    def _content(self) -> tuple[ObjectName, str | None, bytes, bytes]:
+        method = self.call.method if isinstance(self.call, Call) else None
+        return self.target, method, normalize_arguments(self.call.arguments), self.task_id
 
     def respond(self, result: RequestResult) -> None:
         """Send the result to all waiting callers."""
@@ -446,9 +447,10 @@ class CallQueues:
             return
         row = self._store.objects.get(queue.key)
         batch = queue.active = _Batch(self, queue, calls, 0 if row is None else row[0])
-        self._worker.call(
-            queue.target, row, tuple([queued.call for queued in calls]), partial(self._on_batch_result, batch)
-        )
+        method_calls = tuple(
+            [cast(Call, queued.call) for queued in calls]
+        )  # `ShardFrontend` runs the other operations.
+        self._worker.call(queue.target, row, method_calls, partial(self._on_batch_result, batch))
 
     def _take_batch(self, queue: _ObjectQueue, now_ms: int) -> list[QueuedCall]:
         """Remove and return the calls for the next batch.

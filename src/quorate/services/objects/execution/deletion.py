@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.messages import Deletion, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import STORAGE_SHORTAGES, Group, RejectReason
 from quorate.services.objects.execution.commits import FutureWaiter, submit_command
@@ -41,19 +41,13 @@ LEADER_POLL_S: Final = 0.02
 REJECTION_BACKOFF_S: Final = 0.25
 _LOCAL_REJECTIONS: Final = (RejectReason.STOPPING, *STORAGE_SHORTAGES)
 """The rejections after which another replica may still accept the command."""
-DELETION: Final = Call("", b"")
-"""The call that stands for a deletion. Clients cannot call a method with an empty name."""
-
-
-def is_deletion(call: Call) -> bool:
-    return not call.method and not call.arguments
 
 
 async def delete_object(
     store: ObjectsStore,
     group: Group,
     target: ObjectName,
-    call: Call,
+    call: Deletion,
     *,
     is_retry: bool,
     timeout_s: float,
@@ -65,7 +59,7 @@ async def delete_object(
     forwards it.
     """
     key, result_key, in_doubt, reason = object_key(target), make_result_key(call.request_id), False, ""
-    fingerprint = request_fingerprint(target, DELETION)
+    fingerprint = request_fingerprint(target, call)
     slot = key_slot(target.key)
     # A snapshot may soon free space for a deletion. If not, the refusal must reach the caller before its timeout.
     space_deadline_ms = group.now_ms() + 1000 * (timeout_s - 2 * REJECTION_BACKOFF_S)

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from quorate.common.runtime.deadlines import DeadlineQueue
-from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName
+from quorate.objects.protocol.messages import BatchResult, CallResult, ObjectName, ReadFields, ReplicaOperation
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel, Group, ReadInfo
@@ -46,7 +46,7 @@ class _PendingRead:
     def __init__(
         self,
         target: ObjectName,
-        call: Call,
+        call: ReplicaOperation,
         read_options: ObjectReadOptions,
         deadline_s: float,
         on_result: Callable[[RequestResult | None], None],
@@ -102,7 +102,7 @@ class ReadOnlyCalls:
     def submit(
         self,
         target: ObjectName,
-        call: Call,
+        call: ReplicaOperation,
         read_options: ObjectReadOptions,
         timeout_s: float,
         on_result: Callable[[RequestResult | None], None],
@@ -175,7 +175,9 @@ class ReadOnlyCalls:
 
     def _read_row(self, read: _PendingRead, row: Row | None, info: ReadInfo) -> None:
         token = session_token(self._store, self._group)
-        cached = None if row is None or read.call.method else self._json_cache.get(read.target, row[0])
+        cached = (
+            None if row is None or not isinstance(read.call, ReadFields) else self._json_cache.get(read.target, row[0])
+        )
         if row is not None and cached is not None:
             self._respond(read, _read_result(cached, row[0], info, token))
         else:
@@ -196,7 +198,7 @@ class ReadOnlyCalls:
             self._respond(read, None)
         else:
             call_result = response.results[0]
-            revision = 0 if row is None or read.call.method else row[0]
+            revision = 0 if row is None or not isinstance(read.call, ReadFields) else row[0]
             if revision and call_result.problem is None:
                 self._json_cache.put(read.target, revision, call_result)
             self._respond(read, _read_result(call_result, revision, info, token))

@@ -24,7 +24,7 @@ from quorate.objects.protocol.causal_token import (
     has_more_numbers,
     parse_client_token_in_steps,
 )
-from quorate.objects.protocol.messages import Call, ClassVersions, Problem
+from quorate.objects.protocol.messages import ClassVersions, Problem
 from quorate.objects.protocol.request_id import (
     MAX_GENERATION,
     MAX_TIMEOUT_S,
@@ -89,9 +89,6 @@ _OWN_HEADERS: Final = (
 _CLASS_VERSION: Final = re.compile(r"((?:[a-z0-9_]|%[0-9A-Fa-f]{2})+)=([0-9]{1,18})")
 MAX_CLASS_VERSIONS_CHARS: Final = 2_048
 """Each call of a batch carries its own copy to the leader and the worker."""
-
-READ_FIELDS: Final = Call("", b"{}")
-"""A call with an empty method name returns the object's fields."""
 
 
 class RequestError(Exception):

@@ -39,14 +39,21 @@ from quorate.objects.protocol.causal_token import (
     has_overflowed,
     merge_contexts,
 )
-from quorate.objects.protocol.messages import NO_DEDUPLICATION, SESSION_TOO_LARGE, Call, ObjectName, Problem
+from quorate.objects.protocol.messages import (
+    NO_DEDUPLICATION,
+    READ_FIELDS,
+    SESSION_TOO_LARGE,
+    Call,
+    ObjectName,
+    Problem,
+    ReplicaOperation,
+)
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult, Replicas
 from quorate.services.objects.execution.result import await_result
 from quorate.services.objects.http.common import (
     MAX_CONCURRENT_LISTS,
-    READ_FIELDS,
     CallOptions,
     RequestError,
     encoding_failure_response,
@@ -72,7 +79,12 @@ class EventualExecutor(Protocol):
     """The operations on eventually consistent objects that the HTTP API and the console's data browser need."""
 
     def submit_call(
-        self, target: ObjectName, call: Call, options: EventualOptions, on_result: Callable[[EventualResult], None], /
+        self,
+        target: ObjectName,
+        call: ReplicaOperation,
+        options: EventualOptions,
+        on_result: Callable[[EventualResult], None],
+        /,
     ) -> None: ...
 
     def submit_delete(
@@ -103,9 +115,9 @@ class EventualRoutes:
         self._last_token: tuple[ClientToken | None, object, str] = None, None, ""
         """The inputs and the text of the last response's token, which the calls of one batch usually share."""
 
-    def call(self, target: ObjectName, call: Call, options: CallOptions) -> DeferredResponse:
+    def call(self, target: ObjectName, call: ReplicaOperation, options: CallOptions) -> DeferredResponse:
         """Call a method, or read the object's fields."""
-        if options.is_retry and call.method:
+        if options.is_retry and isinstance(call, Call):
             raise _no_deduplication(target.type_name)
         pending, guarantees, on_result = self._prepare(target, options)
         self._host.eventual.submit_call(target, call, guarantees, on_result)

@@ -67,7 +67,16 @@ from quorate.net.http1.strict_input import read_query
 from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.indexes import COUNT_PATH
-from quorate.objects.protocol.messages import Call, Catalogue, ClassVersions, ObjectName, Problem, TraceContext
+from quorate.objects.protocol.messages import (
+    READ_FIELDS,
+    Call,
+    Catalogue,
+    ClassVersions,
+    ObjectName,
+    Problem,
+    ReplicaOperation,
+    TraceContext,
+)
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import key_slot, primary_slot
 from quorate.services.api import ConsistencyLevel, FrontendConfig, client_url
@@ -88,7 +97,6 @@ from quorate.services.objects.http.common import (
     DEFAULT_TIMEOUT_S,
     MAX_CONCURRENT_LISTS,
     NO_REQUEST_TOKEN,
-    READ_FIELDS,
     CallOptions,
     LargeTokenError,
     RequestError,
@@ -151,7 +159,7 @@ class RequestExecutor(EventualHost, Protocol):
     def submit_call(
         self,
         target: ObjectName,
-        call: Call,
+        call: ReplicaOperation,
         on_result: Callable[[RequestResult], None],
         *,
         is_retry: bool = False,
@@ -623,7 +631,7 @@ class HttpListener:
     def _submit_call(
         self,
         target: ObjectName,
-        call: Call,
+        call: ReplicaOperation,
         is_retry: bool,
         read_options: ObjectReadOptions | None,
         timeout_s: float,

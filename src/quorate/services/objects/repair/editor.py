@@ -18,7 +18,7 @@ import msgspec
 from quorate.objects.model.base import to_url_name
 from quorate.objects.model.reflection import StoredObject
 from quorate.objects.protocol.indexes import Query
-from quorate.objects.protocol.messages import BatchResult, Catalogue, ObjectName, Problem
+from quorate.objects.protocol.messages import READ_FIELDS, BatchResult, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.repair_messages import (
     MAX_WRITE_NAME_CHARS,
     DeleteRequest,
@@ -42,7 +42,6 @@ from quorate.services.common.table import Row
 from quorate.services.objects.eventual.coordinator import Coordinator
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult, Replicas
 from quorate.services.objects.execution.result import STRONG_READ, await_result
-from quorate.services.objects.http.common import READ_FIELDS
 from quorate.services.objects.routing.listing import MAX_PAGE_SIZE, KeyLister
 from quorate.services.objects.routing.messages import (
     CommandOutcome,
@@ -250,7 +249,7 @@ async def run_repair(worker: WorkerClient, target: ObjectName, row: Row | None, 
     """Run work in a worker, without committing anything. Raises `RepairRefused` or `RepairUnavailable`."""
     result: BatchResult | None = None
     while result is None:  # The worker was restarted.
-        result = await await_result(partial(worker.call, target, row, (work.as_call(),)))
+        result = await await_result(partial(worker.call, target, row, (work.as_operation(),)))
     _raise_problem(result.problem or result.results[0].problem)
     return msgspec.json.decode(result.results[0].value, type=RepairResult)
 

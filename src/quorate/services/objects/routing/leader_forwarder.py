@@ -26,9 +26,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.consensus.api.replica import NodeId, Role
-from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.messages import LeaderOperation, ObjectName, TransactionCall
 from quorate.objects.protocol.request_id import named_slot, naming_slot
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
@@ -62,9 +64,9 @@ MAX_ID_ATTEMPTS: Final = 3
 """How many ids are generated for one request if they are rejected because this node's clock is wrong."""
 
 
-def request_slot(target: ObjectName, call: Call) -> int:
+def request_slot(target: ObjectName, call: LeaderOperation) -> int:
     """Return the slot whose shard executes a request: the object's slot, or a transaction's primary slot."""
-    return key_slot(target.key) if target.type_name else primary_slot(call.arguments, call.request_id)
+    return primary_slot(call.arguments, call.request_id) if isinstance(call, TransactionCall) else key_slot(target.key)
 
 
 class _Route:
@@ -125,7 +127,7 @@ class _PendingCall:
         call_id: int,
         route: _Route,
         target: ObjectName,
-        call: Call,
+        call: LeaderOperation,
         result_key: bytes,
         deadline_ms: int,
         is_retry: bool,
@@ -223,7 +225,7 @@ class LeaderForwarder:
     def submit(
         self,
         target: ObjectName,
-        call: Call,
+        call: LeaderOperation,
         timeout_s: float,
         on_result: Callable[[RequestResult], None],
         *,
@@ -242,21 +244,19 @@ class LeaderForwarder:
     def _start(
         self,
         target: ObjectName,
-        call: Call,
+        call: LeaderOperation,
         deadline_ms: int,
         on_result: Callable[[RequestResult], None],
         is_retry: bool,
         ids_left: int,
     ) -> None:
         primary: int | None = None
-        if ids_left and not target.type_name and not self._locator.is_all_local:
+        if ids_left and not self._locator.is_all_local and isinstance(call, TransactionCall):
             primary = self._primaries.choose(target.key, call.arguments, self._may_have_leader)
         shard = self._shard_of(target, call) if primary is None else self._locator.owner(primary)
         if ids_left:
             request_id, key = self.request_ids.generate(shard, primary)
-            call = Call(
-                call.method, call.arguments, request_id, "", call.caller, 0, call.trace, False, "", call.versions
-            )
+            call = replace(call, request_id=request_id)
         else:
             key = make_result_key(call.request_id)
         route = self._route(shard)
@@ -266,7 +266,7 @@ class LeaderForwarder:
         self.deadlines.add(pending, deadline_ms / 1000)
         self._send(pending)
 
-    def _shard_of(self, target: ObjectName, call: Call) -> ShardId:
+    def _shard_of(self, target: ObjectName, call: LeaderOperation) -> ShardId:
         return FIRST_SHARD if self._locator.is_all_local else self._locator.owner(request_slot(target, call))
 
     def _may_have_leader(self, slot: int) -> bool:
@@ -363,7 +363,9 @@ class LeaderForwarder:
 
     def _needs_other_primary(self, pending: _PendingCall) -> bool:
         """Return whether a transaction waits for a shard without a leader, although a new id could name another."""
-        if pending.target.type_name or pending.is_retry or pending.open_attempts or len(self._locator.map.groups) == 1:
+        if not isinstance(pending.call, TransactionCall):
+            return False
+        if pending.is_retry or pending.open_attempts or len(self._locator.map.groups) == 1:
             return False
         return named_slot(pending.call.request_id) is not None and self._locator.is_leaderless(pending.route.shard)
 

@@ -22,10 +22,12 @@ from quorate.objects.protocol.messages import (
     CallBatch,
     CancelWork,
     Catalogue,
+    LeaderOperation,
     ObjectName,
     ObjectState,
     Problem,
     ReadObject,
+    ReplicaOperation,
     RunTransaction,
     TransactionResult,
 )
@@ -44,17 +46,14 @@ from quorate.services.sharded import RouterHost
 
 
 class ForwardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Requests that the leader execute an object's method call, or a transaction if the target's class name is empty.
-
-    A call without a method and without arguments deletes the object.
-    """
+    """Requests that the leader execute a method call, a transaction or a deletion."""
 
     call_id: int
     """Matches the response to this request. The sender starts at a random value, so ids are not reused after a
     restart.
     """
     target: ObjectName
-    call: Call
+    call: LeaderOperation
     timeout_ms: int
     """The time that remains until the caller's deadline."""
     attempt: int = 1
@@ -174,7 +173,7 @@ class ReadCall(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=101):
     """Requests that any replica run a read-only call. The response is a `ReadOutcome`."""
 
     target: ObjectName
-    call: Call
+    call: ReplicaOperation
     options: ObjectReadOptions
     timeout_ms: int
 

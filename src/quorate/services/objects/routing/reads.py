@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeAlias
 
-from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.messages import ObjectName, ReplicaOperation
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.execution.background import BackgroundTasks
@@ -47,7 +47,7 @@ class ReadRouter:
         client.register(ReadCall, self._serve, needs_leader=False)
 
     def submit(
-        self, target: ObjectName, call: Call, options: ObjectReadOptions, timeout_s: float, on_read: OnRead
+        self, target: ObjectName, call: ReplicaOperation, options: ObjectReadOptions, timeout_s: float, on_read: OnRead
     ) -> None:
         """Start a read-only call. `on_read` is invoked exactly once."""
         locator, deadline_ms = self._locator, self._host.now_ms() + int(timeout_s * 1000)
@@ -61,7 +61,7 @@ class ReadRouter:
     def _on_local_read(
         self,
         target: ObjectName,
-        call: Call,
+        call: ReplicaOperation,
         options: ObjectReadOptions,
         deadline_ms: int,
         on_read: OnRead,
@@ -73,7 +73,7 @@ class ReadRouter:
             on_read(result)
 
     async def _read_anywhere(
-        self, target: ObjectName, call: Call, options: ObjectReadOptions, deadline_ms: int, on_read: OnRead
+        self, target: ObjectName, call: ReplicaOperation, options: ObjectReadOptions, deadline_ms: int, on_read: OnRead
     ) -> None:
         slot, was_misrouted = key_slot(target.key), False
         shard = self._locator.owner(slot)

@@ -23,7 +23,7 @@ from quorate._stored_names import error_name
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
 from quorate.errors import ObjectNotFound
-from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.messages import READ_FIELDS, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.background import BackgroundTasks
@@ -181,7 +181,7 @@ class WatchHub:
     async def _read(self, watched: _WatchedObject) -> ShardId | None:
         """Deliver the object's current state. Return the shard that has served it, or None after a failure."""
         watchers = [*watched.watchers]  # A watcher that joins later may have seen a newer state on another node.
-        read = partial(self._reads.submit, watched.target, Call("", b"{}"), _CLIENT_READ, READ_TIMEOUT_S)
+        read = partial(self._reads.submit, watched.target, READ_FIELDS, _CLIENT_READ, READ_TIMEOUT_S)
         result = await await_result(read)
         assert result is not None, "reading the fields has no effects"
         watchers = [watcher for watcher in watchers if watcher.needs(result)]

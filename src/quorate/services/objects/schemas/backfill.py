@@ -20,13 +20,12 @@ import msgspec
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.objects.protocol.indexes import (
-    READ_ENTRIES,
     decode_entries,
     encoded_entries,
     upgraded_version,
     with_entries,
 )
-from quorate.objects.protocol.messages import BatchResult
+from quorate.objects.protocol.messages import BatchResult, ReadIndexEntries
 from quorate.services.api import RejectReason
 from quorate.services.common.table import CHUNK_BYTES, Row
 from quorate.services.objects.execution.background import BackgroundTasks
@@ -165,7 +164,10 @@ class IndexBackfill:
         """Return the state to store, or None if the worker could not load the object. The worker logs the reason."""
         future: asyncio.Future[BatchResult | None] = asyncio.get_running_loop().create_future()
         self._worker.call(
-            parse_object_key(key), row, (READ_ENTRIES,), lambda done: None if future.done() else future.set_result(done)
+            parse_object_key(key),
+            row,
+            (ReadIndexEntries(),),
+            lambda done: None if future.done() else future.set_result(done),
         )
         result = await future
         if result is None or result.problem is not None or result.results[0].problem is not None:

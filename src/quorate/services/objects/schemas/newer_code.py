@@ -30,6 +30,7 @@ from quorate.objects.protocol.messages import (
     NEWER_SCHEMA,
     ActivityResult,
     BatchResult,
+    Call,
     CallBatch,
     CancelWork,
     Catalogue,
@@ -354,7 +355,7 @@ def _functions_of(work: UserWork) -> list[str]:
     if isinstance(work, RunTransaction):
         return [function_part_name("", work.transaction)]
     name = work.target.type_name
-    return [function_part_name(name, call.method) if call.method else name for call in work.calls]
+    return [function_part_name(name, call.method) if isinstance(call, Call) else name for call in work.calls]
 
 
 def _has_name(catalogue: Catalogue, name: str) -> bool:

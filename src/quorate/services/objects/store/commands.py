@@ -9,7 +9,7 @@ from zlib import adler32, crc32
 
 import msgspec
 
-from quorate.objects.protocol.messages import Call, ObjectName, Problem, TaskSpec
+from quorate.objects.protocol.messages import Call, LeaderOperation, ObjectName, Problem, TaskSpec
 from quorate.objects.protocol.request_id import check_key, key_of, request_timestamp_ms
 from quorate.objects.protocol.schema_parts import SchemaPart, state_part, task_parts
 from quorate.objects.protocol.session_token import SessionToken
@@ -101,9 +101,10 @@ def normalize_arguments(text: bytes) -> bytes:
         return text
 
 
-def request_fingerprint(target: ObjectName, call: Call) -> int:
+def request_fingerprint(target: ObjectName, call: LeaderOperation) -> int:
     """Return a checksum of a request's content, which distinguishes a retry from another request with the same id."""
-    return crc32(normalize_arguments(call.arguments), crc32(f"{target.type_name}/{target.key}/{call.method}".encode()))
+    method = call.method if isinstance(call, Call) else ""
+    return crc32(normalize_arguments(call.arguments), crc32(f"{target.type_name}/{target.key}/{method}".encode()))
 
 
 class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -24,7 +24,14 @@ import msgspec
 from quorate.common.backoff import RetryDelays
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
-from quorate.objects.protocol.messages import Call, ClassVersions, ObjectName, TaskSpec, TraceContext, TransactionResult
+from quorate.objects.protocol.messages import (
+    ClassVersions,
+    ObjectName,
+    TaskSpec,
+    TraceContext,
+    TransactionCall,
+    TransactionResult,
+)
 from quorate.objects.protocol.request_id import generation_of, named_slot
 from quorate.objects.protocol.slots import find_key_parameter, primary_slot
 from quorate.services.api import STORAGE_SHORTAGES, RejectReason
@@ -166,7 +173,7 @@ class _TransactionRequest:
         """The function reads `Object.revision`, so it cannot run on states whose commits are still in flight."""
 
     def fingerprint(self) -> int:
-        return request_fingerprint(ObjectName("", self.transaction), Call("", self.arguments))
+        return request_fingerprint(ObjectName("", self.transaction), TransactionCall(self.arguments))
 
     def extend_read_set(self, targets: Iterable[ObjectName]) -> None:
         self.read_set = [*dict.fromkeys([*targets, *self.read_set])][:MAX_OBJECTS]
@@ -258,7 +265,7 @@ class TransactionExecutor:
                             return msgspec.structs.replace(outcome, key_parameter=txn.key_parameter)
                         return outcome_unknown() if txn.in_doubt and not is_retry and _is_too_old(outcome) else outcome
                     self._last_forwarded_ms[transaction] = now_ms
-                call = Call("", arguments, request_id, caller=caller, trace=trace, versions=versions)
+                call = TransactionCall(arguments, request_id, caller, trace, versions)
                 remaining_s = expires_at_s - asyncio.get_running_loop().time()
                 was_in_doubt, txn.in_doubt = txn.in_doubt, True
                 target, forward = ObjectName("", transaction), self._forwarder.submit

@@ -13,7 +13,6 @@ from quorate.objects.protocol.messages import (
     VERSION_MISMATCH,
     ActivityResult,
     BatchResult,
-    Call,
     CallBatch,
     CancelWork,
     Catalogue,
@@ -26,6 +25,7 @@ from quorate.objects.protocol.messages import (
     SetSchemas,
     ToWorker,
     TransactionResult,
+    WorkerOperation,
 )
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.worker_api import Worker
@@ -190,7 +190,7 @@ class WorkerClient:
         self,
         target: ObjectName,
         row: Row | None,
-        calls: tuple[Call, ...],
+        calls: tuple[WorkerOperation, ...],
         on_result: Callable[[BatchResult | None], None],
     ) -> None:
         """Run calls on the state in `row`, which is sent only if the worker is not known to have it cached.
@@ -213,7 +213,7 @@ class WorkerClient:
         self,
         target: ObjectName,
         row: Row | None,
-        calls: tuple[Call, ...],
+        calls: tuple[WorkerOperation, ...],
         on_result: Callable[[BatchResult | None], None],
         result: BatchResult | ReadObject | TransactionResult | ActivityResult | None,
     ) -> None:

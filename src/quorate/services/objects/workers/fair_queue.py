@@ -14,7 +14,7 @@ from collections import deque
 from heapq import heappop, heappush
 from typing import Final, TypeAlias
 
-from quorate.objects.protocol.messages import CallBatch, RunTransaction
+from quorate.objects.protocol.messages import Call, CallBatch, RunTransaction
 
 Work: TypeAlias = CallBatch | RunTransaction
 MethodName: TypeAlias = tuple[str, str]
@@ -35,7 +35,8 @@ MAX_METHODS: Final = 1_000
 def method_name(work: Work, call_index: int = 0) -> MethodName:
     """Return the name of the transaction, or of the method at `call_index` in a batch."""
     if isinstance(work, CallBatch):
-        return work.target.type_name, work.calls[call_index].method
+        call = work.calls[call_index]
+        return work.target.type_name, call.method if isinstance(call, Call) else ""
     return "", work.transaction
 
 

@@ -27,6 +27,7 @@ from quorate.common.runtime.log_config import FLUSH_WAIT_S, LogConfig, open_outp
 from quorate.objects.protocol.code_location import locate_code
 from quorate.objects.protocol.messages import (
     BatchResult,
+    Call,
     CallBatch,
     CancelWork,
     Catalogue,
@@ -394,7 +395,8 @@ class WorkerProcess:
 
 
 def _request_id_of(message: CallBatch | RunTransaction) -> str:
-    return message.request_id if isinstance(message, RunTransaction) else message.calls[0].request_id
+    first = message if isinstance(message, RunTransaction) else message.calls[0]
+    return first.request_id if isinstance(first, RunTransaction | Call) else ""
 
 
 def _describe_exit(exit_code: int) -> str:

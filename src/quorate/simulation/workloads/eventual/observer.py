@@ -35,7 +35,7 @@ from quorate.crdt.context import Dot
 from quorate.crdt.entries import Assignment, Tally
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries
-from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.messages import Call, ObjectName, ReplicaOperation
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotContexts
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig, RejectReason
@@ -398,7 +398,11 @@ class ObservedReplica:
     # --- requests ----------------------------------------------------------------------------
 
     def observe_request(
-        self, key: str, call: Call | None, options: EventualOptions, on_result: Callable[[EventualResult], None]
+        self,
+        key: str,
+        call: ReplicaOperation | None,
+        options: EventualOptions,
+        on_result: Callable[[EventualResult], None],
     ) -> Callable[[EventualResult], None]:
         """Return a callback that checks the result of a call or a deletion, and then passes it on."""
         self.sample()
@@ -406,7 +410,7 @@ class ObservedReplica:
 
         def check(result: EventualResult) -> None:
             self.sample()
-            if call is not None and call.method == Board.change.__name__ and result.problem is None:
+            if isinstance(call, Call) and call.method == Board.change.__name__ and result.problem is None:
                 self._check_write(self._observer.history.requests[msgspec.json.decode(call.arguments)["id"]], started_s)
             self._check_availability(key, options, started_s, result)
             on_result(result)
@@ -603,7 +607,11 @@ class _ObservedExecutor:
         self._real: Final = router.eventual
 
     def submit_call(
-        self, target: ObjectName, call: Call, options: EventualOptions, on_result: Callable[[EventualResult], None]
+        self,
+        target: ObjectName,
+        call: ReplicaOperation,
+        options: EventualOptions,
+        on_result: Callable[[EventualResult], None],
     ) -> None:
         self._real.submit_call(
             target, call, options, self._replica.observe_request(target.key, call, options, on_result)

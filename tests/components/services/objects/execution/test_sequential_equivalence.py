@@ -197,7 +197,7 @@ async def send_random_request(
 async def read_final(frontend: ObjectsRouter, store: ObjectsStore, key: str) -> tuple[Seen, set[str]]:
     """Return the stored state of an object, and the ids of the tasks that it still has."""
     target = ObjectName("log", key)
-    read_result = await frontend.call(target, "", b"{}", read_options=ObjectReadOptions())
+    read_result = await frontend.read(target, ObjectReadOptions())
     tasks = [store.tasks.get_pending(task_key) for task_key in store.tasks.rows.keys(b"", None, len(store.tasks))]
     bodies = [msgspec.json.decode(task.spec.body) for task in tasks if task and task.origin == object_key(target)]
     seen = Seen(tuple(msgspec.json.decode(read_result.value)["entries"]), read_result.revision)

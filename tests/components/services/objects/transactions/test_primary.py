@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.messages import ObjectName, TransactionCall
 from quorate.objects.protocol.request_id import make_request_id
 from quorate.objects.protocol.slots import MAX_PARSED_VALUES, key_slot
 from quorate.services.objects.execution.result import RequestResult, is_recorded
@@ -36,7 +36,9 @@ def test_retry_with_reordered_members_takes_effect_once() -> None:
 
 def test_fingerprint_of_many_values_ignores_their_order() -> None:
     def fingerprint(indent: int | None, **arguments: object) -> int:
-        return request_fingerprint(ObjectName("", "add"), Call("", json.dumps(arguments, indent=indent).encode()))
+        return request_fingerprint(
+            ObjectName("", "add"), TransactionCall(json.dumps(arguments, indent=indent).encode())
+        )
 
     many = [0] * 2 * MAX_PARSED_VALUES
     assert fingerprint(None, a=many, b=1) == fingerprint(2, b=1, a=many) != fingerprint(None, a=many, b=2)

@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from quorate.objects.protocol.messages import Call, CallBatch, ObjectName, RunTransaction
-from quorate.services.objects.workers.fair_queue import MAX_BACKLOG_S, MAX_METHODS, FairQueue
+from quorate.services.objects.workers.fair_queue import MAX_BACKLOG_S, MAX_METHODS, FairQueue, method_name
 
 work_ids = count(1)
 
@@ -42,7 +42,7 @@ def test_methods_get_equal_execution_time() -> None:
     queue.complete(slow[0].work_id, 0.1)
     while (work := queue.pop()) is not None:
         assert isinstance(work, CallBatch)
-        order.append(work.calls[0].method)
+        order.append(method_name(work)[1])
         queue.complete(work.work_id, 0.1 if order[-1] == "slow" else 0.001)
     assert len(order) == 309
     first, second, *_ = (index for index, name in enumerate(order) if name == "slow")
