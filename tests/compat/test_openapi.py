@@ -34,6 +34,7 @@ gc.set_threshold(25_000)
 schemathesis.openapi.format("quorate-token", strategies.just("0"))
 schemathesis.openapi.format("idempotency-key", strategies.just("unique"))
 schemathesis.openapi.format("quorate-cursor", strategies.just(""))
+schemathesis.openapi.format("quorate-class-versions", strategies.just("stock=1, gift_card=2"))
 schemathesis.openapi.format("json-array", strategies.sampled_from(["[]", "[null]"]))
 
 

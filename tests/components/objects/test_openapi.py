@@ -71,6 +71,13 @@ def test_list_has_the_type_of_its_class() -> None:
     assert resolve(page["properties"]["objects"]["items"])["properties"]["state"]["$ref"].endswith("/Stock")
 
 
+def test_calls_and_transactions_describe_the_check_of_class_versions() -> None:
+    for path in ("/stock/{key}/take", "/stock_take"):
+        operation = API["paths"][path]["post"]
+        assert "quorate-class-versions" in [parameter["name"] for parameter in operation["parameters"]]
+        assert "version_mismatch" in operation["responses"]["412"]["description"]
+
+
 def test_docstring_declares_errors() -> None:
     responses = API["paths"]["/stock/{key}/take"]["post"]["responses"]
     for status, names in [("409", ["SoldOut", "Problem"]), ("404", ["ObjectNotFound", "Problem"])]:

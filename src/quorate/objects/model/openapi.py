@@ -45,6 +45,7 @@ _ERRORS: Final = MappingProxyType(
         "404": "`not_found`: the object or task does not exist",
         "409": "`object_error`, `exists`: the code raised an `ObjectError`, and nothing was changed",
         "410": "`session_lost`: no replica has the writes that the token names. Start a new session",
+        "412": "`version_mismatch`: the call did not run, because its result would have another class version",
         "413": "`too_large`: a size limit was exceeded",
         "415": "`unsupported`: the content type is not JSON",
         "500": "`failed`, `too_long`: the code failed or timed out, and nothing was changed",
@@ -81,6 +82,14 @@ _RETRY_FAILED: Final[Mapping[str, Any]] = MappingProxyType(
         "schema": {"type": "integer", "minimum": 0, "maximum": MAX_GENERATION},
         "description": "The `failure` of a replayed error. With the same `idempotency-key`, the call runs again, and "
         "its result supersedes that error",
+    }
+)
+_CLASS_VERSIONS: Final[Mapping[str, Any]] = MappingProxyType(
+    {
+        "name": "quorate-class-versions",
+        "in": "header",
+        "schema": {"type": "string", "format": "quorate-class-versions"},
+        "description": "The class versions that the caller can read in the result, as in `order=2, gift_card=1`",
     }
 )
 
@@ -133,6 +142,9 @@ def build_openapi(
     for name, function in transactions.items():
         operation = _call_operation("Transactions", name, name, function, schemas)
         paths[f"/{name}"] = {"post": {**operation, "parameters": [{**_IDEMPOTENCY_KEY}, {**_RETRY_FAILED}]}}
+    for http_method, operation in _operations(paths):
+        if http_method == "post":
+            operation["parameters"].append({**_CLASS_VERSIONS})
     paths.update(_task_paths(schemas))
     _make_operation_ids_unique(paths)
     headers = {name: {"description": text, "schema": {"type": "string"}} for name, text in _RESPONSE_HEADERS}
@@ -391,7 +403,7 @@ def _page_parameters(subject: str) -> list[dict[str, Any]]:
 def _call_operation(
     tag: str, name: str, operation_id: str, function: RemoteFunction, schemas: _SchemaRegistry
 ) -> dict[str, Any]:
-    statuses = ("404", "409", "413", "415", "504")
+    statuses = ("404", "409", "412", "413", "415", "504")
     operation = _operation(tag, name, operation_id, schemas.get(function.return_type), statuses, schemas)
     if doc := inspect.getdoc(function.run):
         operation["description"] = doc
