@@ -112,6 +112,9 @@ def test_only_an_operator_sees_why_an_order_is_stuck(make_cluster: MakeCluster, 
     assert len(json.loads(public)["tasks"]) == 3 and "OSError" in public and "hunter2" not in public
     lines = re.findall(r".* quorate\.\S+: .*\b(?:charge|ship|notify|_failed)\b.*", node.log_text())
     assert lines and all(re.search(r"task \d+-\S+ \S+ of /order/100[12]", line) for line in lines)
+    misspelled = cluster.command("task", "list", "--object", "Ordr/1001")
+    assert misspelled.returncode == 1 and "there is no class ordr; available: order" in misspelled.stderr
+    assert [node.get_json(f"/tasks?object={name}")["tasks"] for name in ("Order/7", "7")] == [[], []]
     assert "6 tasks keep failing" in cluster.command("doctor").stdout
     with urlopen(f"http://{listen['admin']}/metrics") as response:
         metrics = dict(re.findall(r"quorate_(failing|overdue)_tasks{.*} (.*)", response.read().decode()))

@@ -531,9 +531,15 @@ class ObjectsRouter:
     async def list_tasks(self, parameters: Mapping[str, str], timeout_s: float) -> TaskPage | Problem:
         """Return a page of all tasks for an operator, given the parameters of a `TaskQuery`."""
         try:
-            return await self.task_manager.list(TaskQuery.parse(parameters), OPERATOR_ACCESS, timeout_s)
+            query = TaskQuery.parse(parameters)
+            page = await self.task_manager.list(query, OPERATOR_ACCESS, timeout_s)
         except TaskRequestError as error:
             return error.problem
+        target, names = query.target(), self.schemas.class_names()
+        if not page.tasks and target is not None and target.type_name not in ("", *names):
+            message = f"there is no class {target.type_name[:100]}; available: {', '.join(names)}"
+            return Problem("invalid", "BadRequest", message)
+        return page
 
     async def change_task(self, action: Literal["retry", "cancel"], task_id: str, timeout_s: float) -> Problem | None:
         """Retry or cancel any task for an operator."""

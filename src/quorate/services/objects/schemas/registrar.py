@@ -112,6 +112,10 @@ class SchemaRegistrar:
         """Return whether the schemas let this node's code run a task."""
         return task.schema <= self.number and called_function(task.url) not in self.routes.outdated
 
+    def class_names(self) -> list[str]:
+        """Return the classes of all registered schemas, including removed ones, whose tasks may remain."""
+        return sorted({name for schema in self._schemas for name in schema.classes})
+
     def is_rolled_out(self) -> bool:
         """Return whether all members that run code have the same schema."""
         return len({*self._registry.members.values()}) == 1
