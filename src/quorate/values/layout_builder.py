@@ -13,7 +13,6 @@ from datetime import date, datetime
 from functools import partial
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NotRequired, Required, Union, get_args, get_origin
-from uuid import UUID
 
 import msgspec
 from msgspec.structs import replace
@@ -117,9 +116,6 @@ class LayoutBuilder:
     def _encode_member(self, member: enum.Enum) -> Any:
         return self._codecs.codec_for(type(member)).encode(member, None)
 
-    def _can_record(self, default: Any) -> bool:
-        return True
-
     def _describe_fields(self, record: str, fields: Iterable[DeclaredField]) -> dict[str, Field]:
         described = {}
         for field in fields:
@@ -130,8 +126,6 @@ class LayoutBuilder:
                     default = self._encode(field.hint, field.make_default())
                     if default != self._encode(field.hint, field.make_default()):
                         presence, default = Presence.VARYING_DEFAULT, None
-                    elif not self._can_record(field.make_default()):
-                        default = None
                 except Exception:  # a factory may raise anything, and a default need not match its annotation
                     default = None
             described[field.name] = Field(field.key, self._describe(field.hint), presence, default)
@@ -237,10 +231,6 @@ class JsonLayoutBuilder(LayoutBuilder):
 
     def _encode(self, hint: Any, value: Any) -> bytes:
         return canonical_json(msgspec.json.decode(self._encode_json(value))).encode()
-
-    def _can_record(self, default: Any) -> bool:
-        """These defaults are part of the digest, so `datetime.now()` or `uuid4()` would give each node its own."""
-        return default.version != 4 if isinstance(default, UUID) else not getattr(default, "microsecond", 0)
 
     def _encode_member(self, member: enum.Enum) -> Any:
         return msgspec.to_builtins(member.value, enc_hook=lambda value: member.name)

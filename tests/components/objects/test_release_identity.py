@@ -59,7 +59,7 @@ def test_identity_does_not_depend_on_the_host(tmp_path: Path, monkeypatch: pytes
 
 def test_identity_is_equal_in_every_python_version(tmp_path: Path) -> None:
     """After an upgrade of Quorate that changed this value, a stale image would count as a new release."""
-    assert identify(tmp_path / "src") == "8d5e295383641ecd"
+    assert identify(tmp_path / "src") == "6d336d8163c21a1e"
 
 
 def test_release_has_the_activities_in_the_module_of_a_class(tmp_path: Path) -> None:

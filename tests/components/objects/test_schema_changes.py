@@ -268,7 +268,20 @@ def test_field_added_to_an_eventual_value_can_be_rolled_back_but_keeps_its_defau
     assert "Line.b has another default" in refusal(old, new, new.replace("= 1", "= 2"))
 
 
-@pytest.mark.parametrize("parameter", ["uuid.UUID = uuid.uuid4()", "datetime.datetime = datetime.datetime.now()"])
+@pytest.mark.parametrize(
+    "parameter",
+    [
+        "uuid.UUID = uuid.uuid4()",
+        "datetime.datetime = datetime.datetime.now()",
+        "str = str(uuid.uuid4())",
+        "Stamp = Stamp()",
+    ],
+)
 def test_default_from_the_import_does_not_give_each_node_its_own_schema(parameter: str) -> None:
-    source = f"class Box(quorate.Object):\n    def put(self, value: {parameter}) -> None: ..."
+    source = f"""
+    class Stamp(pydantic.BaseModel):
+        at: datetime.datetime = pydantic.Field(default_factory=datetime.datetime.now)
+    class Box(quorate.Object):
+        def put(self, value: {parameter}) -> None: ...
+    """
     assert load_source(source).schema.digest == load_source(source).schema.digest

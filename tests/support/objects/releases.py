@@ -66,11 +66,12 @@ class Releases:
         self.state: bytes | None = None
         environment = WorkerEnvironment(lambda: 0, Random(1).getrandbits, _post)
         self.workers = {n: UserCodeExecutor(code, environment, self.sent.append) for n, code in enumerate(codes, 1)}
-        registered = {code.schema.digest: code.catalogue.schema for code in reversed(codes)}
-        digests = dict.fromkeys(code.schema.digest for code in codes)
-        for worker in self.workers.values():
+        registered = {code.schema.record_digest(): code.catalogue.schema for code in reversed(codes)}
+        digests = dict.fromkeys(code.schema.record_digest() for code in codes)
+        for worker, code in zip(self.workers.values(), codes, strict=True):
+            number = [*digests].index(code.schema.record_digest()) + 1
             parts = tuple((part.number, part.name) for part in retired)
-            worker.handle(SetSchemas(tuple(registered[digest] for digest in digests), parts))
+            worker.handle(SetSchemas(tuple(registered[digest] for digest in digests), parts, (), number))
 
     @property
     def schema(self) -> int:

@@ -79,8 +79,8 @@ class Schema(msgspec.Struct, frozen=True):
     """The structure of everything that one release of the user's code can store."""
 
     digest: str
-    """A hash of the structure. It ignores the bodies of functions, and the defaults of stored fields, which are
-    recorded when the schema is first registered. Its second half also ignores the defaults of parameters.
+    """A hash of the structure. It ignores the bodies of functions, and the defaults of stored fields and parameters,
+    which may be computed at import and so differ between processes. The first node of a release registers its own.
     """
     classes: dict[str, StateSchema]
     functions: dict[str, Layout]
@@ -95,16 +95,13 @@ class Schema(msgspec.Struct, frozen=True):
     """The access rules. See `Catalogue.disabled`."""
 
     def number_in(self, registered: Sequence[Schema]) -> int:
-        """Return the last number of this schema, or else of one that differs only in defaults of parameters, or 0.
+        """Return the last number of a schema with this structure, or 0."""
+        return max([number for number, each in enumerate(registered, 1) if each.digest == self.digest], default=0)
 
-        A default that is computed at import differs between the worker processes of a node, which registers only one.
-        """
-        matches = [
-            (each.digest == self.digest, number)
-            for number, each in enumerate(registered, 1)
-            if each.digest[_HASH_CHARS:] == self.digest[_HASH_CHARS:]
-        ]
-        return max(matches)[1] if matches else 0
+    def record_digest(self) -> str:
+        """Return the `SchemaRecord.digest`. A new release that changes a parameter's default needs a new record."""
+        signatures = {part: signature_of(layout) for part, layout in self.functions.items()}
+        return f"{_hash((self.digest, signatures))}.{self.digest}"
 
     def release_id(self, source_digest: str) -> str:
         """Return the identity of the release with this schema and a `Catalogue.digest`."""
@@ -185,8 +182,7 @@ def describe_code(
         {part: (functions[part].without_default_values(), results[part].without_default_values()) for part in labeled},
         disabled,
     )
-    signatures = {part: signature_of(layout) for part, layout in functions.items()}
-    digest = _hash((structure, signatures)) + _hash(structure)
+    digest = _hash(structure)
     public = tuple(name for name in transactions if not name.startswith("_"))
     return Schema(digest, classes, functions, results, public, next(_example_calls(object_types), None), disabled)
 

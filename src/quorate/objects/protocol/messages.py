@@ -536,6 +536,8 @@ class SetSchemas(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Se
     """The number and name of each `SchemaPart` that must not be written."""
     stranded: tuple[tuple[int, str], ...] = ()
     """Likewise for the parts whose data must wait for the newer code that was rolled back."""
+    number: int = 0
+    """The number of the node's schema, if it is registered. Later ones may differ only in defaults of parameters."""
 
 
 class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Catalogue"):

@@ -260,7 +260,8 @@ class UserCodeExecutor:
         elif isinstance(message, SetSchemas):
             retired = [SchemaPart(*part) for part in message.retired]
             stranded = [SchemaPart(*part) for part in message.stranded]
-            self._history = SchemaHistory(self._code.schema, [*map(parse_schema, message.schemas)], retired, stranded)
+            registered = [*map(parse_schema, message.schemas)]
+            self._history = SchemaHistory(self._code.schema, registered, retired, stranded, message.number)
             self._cache, self._cache_bytes = {}, 0  # the cached states may be encoded differently from now on
         elif message.work_id in self._running:
             assert isinstance(message, CancelWork)

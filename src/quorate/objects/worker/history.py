@@ -49,11 +49,12 @@ class SchemaHistory:
         registered: Sequence[Schema] = (),
         retired: Collection[SchemaPart] = (),
         stranded: Collection[SchemaPart] = (),
+        node_number: int = 0,
     ) -> None:
         """Without registered schemas, the worker writes every field, and tries to read whatever it is given."""
         self._own = own
         self._is_enabled = bool(registered)
-        self.number: Final = own.number_in(registered)
+        self.number: Final = own.number_in(registered[: node_number or None])
         self._schemas = dict(enumerate(registered[: self.number], 1))
         self._later = registered[self.number :]
         self._retired = frozenset(retired)
@@ -91,7 +92,9 @@ class SchemaHistory:
     def _mark_callback(self, callback: Callback | None) -> Callback | None:
         if callback is None or (name := called_function(callback.path)) not in self._own.functions:
             return callback
-        return msgspec.structs.replace(callback, schema=self._function(name).number_for_any_arguments())
+        function = self._function(name)
+        number, arguments = function.write(callback.arguments, function.number_for_any_arguments())
+        return msgspec.structs.replace(callback, schema=number, arguments=arguments)
 
     def read_arguments(self, name: str, number: int, arguments: bytes) -> bytes:
         """Return a task's arguments, completed with the recorded defaults that differ from those in the code.
@@ -344,11 +347,11 @@ class _FunctionHistory:
         self._comparisons = {number: Comparison(layout, own, is_json=True) for number, layout in layouts.items()}
         self._changes = {number: self._find_changes(number) for number in layouts}
 
-    def write(self, arguments: bytes) -> tuple[int, bytes]:
+    def write(self, arguments: bytes, min_number: int = 0) -> tuple[int, bytes]:
         """Return the oldest schema that can represent these arguments, and the arguments in its layout."""
         for number in self._writable:
             changes = self._changes[number]
-            if not changes.can_write:
+            if number < min_number or not changes.can_write:
                 continue
             if not changes.fields and not changes.old_members:
                 return number, arguments

@@ -39,6 +39,11 @@ class SchemaRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     stranded: tuple[SchemaPart, ...] = ()
     """The parts with data that this schema cannot read, because newer code wrote it before a rollback."""
 
+    @property
+    def structure(self) -> str:
+        """The part of the digest that ignores the defaults of parameters."""
+        return self.digest.rpartition(".")[2]
+
 
 class Retirement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """One node's attempt to retire parts and tighten access rules. No other node changes the registry meanwhile."""
@@ -179,7 +184,8 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
         confirmed = () if self.retirement is None else self.retirement.parts
         rules, running = {*records[-1].disabled}, {*members.values()}
         # A new release with an earlier schema may be a rebuilt revert, which knows nothing about the newer secrets.
-        is_revert = not previous and change.record is not None and self.number_of(change.record.digest) > 0
+        known = {record.structure for record in self.records}
+        is_revert = not previous and change.record is not None and change.record.structure in known
         is_rollback = change.node is None or self.is_older(previous) or is_revert
         held = {*(self.disabled if is_rollback else self.held)} - rules
         return replace(

@@ -182,7 +182,7 @@ class SchemaRegistrar:
         if not await self.refresh():
             return None
         registry = self._registry
-        number = registry.number_of(schema.digest) or None
+        number = registry.number_of(schema.record_digest()) or None
         conflicts = self._conflicts(schema)
         if number is not None and not conflicts and len(registry.nodes_running(number)) == len(self._host.members()):
             return SchemaCheck(True, number)
@@ -198,7 +198,7 @@ class SchemaRegistrar:
         """Return the parts that a schema cannot read, except those without data and those that it has stranded."""
         if self._compared is None or self._compared[0] is not schema:
             exempt = {*self._registry.retired}.difference(self._registry.unconfirmed)
-            if self._registry.is_last(schema.digest):
+            if self._registry.is_last(schema.record_digest()):
                 exempt.update(self._registry.stranded)
             changes = incompatible_changes(self._schemas, schema)
             self._compared = schema, [change for change in changes if change.part not in exempt]
@@ -229,13 +229,13 @@ class SchemaRegistrar:
 
     def _on_loaded(self, catalogue: Catalogue) -> None:
         """Handle the start of a worker process. A restarted one may have imported modules that have changed."""
-        if self._code is not None and catalogue.schema == self._code.catalogue.schema:
+        schema = parse_schema(catalogue.schema)
+        if self._code is not None and schema.digest == self._code.schema.digest:
             # The release stays, because a mix of old and new files must not count as a deployment.
             self._code = self._code._replace(catalogue=catalogue)
             if self._worker.catalogue is not None:
                 self._worker.resume(catalogue)
             return
-        schema = parse_schema(catalogue.schema)
         self._code = _Code(catalogue, schema, schema.release_id(catalogue.digest))
         self._worker.catalogue, self.number = None, 0
         self._replan(CodeState.PENDING)
@@ -252,10 +252,18 @@ class SchemaRegistrar:
         if code is None:
             self._update_routes()
             return
-        worker_number = registry.number_of(code.schema.digest)
+        if number := registry.releases.get(code.release):
+            # One release has one schema, even if this process has computed other defaults for some parameters.
+            functions = self._schemas[number - 1].functions
+            if functions != code.schema.functions:
+                code = self._code = code._replace(schema=replace(code.schema, functions=functions))
+        digest = code.schema.record_digest()
+        worker_number = registry.number_of(digest)
         stranded = registry.records[worker_number - 1].stranded if worker_number else ()
-        self._worker.set_schemas([record.json for record in registry.records], registry.retired, stranded)
-        local = LocalRelease(self._host.node_id, code.release, code.schema.digest, bool(self._conflicts(code.schema)))
+        self._worker.set_schemas(
+            [record.json for record in registry.records], registry.retired, stranded, worker_number
+        )
+        local = LocalRelease(self._host.node_id, code.release, digest, bool(self._conflicts(code.schema)))
         was_accepted = self.number > 0
         self._state, self._action, self.number = plan_release(registry, local, state)
         self._update_routes()
@@ -385,7 +393,7 @@ class SchemaRegistrar:
     def _registration(self, code: _Code) -> RunSchema:
         schema, number = code.schema, self._registry.releases.get(code.release)
         first_release = self._registry.records[number - 1].release if number else code.release
-        record = SchemaRecord(schema.digest, schema.to_json(), first_release, schema.disabled)
+        record = SchemaRecord(schema.record_digest(), schema.to_json(), first_release, schema.disabled)
         return RunSchema(self._host.node_id, code.release, record)
 
     async def _find_stored(self, conflicts: Sequence[Incompatibility]) -> set[SchemaPart]:
@@ -491,7 +499,7 @@ def _find_obstacles(registry: SchemaRegistry, schema: Schema, conflicts: Sequenc
     """
     if permanent := [conflict for conflict in conflicts if not conflict.can_retire]:
         return _messages_of(permanent)
-    own_number, is_rolling_out = registry.number_of(schema.digest), len({*registry.members.values()}) > 1
+    own_number, is_rolling_out = registry.number_of(schema.record_digest()), len({*registry.members.values()}) > 1
     in_use = [
         conflict
         for conflict in conflicts

@@ -95,10 +95,14 @@ class WorkerClient:
         return self._worker.is_failing
 
     def set_schemas(
-        self, schemas: Sequence[str], retired: Collection[SchemaPart] = (), stranded: Collection[SchemaPart] = ()
+        self,
+        schemas: Sequence[str],
+        retired: Collection[SchemaPart] = (),
+        stranded: Collection[SchemaPart] = (),
+        number: int = 0,
     ) -> None:
         """Give the worker the JSON of the registered schemas in order, now and whenever it restarts."""
-        message = SetSchemas(tuple(schemas), _as_pairs(retired), _as_pairs(stranded))
+        message = SetSchemas(tuple(schemas), _as_pairs(retired), _as_pairs(stranded), number)
         if message != self._schemas:
             self._schemas = message
             self._cache_entries.clear()

@@ -125,6 +125,7 @@ def tasks(cluster: Deployment, node: int) -> Any:
 
 def test_function_with_a_changed_nested_default_runs_only_on_the_new_code() -> None:
     cluster = Deployment(source=OLD)
+    assert (cluster.check(OLD).number, cluster.check(NEW_DEFAULT).number) == (1, None)
     old, new = start_canary(cluster, NEW_DEFAULT)
     cluster.call(old, "start")
     cluster.sleep(2)
@@ -145,7 +146,7 @@ def test_leader_with_a_stale_registry_does_not_apply_the_old_default() -> None:
 
 def test_order_of_a_set_in_a_default_does_not_change_the_schema() -> None:
     source = OLD.replace("release(self)", "release(self, sizes: frozenset[int] = frozenset(SIZES))")
-    assert len({load(source.replace("SIZES", sizes)).schema.digest for sizes in ("[0, 8]", "[8, 0]")}) == 1
+    assert len({load(source.replace("SIZES", sizes)).schema.record_digest() for sizes in ("[0, 8]", "[8, 0]")}) == 1
 
 
 def test_default_that_is_computed_at_import_keeps_the_schema_of_a_worker() -> None:
@@ -157,7 +158,29 @@ def test_default_that_is_computed_at_import_keeps_the_schema_of_a_worker() -> No
 
     assert define().schema.number_in([define().schema]) == 1
     first, second, third = (load(OLD.replace("USD", name)).schema for name in "abc")
-    assert [schema.number_in([first, second]) for schema in (first, third, load(WITH_PIN).schema)] == [1, 2, 0]
+    assert [schema.number_in([first, second]) for schema in (first, third, load(WITH_PIN).schema)] == [2, 2, 0]
+
+
+def test_rollout_completes_although_each_node_computes_another_default() -> None:
+    source = "import uuid\n" + OLD.replace('"USD"', "str(uuid.uuid4())")
+    cluster = Deployment(source=source)
+    assert cluster.registry().members == {0: 1, 1: 1, 2: 1}
+    assert cluster.deploy(source + "VERSION = 2", 0, 1, 2, 0) == [2, 2, 2, 2]
+    assert cluster.deploy(source, 1) == [None] and cluster.status(1).superseded == 1
+
+
+def test_tasks_and_callbacks_get_a_default_that_has_changed_within_a_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = "import os\n" + OLD.replace("result: str", "result: str, unit: str = os.environ['UNIT']")
+    source = source.replace("append(result)", "append(unit)").replace(
+        'Stock.pay, self.key, Price("EUR")).then(Stock._done)', 'Stock._done, self.key, "")'
+    )
+    monkeypatch.setenv("UNIT", "kg")
+    cluster = Deployment(1, source)
+    monkeypatch.setenv("UNIT", "g")
+    assert cluster.deploy(source, 0) == [1]
+    cluster.call(0, "start")
+    cluster.sleep(2)
+    assert cluster.call(0, "") == {"log": ["g", "g"]}
 
 
 def test_return_type_is_fixed_while_a_callback_depends_on_it() -> None:
@@ -348,10 +371,11 @@ def test_rollback_is_refused_if_the_restarted_node_may_already_run_the_older_cod
         rollback_target(schemas, set())
 
 
-def test_rebuilt_revert_keeps_the_stricter_access_rules() -> None:
+@pytest.mark.parametrize("revert", [OLD + "__version__ = 2", NEW_DEFAULT], ids=["same defaults", "other defaults"])
+def test_rebuilt_revert_keeps_the_stricter_access_rules(revert: str) -> None:
     cluster = Deployment(source=OLD)
     cluster.deploy(OLD.replace("allow_delete=True", "allow_read=False"), 0, 1, 2)
-    cluster.deploy(OLD + "__version__ = 2", 0, 1, 2)
+    cluster.deploy(revert, 0, 1, 2)
     cluster.sleep(3)
     assert cluster.http("GET", "/stock/apples")[0] == 403
 
