@@ -182,6 +182,7 @@ nav:
       - operations/troubleshoot.md
       - operations/transactions-in-doubt.md
       - operations/disaster-recovery.md
+      - operations/lost-history.md
       - operations/shard-recovery.md
   - Concepts:
       - concepts/index.md

@@ -149,6 +149,20 @@ groups:
           summary: "Replicas of service {{ $labels.service }} in cluster {{ $labels.cluster }} have diverged"
           description: "Clients may read incorrect data."
           runbook: docs/operations/troubleshoot.md#nodes-hold-different-data
+      - alert: QuorateHistoryLost
+        expr: max by (cluster) (quorate_condition{code="history_lost"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A voter in cluster {{ $labels.cluster }} returned with fewer entries than it had acknowledged"
+          description: "Its disk was rolled back or has lost writes. Run `quorate doctor` to find the node."
+          runbook: docs/operations/lost-history.md#a-voter-has-lost-acknowledged-entries
+      - alert: QuorateHistoryConflict
+        expr: max by (cluster) (quorate_condition{code="history_conflict"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Nodes of cluster {{ $labels.cluster }} have committed conflicting entries"
+          description: "Do not wipe the unready node. It may hold the only copy of acknowledged writes."
+          runbook: docs/operations/lost-history.md#committed-entries-conflict
       # The timestamp is 0 until a backup succeeds. Every node exports it, so the alert survives a failover.
       - alert: QuorateBackupOverdue
         expr: |

@@ -246,7 +246,10 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     snapshot_transfer.SnapshotOffer(group=1, term=2, index=3, index_term=4, size_bytes=5, service="s6"),
     snapshot_transfer.SnapshotChunk(offset=1, data=b"b2"),
     snapshot_transfer.SnapshotAck(error_message="s1", is_corrupt=True),
-    snapshot_header.SnapshotHeader(time_ms=1, configuration=b"b2", format=3),
+    snapshot_header.SnapshotHeader(
+        time_ms=1, configuration=b"b2", format=3, marks=(snapshot_header.LogMark(4, 5, None),)
+    ),
+    snapshot_header.LogMark(index=1, term=2, checksum=3),
     replication_messages.Batch(origin=1, boot_id=2, sequence=3, commands=[b"b4"]),
     replication_messages.Payload(
         time_ms=1, batches=[replication_messages.Batch(origin=2, boot_id=3, sequence=4, commands=[b"b5"])], format=6
@@ -298,6 +301,9 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     replication_messages.Sleep(term=1, index=2),
     replication_messages.WakeUp(),
+    replication_messages.LogSummary(
+        term=1, commit_index=2, last_index=3, marks=(snapshot_header.LogMark(4, 5, 6),), conflict=("s7", 8)
+    ),
     replication_messages.BackupRequest(cut_id=1, group=2, step=replication_messages.BackupStep.READ, offset=3),
     replication_messages.BackupResponse(
         request=replication_messages.BackupRequest(cut_id=1, group=2, step=replication_messages.BackupStep.DESCRIBE),

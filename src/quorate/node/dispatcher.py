@@ -56,6 +56,12 @@ from quorate.services.membership.store import ClusterStore
 _log = logging.getLogger(__name__)
 
 
+def _is_blocked(group: ReplicatedGroup, peer: int, incarnation: str, message: Message) -> bool:
+    """Return whether the message would let a replica with a conflicting history influence the local one."""
+    concerns_log = type(message) not in NODE_MESSAGES or isinstance(message, Forward | Sleep | SnapshotRequest)
+    return concerns_log and group.history.is_in_conflict(peer, incarnation)
+
+
 class MessageDispatcher:
     """Delivers peer messages, and drops those that are stale or that a full or stopping node must not process."""
 
@@ -123,6 +129,8 @@ class MessageDispatcher:
             peer, group_id, message, self._members, is_shard=group is not None and group.replica_set is not None
         ):
             self._deny(peer, group, message)
+        elif group is not None and group.history.has_seen_conflict and _is_blocked(group, peer, incarnation, message):
+            return
         elif type(message) in NODE_MESSAGES:
             self.dispatch_node_message(peer, incarnation, group, message)
         elif group is None:

@@ -505,6 +505,9 @@ class Node:
         self._driver.flush_now()
 
     def on_connected(self, peer: int) -> None:
+        for group in self._groups.values():
+            if group.has_replica_on(peer):
+                group.history.send_summary(peer)
         self._monitor.event_log.on_peer_connected(peer)
         self.connectivity.update()
         self._quiescence.on_connected(peer)

@@ -8,8 +8,10 @@ from tests.mutation.mutant import Change, Mutant
 
 _DRIVER: Final = "quorate.node.replication.driver"
 _GROUP: Final = "quorate.node.replication.group"
+_HISTORY: Final = "quorate.node.replication.history_check"
 _PROPOSALS: Final = "quorate.node.replication.proposals"
 _SNAPSHOTTER: Final = "quorate.node.storage.snapshotter"
+_HISTORY_TESTS: Final = "tests/components/node/replication/test_history_check.py"
 
 MUTANTS: Final = (
     Mutant(
@@ -221,5 +223,35 @@ MUTANTS: Final = (
             ),
         ),
         check="node failed",
+    ),
+    Mutant(
+        "conflicting_leader_followed",
+        "A survivor keeps its data: it follows a leader with another history",
+        (Change("quorate.node.dispatcher", "return concerns_log and", "return False and"),),
+        check=f"{_HISTORY_TESTS}::test_survivor_keeps_its_data_until_it_is_wiped",
+    ),
+    Mutant(
+        "conflicting_snapshot_installed",
+        "A survivor keeps its data: it installs a snapshot of another history",
+        (
+            Change(
+                "quorate.node.storage.snapshot_transfers",
+                "peer in history.conflicting_peers() or history.find_conflict(offer.index, header.marks)",
+                "False",
+            ),
+        ),
+        check=f"{_HISTORY_TESTS}::test_survivor_keeps_its_data_until_it_is_wiped",
+    ),
+    Mutant(
+        "marks_lack_checksums",
+        "A conflict is reported: two leaders of one term look the same",
+        (Change(_HISTORY, "crc32(entry.payload)", "0"),),
+        check=f"{_HISTORY_TESTS}::test_survivor_with_the_same_or_a_later_term_keeps_its_data",
+    ),
+    Mutant(
+        "short_leader_log_accepted",
+        "A conflict is reported: a leader's log may end before a committed entry",
+        (Change(_HISTORY, "index = status.last_index + 1", "pass"),),
+        check=f"{_HISTORY_TESTS}::test_survivor_with_the_same_or_a_later_term_keeps_its_data",
     ),
 )

@@ -184,6 +184,8 @@ tests:
       - series: quorate_condition{cluster="shop", code="alarm_raised", severity="critical", subject="etcd"}
         values: "1x30"
       - {series: 'quorate_service_failing{cluster="shop", instance="db0", service="objects"}', values: "1x30"}
+      - {series: 'quorate_condition{cluster="shop", code="history_lost", subject="etcd"}', values: "1x30"}
+      - {series: 'quorate_condition{cluster="shop", code="history_conflict", subject="etcd"}', values: "1x30"}
       - {series: 'quorate_divergent_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
       - {series: 'quorate_condition{cluster="shop", instance="db0", code="lagging", subject="etcd"}', values: "1x30"}
       - {series: 'quorate_apply_lag_entries{cluster="shop", instance="db0", service="etcd"}', values: "10001x30"}
@@ -201,6 +203,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="QuorateCertificateExpiring"}', value: 1}
           - {labels: '{alertname="QuorateDataDiverged"}', value: 1}
+          - {labels: '{alertname="QuorateHistoryLost"}', value: 1}
+          - {labels: '{alertname="QuorateHistoryConflict"}', value: 1}
           - {labels: '{alertname="QuorateDiskFull"}', value: 1}
           - {labels: '{alertname="QuorateDiskLow"}', value: 1}
           - {labels: '{alertname="QuorateOutOfDescriptors"}', value: 1}

@@ -59,6 +59,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.node.replication.admission",
             "quorate.node.replication.driver",
             "quorate.node.replication.group",
+            "quorate.node.replication.history_check",
             "quorate.node.replication.outbox",
             "quorate.node.replication.proposals",
             "quorate.node.sharding.local_log",

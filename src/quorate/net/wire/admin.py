@@ -292,6 +292,12 @@ class GroupStatus(msgspec.Struct, frozen=True, kw_only=True):
     corruption_checks: int = 0
     divergent_voters: tuple[int, ...] = ()
     """Voters whose data differs from that of the majority. In a tie, all voters are listed."""
+    history_losses: int = 0
+    """The number of times that this node has seen a voter return with fewer entries than it had acknowledged."""
+    voters_with_lost_history: tuple[int, ...] = ()
+    """The voters that have done so within the last hour."""
+    conflicting_peers: tuple[int, ...] = ()
+    """The peers whose committed entries conflict with those of this node."""
     store: Mapping[str, Any] = {}
     """Statistics about the service's replicated state."""
     frontend: Mapping[str, Any] = {}

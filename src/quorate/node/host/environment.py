@@ -51,3 +51,5 @@ class NodeEnvironment:
     """The memory that the process may use, or None if the node does not have the process to itself."""
     connections: ConnectionBudget | None = None
     """The client connections that the open file limit allows, or None if the node does not manage that limit."""
+    on_lost_history: Callable[[str], None] = lambda report: None
+    """Receives each report of lost or conflicting history, so that the simulator can reject a false one."""

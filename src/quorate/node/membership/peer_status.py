@@ -164,11 +164,14 @@ class PeerTracker:
             group = self._groups.get(group_id)
             if group is None:
                 continue
+            replica_id = 0 if group.replica_set is None else group.replica_set.replica_ids.get(peer, 0)
+            identity = replica_identity(incarnation, replica_id)
+            if group.history.is_in_conflict(peer, identity):
+                continue  # Its checksums must not make this node discard its data.
+            group.history.on_stored(peer, identity, report.applied[group_id])
             if group_id in report.checksum_requests and _shares_checksums(group, peer):
                 group.on_checksum_request(report.checksum_requests[group_id])
             if group_id in report.checksums:
-                replica_id = 0 if group.replica_set is None else group.replica_set.replica_ids.get(peer, 0)
-                identity = replica_identity(incarnation, replica_id)
                 group.corruption_checker.on_checksum(peer, identity, report.checksums[group_id])
             group.check_apply_lag()
             if timer := self._lag_timers.get(group):
@@ -182,8 +185,10 @@ class PeerTracker:
         return {self._is_peer_lagging[node] for node in nodes if node in self._is_peer_lagging} == {True}
 
     def have_applied(self, group_id: int, index: int, nodes: Collection[NodeId]) -> bool:
-        """Return whether all connected `nodes`, except those with a full disk, report that they applied `index`."""
+        """Return whether all connected `nodes`, except those that cannot, report that they applied `index`."""
         awaited = ({*nodes} - self._space.full_peers()) & self._applied_indexes.keys()
+        if (group := self._groups.get(group_id)) is not None:
+            awaited.difference_update(group.history.conflicting_peers())
         return all(self._applied_indexes[node].get(group_id, 0) >= index for node in awaited)
 
     def reported_index(self, group_id: int, peer: NodeId) -> int:
@@ -222,6 +227,9 @@ class PeerTracker:
         if self._quotas.has_urgent_change() or now_ms >= self._next_report_ms:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
             self._formats.request(self._find_common_format())
+            for group in self._awake_groups.values():
+                if group.is_ready_leader():
+                    group.history.record_acknowledgements()
             requests = self._start_corruption_checks(now_ms)
             latest_checksums = {
                 group_id: group.corruption_checker.local_checksum() for group_id, group in self._awake_groups.items()

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from quorate.common.docs_links import docs_link
 from quorate.net.wire.admin import Condition, GroupStatus, HealthCheck, NodeStatus, Severity
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.readiness import UNREADY, ReplicaState, is_isolated, replica_duty, replica_states
@@ -163,6 +164,20 @@ DIVERGED: Final = ConditionType(
     "The voters of a group hold different data. The node stays ready unless it serves the suspect data.",
     "see the troubleshooting guide",
 )
+HISTORY_LOST: Final = ConditionType(
+    "history_lost",
+    Severity.WARNING,
+    (),
+    "Within the last hour, a voter returned with fewer entries than it had acknowledged, as after a disk rollback.",
+    f"follow {docs_link('operations/lost-history.md#a-voter-has-lost-acknowledged-entries')}",
+)
+HISTORY_CONFLICT: Final = ConditionType(
+    "history_conflict",
+    Severity.CRITICAL,
+    (HealthCheck.READY,),
+    "The node and a peer have committed different entries. The node stays ready if its own history has a leader.",
+    f"wipe no node, and follow {docs_link('operations/lost-history.md#committed-entries-conflict')}",
+)
 
 CONDITION_TYPES: Final = (
     NODE_FAILED,
@@ -188,6 +203,8 @@ CONDITION_TYPES: Final = (
     CATCHING_UP,
     LAGGING,
     DIVERGED,
+    HISTORY_LOST,
+    HISTORY_CONFLICT,
     *(declared for spec in SERVICES.values() for declared in spec.monitoring.condition_types),
 )
 
@@ -271,8 +288,20 @@ def _describe_state(state: ReplicaState, node: str, group: GroupStatus) -> tuple
         case ReplicaState.LAGGING | ReplicaState.LAGGING_EXEMPT:
             return LAGGING, f"{node} lags behind its peers in {name}"
         case ReplicaState.DIVERGED | ReplicaState.PEER_DIVERGED:
-            suspects = " and ".join(map(str, sorted(group.divergent_voters)))
-            return DIVERGED, f"{name}: replicas have diverged; check the data of node {suspects}"
+            return DIVERGED, f"{name}: replicas have diverged; check the data of {_name_nodes(group.divergent_voters)}"
+        case ReplicaState.HISTORY_CONFLICT:
+            peers = _name_nodes(group.conflicting_peers)
+            return HISTORY_CONFLICT, f"{name}: the committed history of {node} conflicts with that of {peers}"
+        case ReplicaState.PEER_HISTORY_CONFLICT:
+            peers = _name_nodes(group.conflicting_peers)
+            return HISTORY_CONFLICT, f"{name}: the committed history of {peers} conflicts with the leader's"
+        case ReplicaState.PEER_LOST_HISTORY:
+            voters = _name_nodes(group.voters_with_lost_history)
+            return HISTORY_LOST, f"{name}: {voters} has lost history: it returned with less than it had acknowledged"
+
+
+def _name_nodes(nodes: tuple[int, ...]) -> str:
+    return f"node {' and '.join(map(str, sorted(nodes)))}"
 
 
 def _service_conditions(status: NodeStatus) -> Iterator[Condition]:

@@ -404,6 +404,11 @@ def _group_metrics(groups: Sequence[GroupStatus]) -> Iterator[Metric]:
         "Data ranges whose checksums this node has compared with other voters.",
         labels=_GROUP_LABELS,
     )
+    history_losses = CounterMetricFamily(
+        "quorate_history_losses",
+        "Times that this node has seen a voter return with fewer entries than it had acknowledged.",
+        labels=_GROUP_LABELS,
+    )
     gauges = {key: family(name, help_text) for key, (name, help_text) in _GROUP_GAUGES.items()}
     for group in groups:
         labels = _label_values(group.name)
@@ -414,12 +419,14 @@ def _group_metrics(groups: Sequence[GroupStatus]) -> Iterator[Metric]:
             for peer, index in group.match_indexes.items():
                 peer_lag.add_metric([str(peer), *labels], max(0, group.last_index - index))
         divergent.add_metric(labels, float(len(group.divergent_voters)))
+        history_losses.add_metric(labels, group.history_losses)
         corruption_checks.add_metric(labels, group.corruption_checks)
         for role, nodes in (("voter", group.voters), ("learner", group.learners), ("old_voter", group.old_voters)):
             group_members.add_metric([role, *labels], len(nodes))
         for key, gauge in gauges.items():
             gauge.add_metric(labels, float(getattr(group, key)))
-    yield from (has_leader, is_leader, lag, peer_lag, group_members, divergent, corruption_checks, *gauges.values())
+    yield from (has_leader, is_leader, lag, peer_lag, group_members, divergent, corruption_checks, history_losses)
+    yield from gauges.values()
 
 
 def _statistic_families(

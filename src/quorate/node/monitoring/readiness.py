@@ -43,6 +43,9 @@ class ReplicaState(enum.Enum):
     LAGGING_EXEMPT = enum.auto()
     DIVERGED = enum.auto()
     PEER_DIVERGED = enum.auto()
+    HISTORY_CONFLICT = enum.auto()
+    PEER_HISTORY_CONFLICT = enum.auto()
+    PEER_LOST_HISTORY = enum.auto()
 
 
 UNREADY: Final[Mapping[ReplicaState, tuple[Duty, ...]]] = MappingProxyType(
@@ -55,13 +58,21 @@ UNREADY: Final[Mapping[ReplicaState, tuple[Duty, ...]]] = MappingProxyType(
         ReplicaState.LAGGING_EXEMPT: (),
         ReplicaState.DIVERGED: (Duty.SERVICE, Duty.SHARD, Duty.EXEMPT_SHARD),
         ReplicaState.PEER_DIVERGED: (),
+        ReplicaState.HISTORY_CONFLICT: tuple(Duty),
+        ReplicaState.PEER_HISTORY_CONFLICT: (),
+        ReplicaState.PEER_LOST_HISTORY: (),
     }
 )
 """A node is unready if any replica is in one of these states and has one of the duties next to it."""
 
 
 def replica_states(status: NodeStatus, group: GroupStatus) -> Iterator[ReplicaState]:
-    """Yield at most one state each for a replica's leader, progress and data. A healthy replica has none."""
+    """Yield the states of a replica's history, leader, progress and data. A healthy replica has none."""
+    if group.conflicting_peers:
+        has_usable_leader = group.leader not in (None, *group.conflicting_peers)
+        yield ReplicaState.PEER_HISTORY_CONFLICT if has_usable_leader else ReplicaState.HISTORY_CONFLICT
+    if group.voters_with_lost_history:
+        yield ReplicaState.PEER_LOST_HISTORY
     if group.leader is None:
         yield ReplicaState.NO_LEADER if group.reported_leader is None else ReplicaState.LEADER_UNREACHABLE
     elif group.role == "leader" and not group.ready and group.group != CLUSTER_GROUP:

@@ -30,6 +30,7 @@ from quorate.consensus.api.replica import (
     ReadIndex,
     ReplicaConfig,
     Role,
+    Tick,
 )
 from quorate.net.peer.connection import Direction
 from quorate.net.wire.admin import GroupStatus
@@ -38,11 +39,13 @@ from quorate.node.host.environment import NodeEnvironment
 from quorate.node.replication.admission import LARGE_COMMAND_BYTES, ApplyLagGate
 from quorate.node.replication.corruption_check import CorruptionChecker
 from quorate.node.replication.group_host import GroupHost
+from quorate.node.replication.history_check import HistoryChecker
 from quorate.node.replication.messages import (
     ChecksumRequest,
     Forward,
     ForwardingPaused,
     ForwardRejected,
+    LogSummary,
     PauseForwarding,
     ResumeForwarding,
     ServiceMessage,
@@ -184,10 +187,14 @@ class ReplicatedGroup:
         self.snapshot_bytes = 0
         self.time_ms = 0
         """The highest timestamp applied so far. It ensures that the time that the store sees never decreases."""
+        label = f"group {group_id} ({service_name})"
+        self.history = HistoryChecker(
+            group_id, label, config.incarnation, self.replica, host, environment.on_lost_history
+        )
         self.corruption_checker = CorruptionChecker(
             config.node_id,
             config.incarnation,
-            f"group {group_id} ({service_name})",
+            label,
             self.replica,
             store,
             host.on_diverged,
@@ -243,6 +250,7 @@ class ReplicatedGroup:
         self.proposals.attach(FrontendCallbacks(frontend.on_rejected, frontend.on_outcome_unknown))
         if snapshot is not None:
             self.on_snapshot_loaded(*snapshot)
+            self.history.restore(self.applied_index, self.applied_term, snapshot[1].marks)
 
     @property
     def is_one_of_shards(self) -> bool:
@@ -375,6 +383,9 @@ class ReplicatedGroup:
             in_flight_write_cost=self.proposals.admission.in_flight_cost(),
             corruption_checks=self.corruption_checker.completed_checks,
             divergent_voters=tuple(self.corruption_checker.divergent_voters()),
+            history_losses=self.history.loss_count,
+            voters_with_lost_history=self.history.voters_with_lost_history(),
+            conflicting_peers=self.history.conflicting_peers(),
             store=self.store.stats() if with_stats else {},
             frontend=self.frontend.stats() if with_stats else {},
         )
@@ -428,6 +439,10 @@ class ReplicatedGroup:
         elif isinstance(message, ForwardingPaused):
             if message.term == self.leadership.term:
                 self.paused_peers.add(sender)
+        elif isinstance(message, LogSummary):
+            if self.history.index < self._recovered_applied_index:
+                self._driver.step(self.group_id, Tick())  # The first step delivers the recovered entries.
+            self.history.on_summary(sender, incarnation, message)
         elif isinstance(message, ServiceMessage):
             try:
                 self.frontend.on_message(sender, message.content)
@@ -516,6 +531,7 @@ class ReplicatedGroup:
             self._host.snapshots.install(self.group_id, effects.install.index)
         if effects.committed:
             self._unapplied_entries.extend(effects.committed)
+            self.history.on_committed(effects.committed)
         for confirmed in effects.reads_confirmed:
             callbacks = self._in_flight_reads.pop(confirmed.read_id)
             self._confirmed_reads.append((confirmed.index, callbacks))
@@ -586,11 +602,12 @@ class ReplicatedGroup:
     def _capture(self) -> PinnedSnapshot:
         configuration = self.replica.configuration_at(self.applied_index)
         encoded_configuration = configuration.encode() if configuration.voters else b""
+        marks = self.history.compact(self.applied_index)
         return PinnedSnapshot(
             index=self.applied_index,
             term=self.applied_term,
             log_bytes=self.bytes_since_snapshot,
-            header=SnapshotHeader(self.time_ms, encoded_configuration, self.store.cluster_format),
+            header=SnapshotHeader(self.time_ms, encoded_configuration, self.store.cluster_format, marks),
             chunks=self.store.snapshot(),
         )
 
@@ -618,6 +635,7 @@ class ReplicatedGroup:
             self._driver.step(self.group_id, EvictEntries(index))
 
     def on_peer_lost(self, peer: NodeId, direction: Direction) -> None:
+        self.history.record_acknowledgements()
         self.proposals.on_peer_lost(peer, direction, self.leadership)
 
     def tick(self, now_ms: int) -> None:

@@ -6,7 +6,7 @@ that a group may use. The class that the protocol names implements them under th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -16,6 +16,7 @@ from quorate.node.replication.messages import PayloadCodec
 from quorate.node.replication.space_limits import SpaceLimits
 from quorate.node.runtime import NodeRuntime
 from quorate.services.api import RejectReason
+from quorate.storage.wal.format import WalRecord
 
 
 class GroupDriver(Protocol):
@@ -24,6 +25,8 @@ class GroupDriver(Protocol):
     def now_ms(self) -> int: ...
 
     def step(self, group_id: int, event: Event) -> Effects: ...
+
+    def persist(self, group_id: int, records: Sequence[WalRecord]) -> None: ...
 
     def mark_ready(self, group_id: int) -> None: ...
 

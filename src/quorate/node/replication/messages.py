@@ -23,6 +23,7 @@ from quorate.consensus.api.membership import CONFIG_PREFIX, Configuration
 from quorate.consensus.api.replica import ConsensusProtocol, Message
 from quorate.consensus.common.validation import MAX_TERM_OR_INDEX
 from quorate.node.monitoring.event_log import ClusterEvent
+from quorate.node.replication.snapshot_header import LogMark
 from quorate.storage.backup import BackupGroup
 
 MAX_CACHED_PAYLOADS: Final = 16
@@ -134,6 +135,18 @@ class Checksum(msgspec.Struct, frozen=True, array_like=True, gc=False):
     part_name_crc: int
     """The CRC-32 of the part's name."""
     value: int
+
+
+class LogSummary(Message, frozen=True, array_like=True, tag="LogSummary", gc=False):
+    """Describes the sender's log, so that the receiver can detect lost history (see `history_check`)."""
+
+    term: BoundedInt
+    commit_index: BoundedInt
+    last_index: BoundedInt
+    marks: tuple[LogMark, ...]
+    """All marks from the first of these up to `commit_index`."""
+    conflict: tuple[str, BoundedInt] | None
+    """The receiver's incarnation and an index at which its log differs, if the sender has found a conflict."""
 
 
 class QuotaReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -415,6 +428,7 @@ NodeMessage: TypeAlias = (
     | NodeHeartbeat
     | Sleep
     | WakeUp
+    | LogSummary
     | ServiceQuery
     | ServiceReport
     | ShardReport

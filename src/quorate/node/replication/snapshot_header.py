@@ -11,6 +11,15 @@ from quorate.common.runtime.format_version import FIRST
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 
 
+class LogMark(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Identifies a committed entry at the start of a term (see `node.replication.history_check`)."""
+
+    index: int
+    term: int
+    checksum: int | None
+    """The CRC-32 of the payload, or None if the entry is a no-op or a configuration."""
+
+
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     """The first chunk of a snapshot: the group's timestamp, configuration and format at the snapshot's index.
 
@@ -22,6 +31,8 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     configuration: bytes
     format: int = FIRST
     """The format with which the store applied commands and wrote the snapshot."""
+    marks: tuple[LogMark, ...] = ()
+    """The latest marks of the log that the snapshot replaces. A restore or a recovery starts without any."""
 
 
 def decode_header(chunk: bytes) -> SnapshotHeader:

@@ -28,7 +28,7 @@ _STATUS_MESSAGES: Final = (
     messages.StatusResponse,
     messages.Stopping,
 )
-_LEARNER_MESSAGES: Final = (messages.ForwardingPaused, messages.SnapshotRequest, messages.WakeUp)
+_LEARNER_MESSAGES: Final = (messages.ForwardingPaused, messages.LogSummary, messages.SnapshotRequest, messages.WakeUp)
 _SHARD_MESSAGES: Final = (
     *_LEARNER_MESSAGES,
     messages.Forward,

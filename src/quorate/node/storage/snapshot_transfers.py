@@ -261,11 +261,14 @@ class SnapshotTransfers:
         info = next((info for info in self._snapshots.list_snapshots(offer.group) if info.index == offer.index), None)
         if info is None:
             return  # a newer snapshot has replaced it in the meantime
-        configuration = read_header(self._snapshots, info).configuration
-        self._driver.step(
-            offer.group,
-            SnapshotReceived(peer, offer.term, offer.index, offer.index_term, configuration),
-        )
+        header, history = read_header(self._snapshots, info), self._groups[offer.group].history
+        # A snapshot has its own connection, so it can overtake the sender's `LogSummary`.
+        if peer in history.conflicting_peers() or history.find_conflict(offer.index, header.marks):
+            return
+        event = SnapshotReceived(peer, offer.term, offer.index, offer.index_term, header.configuration)
+        if self._driver.step(offer.group, event).install is not None:
+            history.restore(offer.index, offer.index_term, header.marks)
+            history.on_marks_changed()
 
     def _remove_unused(self, group_id: int) -> None:
         if group_id not in self._groups and not self._wal.has_group(group_id):

@@ -35,6 +35,7 @@ from quorate.services.sharded import AnyService
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.runtime.violation import Violation
 from quorate.storage.datadir.atomic_rename import REASON_FILE_NAME
 
 CLIENT_PORT, PEER_PORT, ADMIN_PORT = 2181, 3181, 4181
@@ -65,6 +66,10 @@ def service_group_ids(count: int, late_position: int | None) -> list[int]:
     group_ids = service_group_ids(count - 1, None)
     group_ids.insert(late_position, LATE_SERVICE_GROUP)
     return group_ids
+
+
+def _reject_lost_history(report: str) -> None:
+    raise Violation("false history alarm", f"no disk was rolled back: {report}")
 
 
 def client_host(client: int) -> str:
@@ -146,6 +151,8 @@ class SimulatedCluster:
         """Called when a node loses power during an operation, with the node and the number of unsynced changes."""
         self.on_quarantine: Callable[[int, str], None] | None = None
         """Called with the node and the reason when a node quarantines its corrupt data directory and starts again."""
+        self.on_lost_history: Callable[[str], None] = _reject_lost_history
+        """Called with each report of lost or conflicting history. A test that rolls back a disk must replace it."""
         self.find_service: Callable[[int, str], HostedService | None] = lambda node, name: None
         """Returns a service that the cluster enables at run time, given the node and the service's name."""
         self._random = Random(f"{simulation.seed}/cluster")
@@ -220,7 +227,13 @@ class SimulatedCluster:
         # Virtual time does not pass within an iteration, so use a zero budget to apply one batch per iteration.
         apply_limits = ApplyLimits(batch_size=APPLY_BATCH_SIZE, time_budget_s=0.0)
         environment = NodeEnvironment(
-            self.disks[node], machine.wall_ms, machine.clock, random, monitor_loop_lag=False, apply_limits=apply_limits
+            self.disks[node],
+            machine.wall_ms,
+            machine.clock,
+            random,
+            monitor_loop_lag=False,
+            apply_limits=apply_limits,
+            on_lost_history=lambda report: self.on_lost_history(f"node {node}, {report}"),
         )
         hosted = [
             HostedService(group_id, service, node_host(node), client_port(group_id))
