@@ -36,6 +36,7 @@ from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.conditions import find_conditions
+from quorate.node.monitoring.connection_limits import ConnectionLimitMonitor
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.group import ReplicatedGroup
@@ -103,6 +104,9 @@ class StatusReporter:
         self._backup_schedule = backup_schedule
         self._security = security
         self._monitor = monitor
+        self._connection_limits = ConnectionLimitMonitor(
+            environment.connections, config.limits.max_connections, runtime.now_ms
+        )
         self._loop = asyncio.get_running_loop()
         self._started_s = started_s
         """The event loop's time when the node was created."""
@@ -190,7 +194,6 @@ class StatusReporter:
         protections = listener_protections(dataclasses.replace(config, services=services))
         # A node without groups only performs handshakes, and gets no heartbeats.
         connected = {config.node, *self._connectivity.reachable} if groups else self._peer_status.connected_nodes()
-        budget = self._environment.connections
         return NodeStatus(
             version=__version__,
             cluster=config.cluster,
@@ -229,10 +232,8 @@ class StatusReporter:
             disk_low=self._disk_space.state() is not SpaceState.NORMAL and not wal.lacks_descriptors,
             disk_full=self._disk_space.is_full() and not wal.lacks_descriptors,
             out_of_descriptors=wal.lacks_descriptors,
-            peers_out_of_descriptors=tuple(
-                peer for peer in self._disk_space.peers_without_descriptors() if peer in connected
-            ),
-            reached_connection_limits={} if budget is None else budget.reached_limits(config.limits.max_connections),
+            peers_out_of_descriptors=tuple(sorted({*self._disk_space.peers_without_descriptors()} & {*connected})),
+            reached_connection_limits=self._connection_limits.reached_limits(),
             disk_hung=self._monitor.stall_detector.is_disk_hung(),
             wal_fsync_ms=round(self._sync_policy.estimate_ms, 3),
             wal_fsync_in_thread=self._sync_policy.use_thread,

@@ -99,8 +99,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: quorate, cluster: shop, instance: db1}
             exp_annotations:
-              summary: "Node db1 in cluster shop is down"
-              description: "The cluster stays available while the remaining nodes form a quorum."
+              summary: "Node db1 in cluster shop cannot be scraped"
+              description: "It may be down or unreachable. The cluster stays available while the remaining nodes form a quorum."
               runbook: docs/operations/troubleshoot.md#a-node-is-down
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 90s, exp_samples: []}

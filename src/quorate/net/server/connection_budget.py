@@ -9,8 +9,6 @@ When a listener is full, a new connection replaces one of the client that has th
 
 from __future__ import annotations
 
-import logging
-import time
 from collections.abc import Callable, Collection, Iterable
 from itertools import islice
 from typing import Final, Protocol
@@ -18,10 +16,6 @@ from typing import Final, Protocol
 from quorate.common.runtime.fair_share import UNKNOWN_CLIENT, ClientId, FairShare, host_of
 from quorate.common.security.principal import Principal
 
-_log = logging.getLogger(__name__)
-
-OVERFLOW_WINDOW_S: Final = 60
-"""A limit counts as reached for this long after it has cost a connection. Warnings are at least this far apart."""
 MAX_IDLE_SEARCH: Final = 1_000
 """Limits the time that the search for an idle connection takes while clients keep connecting to a full listener."""
 
@@ -52,6 +46,8 @@ class ConnectionBudget:
         self._total = 0
         self.reserved: Callable[[], int] = lambda: 0
         """Returns how much of the capacity the process needs for other connections at the moment."""
+        self.on_overflow: Callable[[str, int], None] = lambda name, limit: None
+        """Called with a listener's name and limit when it refuses or evicts a connection."""
         self._shares: dict[str, ConnectionShare] = {}
 
     def add(self, name: str) -> ConnectionShare:
@@ -66,8 +62,9 @@ class ConnectionBudget:
             self._total = self._capacity(self._shares)
 
     def reached_limits(self, configured: int) -> dict[str, int]:
-        """Return the limit of each listener that is full, or that has recently closed a connection for that reason."""
-        return {name: share.limit(configured) for name, share in self._shares.items() if share.is_at_limit(configured)}
+        """Return the limit of each listener that is full."""
+        limits = {name: share.limit(configured) for name, share in self._shares.items()}
+        return {name: limit for name, limit in limits.items() if self._shares[name].count() >= limit}
 
     def limit_of(self, share: ConnectionShare) -> int:
         """Return how many connections the share's listener may have now. It is at least one."""
@@ -82,8 +79,6 @@ class ConnectionShare:
     def __init__(self, budget: ConnectionBudget | None = None, name: str = "") -> None:
         self._budget = budget
         self._name = name
-        self._overflow_until_s = 0.0
-        self._next_warning_s = 0.0
         self._connections: FairShare[LimitedConnection] = FairShare()
         self._by_peer: dict[str, LimitedConnection] = {}
         self.has_authentication: Callable[[], bool] = lambda: False
@@ -96,18 +91,10 @@ class ConnectionShare:
         """Return how many connections the listener may have now, given its configured limit."""
         return configured if self._budget is None else min(configured, self._budget.limit_of(self))
 
-    def is_at_limit(self, configured: int) -> bool:
-        return self.count() >= self.limit(configured) or time.monotonic() < self._overflow_until_s
-
     def on_overflow(self, limit: int) -> None:
         """Record that a connection is refused or evicted because of the limit. Only a budget reports that."""
-        if self._budget is None:
-            return
-        now_s = time.monotonic()
-        self._overflow_until_s = now_s + OVERFLOW_WINDOW_S
-        if now_s >= self._next_warning_s:
-            self._next_warning_s = self._overflow_until_s
-            _log.warning("%s has reached its connection limit of %d: refusing or evicting clients", self._name, limit)
+        if self._budget is not None:
+            self._budget.on_overflow(self._name, limit)
 
     def admit(self, connection: LimitedConnection, principal: Principal, configured_limit: int) -> bool:
         """Register a connection, and evict another one if necessary. Return False if the caller must close it."""
