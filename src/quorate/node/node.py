@@ -506,7 +506,8 @@ class Node:
 
     def on_connected(self, peer: int) -> None:
         for group in self._groups.values():
-            if group.has_replica_on(peer):
+            # A summary has checksums of entries, which a data node must not see for other groups.
+            if peer in group.replica.configuration().members:
                 group.history.send_summary(peer)
         self._monitor.event_log.on_peer_connected(peer)
         self.connectivity.update()
