@@ -37,6 +37,7 @@ from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.conditions import find_conditions
 from quorate.node.monitoring.connection_limits import ConnectionLimitMonitor
+from quorate.node.monitoring.readiness import ELECTION_GRACE_MS
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.group import ReplicatedGroup
@@ -142,12 +143,14 @@ class StatusReporter:
         new_shards = self._groups_awaiting_slots() if is_map_current else set()
         for group, status in zip(groups, statuses, strict=True):
             described = replace(status, awaits_slots=status.group in new_shards)
+            timer = self._peer_status.lag_timer(group)
             if status.leader is None:
                 leader, unheard = self._find_leader(group, status), sum(map(self._is_unheard, status.voters))
-                described = replace(
-                    described, reported_leader=leader, has_unheard_quorum=unheard >= group.election_quorum()
-                )
-            if self._peer_status.is_lagging(group):
+                quorum, reached = group.election_quorum(), sum(map(self._connectivity.reaches, status.voters))
+                is_recent = status.has_applied_read_index and group.now_ms() < timer.current_ms + ELECTION_GRACE_MS
+                described = replace(described, reported_leader=leader, has_unheard_quorum=unheard >= quorum)
+                described = replace(described, is_electing=is_recent and reached >= quorum)
+            if timer.is_lagging:
                 all_voters_lag = self._peer_status.are_all_lagging(status.voters)
                 described = replace(described, lagging=True, all_voters_lag=all_voters_lag)
             yield described

@@ -263,6 +263,8 @@ class GroupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the replica has been behind a peer for longer than the grace period."""
     all_voters_lag: bool = False
     """If `lagging`, whether each other connected voter reports that it lags too, in any group."""
+    is_electing: bool = False
+    """Whether the replica has only just lost its leader, and reaches enough voters to elect another."""
     reported_leader: int | None = None
     """If `leader` is None, the leader according to a connected peer."""
     has_unheard_quorum: bool = False

@@ -177,8 +177,8 @@ class PeerTracker:
             if timer := self._lag_timers.get(group):
                 timer.peer_index = max(timer.peer_index, report.applied[group_id])
 
-    def is_lagging(self, group: ReplicatedGroup) -> bool:
-        return group in self._lag_timers and self._lag_timers[group].is_lagging
+    def lag_timer(self, group: ReplicatedGroup) -> LagTimer:
+        return self._lag_timers.get(group) or LagTimer(self._driver.now_ms())
 
     def are_all_lagging(self, nodes: Collection[NodeId]) -> bool:
         """Return whether there are connected peers among `nodes`, and each of them reports a lagging replica."""
@@ -219,8 +219,7 @@ class PeerTracker:
 
     def tick(self, now_ms: int) -> None:
         """Measure the replicas' lag, and periodically send applied indexes, checksums and quotas to the peers."""
-        timers = self._lag_timers
-        self._lag_timers = {group: timers.get(group) or LagTimer(now_ms) for group in self._awake_groups.values()}
+        self._lag_timers = {group: self.lag_timer(group) for group in self._awake_groups.values()}
         for group, timer in self._lag_timers.items():
             if timer.tick(now_ms, group.applied_index, has_leader=group.leadership.leader is not None):
                 group.read_index(partial(timer.on_read, now_ms))

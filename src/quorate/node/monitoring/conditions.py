@@ -13,7 +13,7 @@ from typing import Final
 from quorate.common.docs_links import docs_link
 from quorate.net.wire.admin import Condition, GroupStatus, HealthCheck, NodeStatus, Severity
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.monitoring.readiness import UNREADY, ReplicaState, is_isolated, replica_duty, replica_states
+from quorate.node.monitoring.readiness import is_isolated, replica_duty, replica_states
 from quorate.services.monitoring import ConditionType
 from quorate.services.registry import SERVICES
 
@@ -122,16 +122,16 @@ NO_LEADER: Final = ConditionType(
     "no_leader",
     Severity.CRITICAL,
     _UNAVAILABLE,
-    "Neither the node nor a peer that it reaches knows a leader of the group. The node stays ready if this is the "
-    "cluster group, a failing service, a shard in which it does not vote, or a lost or new shard.",
+    "Neither the node nor a peer that it reaches knows a leader of the group. The node stays ready during a brief "
+    "election, and in the cluster group, a failing service, a shard in which it does not vote, or a lost or new shard.",
     _NETWORK_ADVICE,
 )
 LEADER_UNREACHABLE: Final = ConditionType(
     "leader_unreachable",
     Severity.CRITICAL,
     _UNAVAILABLE,
-    "A peer reports a leader of the group, but the node does not hear from that leader. The node stays ready if this "
-    "is the cluster group, a failing service, a new shard, or a shard in which it does not vote.",
+    "A peer reports a leader of the group, but the node does not hear from that leader. The node stays ready in the "
+    "same cases as for `no_leader`.",
     _NETWORK_ADVICE,
 )
 LEADER_NOT_READY: Final = ConditionType(
@@ -270,34 +270,24 @@ def _network_conditions(status: NodeStatus) -> Iterator[Condition]:
 def _replica_conditions(status: NodeStatus) -> Iterator[Condition]:
     for group in status.groups:
         for state in replica_states(status, group):
-            kind, message = _describe_state(state, f"node {status.node}", group)
-            yield kind.report(message, group.name, stays_ready=replica_duty(status, group) not in UNREADY[state])
+            duties, code = state.value
+            kind = next(kind for kind in CONDITION_TYPES if kind.code == code)
+            message = _describe(kind, f"node {status.node}", group)
+            yield kind.report(message, group.name, stays_ready=replica_duty(status, group) not in duties)
 
 
-def _describe_state(state: ReplicaState, node: str, group: GroupStatus) -> tuple[ConditionType, str]:
-    name = group.name
-    match state:
-        case ReplicaState.CATCHING_UP:
-            return CATCHING_UP, f"{node} has not caught up with {name} since it started"
-        case ReplicaState.NO_LEADER:
-            return NO_LEADER, f"{name}: no leader is known to {node}"
-        case ReplicaState.LEADER_UNREACHABLE:
-            return LEADER_UNREACHABLE, f"{name}: the leader, node {group.reported_leader}, is not reachable from {node}"
-        case ReplicaState.LEADER_NOT_READY:
-            return LEADER_NOT_READY, f"{node} is the leader of {name} but is not ready for requests yet"
-        case ReplicaState.LAGGING | ReplicaState.LAGGING_EXEMPT:
-            return LAGGING, f"{node} lags behind its peers in {name}"
-        case ReplicaState.DIVERGED | ReplicaState.PEER_DIVERGED:
-            return DIVERGED, f"{name}: replicas have diverged; check the data of {_name_nodes(group.divergent_voters)}"
-        case ReplicaState.HISTORY_CONFLICT:
-            peers = _name_nodes(group.conflicting_peers)
-            return HISTORY_CONFLICT, f"{name}: the committed history of {node} conflicts with that of {peers}"
-        case ReplicaState.PEER_HISTORY_CONFLICT:
-            peers = _name_nodes(group.conflicting_peers)
-            return HISTORY_CONFLICT, f"{name}: the committed history of {peers} conflicts with the leader's"
-        case ReplicaState.PEER_LOST_HISTORY:
-            voters = _name_nodes(group.voters_with_lost_history)
-            return HISTORY_LOST, f"{name}: {voters} has lost history: it returned with less than it had acknowledged"
+def _describe(kind: ConditionType, node: str, group: GroupStatus) -> str:
+    name, peers, voters = group.name, _name_nodes(group.conflicting_peers), _name_nodes(group.voters_with_lost_history)
+    return {
+        CATCHING_UP: f"{node} has not caught up with {name} since it started",
+        NO_LEADER: f"{name}: no leader is known to {node}",
+        LEADER_UNREACHABLE: f"{name}: the leader, node {group.reported_leader}, is not reachable from {node}",
+        LEADER_NOT_READY: f"{node} is the leader of {name} but is not ready for requests yet",
+        LAGGING: f"{node} lags behind its peers in {name}",
+        DIVERGED: f"{name}: replicas have diverged; check the data of {_name_nodes(group.divergent_voters)}",
+        HISTORY_CONFLICT: f"{name}: the committed history of {node} conflicts with that of {peers}",
+        HISTORY_LOST: f"{name}: {voters} has lost history: it returned with less than it had acknowledged",
+    }[kind]
 
 
 def _name_nodes(nodes: tuple[int, ...]) -> str:

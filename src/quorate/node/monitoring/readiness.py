@@ -1,4 +1,4 @@
-"""Decides, without I/O, whether a node's replicas let it pass `/readyz`. `UNREADY` is the table of results.
+"""Decides, without I/O, whether a node's replicas let it pass `/readyz`. `ReplicaState` is the table of results.
 
 A rolling restart must wait until a node *has caught up since startup*, which stays true once reached. A load balancer
 must know whether it *can serve now*, but gains nothing from avoiding a node if the others would do no better.
@@ -10,60 +10,47 @@ hung disk, runs no service, is still starting one, or lacks accepted object code
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Final
 
 from quorate.net.wire.admin import GroupStatus, NodeStatus
 from quorate.node.config.protocols import CLUSTER_GROUP
 
+ELECTION_GRACE_MS: Final = 3_000
 LAG_CHECK_MS: Final = 1_000
 LAG_GRACE_MS: Final = 5_000
 
 
-class Duty(enum.Enum):
+class Duty(enum.Flag):
     """The purpose for which a node needs a replica."""
 
+    NONE = 0
     SERVICE = enum.auto()  # It holds all data of an unsharded service.
     SHARD = enum.auto()
     EXEMPT_SHARD = enum.auto()  # It is a learner, or its shard is lost or owns no slot yet.
     VOTE = enum.auto()  # It has no clients, because it belongs to the cluster group or to a failing service.
-    NONE = enum.auto()
+    EXEMPT_VOTE = enum.auto()
+    CLIENTS = SERVICE | SHARD
+    ALL = CLIENTS | EXEMPT_SHARD | VOTE | EXEMPT_VOTE
 
 
 class ReplicaState(enum.Enum):
-    """A problem of a replica, as found by `replica_states`."""
+    """The table of a replica's problems: the duties for which each makes the node unready, and its condition's code."""
 
-    CATCHING_UP = enum.auto()
-    NO_LEADER = enum.auto()
-    LEADER_UNREACHABLE = enum.auto()
-    LEADER_NOT_READY = enum.auto()
-    LAGGING = enum.auto()
-    LAGGING_EXEMPT = enum.auto()
-    DIVERGED = enum.auto()
-    PEER_DIVERGED = enum.auto()
-    HISTORY_CONFLICT = enum.auto()
-    PEER_HISTORY_CONFLICT = enum.auto()
-    PEER_LOST_HISTORY = enum.auto()
-
-
-UNREADY: Final[Mapping[ReplicaState, tuple[Duty, ...]]] = MappingProxyType(
-    {
-        ReplicaState.CATCHING_UP: (Duty.SERVICE, Duty.SHARD, Duty.VOTE),
-        ReplicaState.NO_LEADER: (Duty.SERVICE, Duty.SHARD),
-        ReplicaState.LEADER_UNREACHABLE: (Duty.SERVICE, Duty.SHARD),
-        ReplicaState.LEADER_NOT_READY: (Duty.SERVICE,),
-        ReplicaState.LAGGING: (Duty.SERVICE, Duty.SHARD),
-        ReplicaState.LAGGING_EXEMPT: (),
-        ReplicaState.DIVERGED: (Duty.SERVICE, Duty.SHARD, Duty.EXEMPT_SHARD),
-        ReplicaState.PEER_DIVERGED: (),
-        ReplicaState.HISTORY_CONFLICT: tuple(Duty),
-        ReplicaState.PEER_HISTORY_CONFLICT: (),
-        ReplicaState.PEER_LOST_HISTORY: (),
-    }
-)
-"""A node is unready if any replica is in one of these states and has one of the duties next to it."""
+    CATCHING_UP = Duty.CLIENTS | Duty.VOTE, "catching_up"
+    ELECTING = Duty.NONE, "no_leader"  # It was current within `ELECTION_GRACE_MS`, and still reaches a quorum.
+    LEADER_JUST_LOST = Duty.NONE, "leader_unreachable"  # Likewise, but a peer still follows the leader.
+    NO_LEADER = Duty.CLIENTS, "no_leader"
+    LEADER_UNREACHABLE = Duty.CLIENTS, "leader_unreachable"
+    LEADER_NOT_READY = Duty.SERVICE, "leader_not_ready"
+    LAGGING = Duty.CLIENTS, "lagging"
+    LAGGING_EXEMPT = Duty.NONE, "lagging"
+    DIVERGED = Duty.CLIENTS | Duty.EXEMPT_SHARD, "diverged"
+    PEER_DIVERGED = Duty.NONE, "diverged"
+    HISTORY_CONFLICT = Duty.ALL, "history_conflict"
+    PEER_HISTORY_CONFLICT = Duty.NONE, "history_conflict"
+    PEER_LOST_HISTORY = Duty.NONE, "history_lost"
 
 
 def replica_states(status: NodeStatus, group: GroupStatus) -> Iterator[ReplicaState]:
@@ -73,7 +60,9 @@ def replica_states(status: NodeStatus, group: GroupStatus) -> Iterator[ReplicaSt
         yield ReplicaState.PEER_HISTORY_CONFLICT if has_usable_leader else ReplicaState.HISTORY_CONFLICT
     if group.voters_with_lost_history:
         yield ReplicaState.PEER_LOST_HISTORY
-    if group.leader is None:
+    if group.is_electing:
+        yield ReplicaState.ELECTING if group.reported_leader is None else ReplicaState.LEADER_JUST_LOST
+    elif group.leader is None:
         yield ReplicaState.NO_LEADER if group.reported_leader is None else ReplicaState.LEADER_UNREACHABLE
     elif group.role == "leader" and not group.ready and group.group != CLUSTER_GROUP:
         yield ReplicaState.LEADER_NOT_READY
@@ -93,7 +82,7 @@ def replica_duty(status: NodeStatus, group: GroupStatus) -> Duty:
     is_learner = group.role == "learner" and any(each.role != "learner" for each in status.groups)
     is_exempt = is_learner or group.awaits_slots or (is_shard and _is_lost(status, group))
     if group.group == CLUSTER_GROUP or group.service in status.service_problems:
-        return Duty.NONE if is_exempt else Duty.VOTE
+        return Duty.EXEMPT_VOTE if is_exempt else Duty.VOTE
     if is_shard:
         return Duty.EXEMPT_SHARD if is_exempt else Duty.SHARD
     return Duty.SERVICE

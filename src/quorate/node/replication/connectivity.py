@@ -74,7 +74,6 @@ class Connectivity:
         """Those of these peers that have confirmed data since then, and keep doing so."""
         self.version = 0
         """Increases whenever `reachable` or a peer's report changes."""
-        self._unreachable: tuple[NodeId, ...] = ()
         self._cut_off: dict[NodeId, dict[NodeId, Fitness]] = {}
         """For each node, the reachable peers that report not to reach it."""
         self._cut_off_version = 0
@@ -106,8 +105,8 @@ class Connectivity:
 
     def missing_links(self) -> list[NodeId]:
         """Return the unreachable peers that a third node knows to be running."""
-        heartbeats = self._heartbeats
-        return [node for node in self._unreachable if any(node in heartbeats[peer].cut_off for peer in self.reachable)]
+        heartbeats, unreachable = self._heartbeats, self._fitness.unreachable
+        return [node for node in unreachable if any(node in heartbeats[peer].cut_off for peer in self.reachable)]
 
     def broken_links(self, now_ms: int) -> list[NodeId]:
         """Return `missing_links`, except for the peers that were down recently and may still be reconnecting."""
@@ -171,7 +170,7 @@ class Connectivity:
             self.update()
         if self._cut_off_version != self.version:
             self._cut_off, self._cut_off_version = self._invert_reports(), self.version
-        for node in self._unreachable:
+        for node in self._fitness.unreachable:
             if node not in previous or len(self._cut_off.get(node, ())) == len(self.reachable):
                 self._down_ms[node] = now_ms
 
@@ -194,9 +193,8 @@ class Connectivity:
             and peer in links
             and links[peer].is_connected
         )
-        self._unreachable = tuple(sorted(links.keys() - self.reachable))
-        self._fitness = replace(self._fitness, unreachable=self._unreachable)
-        self._down_ms = {node: self._down_ms[node] for node in self._unreachable if node in self._down_ms}
+        self._fitness = replace(self._fitness, unreachable=tuple(sorted(links.keys() - self.reachable)))
+        self._down_ms = {node: self._down_ms[node] for node in self._fitness.unreachable if node in self._down_ms}
         self.version += 1
         if self.reachable != previous:
             self._on_change()

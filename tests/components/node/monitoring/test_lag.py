@@ -125,6 +125,19 @@ def test_nodes_are_ready_as_soon_as_a_long_election_ends(protocol: str) -> None:
     assert watch(cluster, 2) == {()}
 
 
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_some_node_is_ready_throughout_an_election(protocol: str, is_silent: bool) -> None:
+    cluster = ObjectsCluster(protocol=protocol)
+    cluster.sleep(1)
+    cluster.nodes.kill(cluster.leader, power_loss=is_silent)
+    while cluster.nodes.leader() is None:
+        cluster.sleep(0.002)
+        assert not all(obstacles(cluster, node) for node in cluster.nodes.nodes)
+    cluster.nodes.kill(cluster.leader)
+    assert watch(cluster, 1.5) >= {tuple(cluster.nodes.nodes)}, "there is no grace period without a quorum"
+
+
 def test_nodes_stay_ready_if_each_lags_in_a_different_shard() -> None:
     cluster = sharded_cluster(3, 3, 3)
     cluster.sleep(1)
