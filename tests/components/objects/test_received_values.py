@@ -145,21 +145,10 @@ def test_object_from_a_fastapi_route_keeps_its_key() -> None:
     from fastapi import FastAPI
     from fastapi.testclient import TestClient
 
-    class Ring(quorate.Object):
-        keys: list[str] = ["door"]  # noqa: RUF012
-
-    class Table(quorate.Object):
-        rows: dict[str, int] = {}  # noqa: RUF012
-
-        def keys(self) -> list[str]:
-            return [*self.rows]
-
-    with quorate.Server(objects=[Bill, Visits, Ring, Table]) as server, quorate.Objects(server.objects) as client:
+    with quorate.Server(objects=[Bill, Visits]) as server, quorate.Objects(server.objects) as client:
         app = FastAPI()
         app.get("/")(lambda: [client.get(Bill, "a"), client.get(Visits, "b")])
         assert TestClient(app).get("/").json() == [{"key": "a", "total": 1.5}, {"key": "b", "count": 0}]
-        app.get("/keys")(lambda: [client.get(Ring, "c"), client.get(Table, "d")])
-        assert TestClient(app).get("/keys").json() == [{"key": "c", "keys": ["door"]}, {"key": "d", "rows": {}}]
 
 
 class Rating(pydantic.BaseModel):

@@ -14,7 +14,6 @@ import copy
 import dataclasses
 import functools
 import inspect
-import sys
 from collections.abc import Callable
 from types import MethodType
 from typing import Any, Final, TypeVar, cast
@@ -63,11 +62,6 @@ def make_read_only(instance: O, *, is_argument: bool = False) -> O:
     if instance._quorate_is_eventual:
         for view in vars(instance).values():
             view._store.freeze(guard.refusal)
-    if (encoders := sys.modules.get("fastapi.encoders")) and (
-        "keys" in vars(instance) or hasattr(type(instance), "keys")
-    ):
-        # FastAPI would call `dict(instance)`, which ignores `__iter__` and treats anything with `keys` as a mapping.
-        encoders.ENCODERS_BY_TYPE.setdefault(type(instance), lambda each: encoders.jsonable_encoder(dict(iter(each))))
     return instance
 
 
