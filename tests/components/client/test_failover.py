@@ -632,7 +632,7 @@ def test_zookeeper_session_leaves_a_full_server_without_losing_a_read(monkeypatc
             await client.create("/a", ephemeral=True)
 
             async def write_in_vain() -> None:
-                with pytest.raises(ServerError, match="delete data"):
+                with pytest.raises(ServerError, match="may lack disk space"):
                     await client.set("/a", b"refused")
                 for _ in range(10):
                     await client.get("/a")

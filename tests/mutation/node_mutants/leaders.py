@@ -27,7 +27,7 @@ MUTANTS: Final = (
     Mutant(
         "leader_follows_flapping_link",
         "Availability: leaders return to the preferred zone whenever its link is up",
-        (Change(_POLICY, "> last_ms), 2 * last_ms)", "> last_ms), 0)"),),
+        (Change(_POLICY, "*first_steps_ms, LONG_PAUSE_MS)", "len(first_steps_ms))"),),
         check=f"{_TESTS}::test_flapping_link_soon_stops_moving_the_leaders",
     ),
     Mutant(

@@ -24,7 +24,7 @@ def find_cores(unreachable: Mapping[NodeId, Collection[NodeId]]) -> Iterator[fro
     """Yield sets of nodes without a broken link between them, given the nodes that each reports not to reach."""
     broken: dict[NodeId, set[NodeId]] = {node: set() for node in unreachable}
     for node, others in unreachable.items():
-        for other in broken.keys() & others:
+        for other in (broken.keys() & others) - {node}:
             broken[node].add(other)
             broken[other].add(node)
 

@@ -86,8 +86,8 @@ class LeaderPlacement:
 
     def _update_fitness(self, now_ms: int, problems: Collection[str]) -> None:
         store, connectivity, sharding = self._store, self._connectivity, self._store.sharding
-        is_stalling = self._stalls.stall is not None or self.history.is_paused(now_ms, policy.STALLS)
-        health = tuple(problems), self._disks.shortage(), is_stalling
+        has_stalled = self.history.is_paused(now_ms, policy.STALLS)
+        health = tuple(problems), self._disks.shortage(), self._stalls.stall is not None, has_stalled
         inputs = connectivity.version, store.version, store.directory.version, sharding.version, health
         if inputs == self._inputs:
             return
@@ -145,17 +145,15 @@ class LeaderPlacement:
     def can_lead(self, now_ms: int) -> bool:
         """Return whether this node has neither a fault nor a pause, so that balancing may send it leaderships."""
         own = self._view.fitness[self._node_id]
-        is_failing = any(g.service_name in own.failing_services and self._is_balanced(g) for g in self._groups.values())
-        has_fault = is_failing or own.space_shortage or own.is_stalling or self._connectivity.missing_links()
+        has_fault = own.failing_services or own.space_shortage or own.is_stalling or self._connectivity.missing_links()
         return not has_fault and not self.history.is_paused(now_ms)
 
     def _is_balanced(self, group: ReplicatedGroup) -> bool:
         return group.replica_set is not None or bool(self._store.sharding.leader_zone)
 
     def on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
-        fault = next((fault for fault in Fault if fault.value == trigger), None)
-        if fault in policy.STALLS or ((fault or trigger == "request") and self._is_balanced(group)):
-            self.history.on_yielded(fault, group.now_ms())
+        if trigger == "request" and self._is_balanced(group):
+            self.history.on_operator_transfer(group.now_ms())
 
     def on_request(self, request: BalanceLeader) -> None:
         """Transfer a leadership as the leader of the cluster group has requested, unless the request is outdated."""

@@ -50,7 +50,7 @@ CONFIRM_MS: Final = MappingProxyType(dict.fromkeys(Fault, 300) | {Fault.FULL_DIS
 """How long a better voter must have existed. Peers need time to report the same fault: equal disks fill together."""
 MAX_FLAPS: Final = 3
 FLAPPING_CONFIRM_MS: Final = 10_000
-"""Replaces `CONFIRM_MS` once a fault has made a node yield `MAX_FLAPS` times, and doubles with each further time."""
+"""Replaces `CONFIRM_MS` during the pause after a node has yielded `MAX_FLAPS` times, and doubles each further time."""
 RETRY_MS: Final = 600
 MAX_RELAY_ATTEMPTS: Final = 3
 SHORT_PAUSE_MS: Final = 3_000
@@ -71,6 +71,7 @@ class Rank(NamedTuple):
     space: int
     is_responsive: bool
     links: int
+    is_proven: bool  # False during the pause after stalls, because they may show only while the node leads.
 
 
 class LedGroup(NamedTuple):
@@ -108,7 +109,7 @@ class View(NamedTuple):
     balanced: Mapping[int, BalancedGroup] = {}
     willing: Collection[NodeId] = ()
     """The nodes that have been up for `SHORT_PAUSE_MS`, run the current code, and have neither a fault nor a pause (see
-    `History.on_yielded`). Empty unless this node leads the cluster group.
+    `History.pauses`). Empty unless this node leads the cluster group.
     """
 
 
@@ -130,8 +131,8 @@ def rank(fitness: Fitness, group: LedGroup) -> Rank:
     outside = fitness.outside_core
     has_majority = 2 * sum(voter not in outside for voter in group.voters) > len(group.voters)
     core = (-fitness.lost_quorums, -len(outside), *outside) if has_majority else ()
-    can_serve = group.service not in fitness.failing_services
-    return Rank(can_serve, core, -fitness.space_shortage, not fitness.is_stalling, -len(fitness.unreachable))
+    can_serve, links = group.service not in fitness.failing_services, -len(fitness.unreachable)
+    return Rank(can_serve, core, -fitness.space_shortage, not fitness.is_stalling, links, not fitness.has_stalled)
 
 
 def best_successors(view: View, group: LedGroup, nodes: Iterable[NodeId]) -> list[NodeId]:
@@ -248,6 +249,7 @@ class History:
     def __init__(self) -> None:
         self.faults: dict[tuple[int, Fault], _FaultRecord] = {}
         self.pauses: defaultdict[Fault | None, Backoff] = defaultdict(Backoff)
+        """Keeps balancing away from this node after it has yielded. A pause counts from the end of its fault."""
         self.groups: defaultdict[int, Backoff] = defaultdict(Backoff)
         """Paces the requests to balance each group."""
         self.targets: defaultdict[NodeId, Backoff] = defaultdict(Backoff)
@@ -264,9 +266,13 @@ class History:
         for key in {*self.faults, *curable}:
             record = self.faults.setdefault(key, _FaultRecord(now_ms))
             record.better_since_ms = (record.better_since_ms or now_ms) if key in curable else None
-            if key[1] in view.faults:
+            if not self.is_paused(
+                now_ms, [key[1]]
+            ):  # Balancing may hand leaderships back, so the node must yield them.
+                record.flaps = min(record.flaps, MAX_FLAPS - 1)
+            if key in curable:
                 record.seen_ms = now_ms
-            elif record.attempts:
+            elif key[1] not in view.faults and record.attempts:
                 record.flaps, record.attempts = record.flaps + 1, Counter()
             elif now_ms >= record.seen_ms + FORGET_MS:
                 del self.faults[key]
@@ -299,6 +305,8 @@ class History:
         if fault is not None:
             self.faults[group, fault].attempts[target] += 1
             self.faults[group, fault].better_since_ms = None
+            first_steps_ms = () if fault in STALLS else (SHORT_PAUSE_MS, 2 * SHORT_PAUSE_MS)
+            self.pauses[fault].start(view.now_ms, *first_steps_ms, LONG_PAUSE_MS)
             return
         backoff = self.groups[group]
         if (view.balanced[group].leader, target) in self.declined and 2 * backoff.duration_ms > LONG_PAUSE_MS:
@@ -306,22 +314,12 @@ class History:
         backoff.start(view.now_ms, SHORT_PAUSE_MS)
         self.requests[group] = view.balanced[group], target, view.now_ms
 
-    def on_yielded(self, fault: Fault | None, now_ms: int) -> None:
-        """Pause balancing toward this node, which has yielded because of a fault or, for None, to an operator.
-
-        The pause counts from the end of the fault. A node reports stalls throughout their pause, because a follower may
-        not notice them.
-        """
-        if fault is None:
-            self.pauses.pop(None, None)
-        self.pauses[fault].start(now_ms, LONG_PAUSE_MS if fault in (None, *STALLS) else SHORT_PAUSE_MS)
-
     def is_paused(self, now_ms: int, faults: Iterable[Fault | None] = (None, *Fault)) -> bool:
         return any(self.pauses[fault].is_running(now_ms) for fault in faults)
 
+    def on_operator_transfer(self, now_ms: int) -> None:
+        self.pauses[None].until_ms = now_ms + LONG_PAUSE_MS
+
     def on_disconnected(self, peer: NodeId) -> None:
-        """Forget the failed transfers to a peer, because it may be restarting after a repair."""
+        """Forget a peer's lost elections, because it may be restarting after a repair."""
         self.targets.pop(peer, None)
-        for record in self.faults.values():
-            if peer in record.attempts:
-                record.attempts[peer] = 0

@@ -130,7 +130,7 @@ class LagTimer:
     def tick(self, now_ms: int, applied_index: int, *, has_leader: bool) -> bool:
         """Update `is_lagging`, and return whether the caller must request a read index for `on_read`."""
         gap_ms, is_behind = now_ms - self.current_ms, applied_index < self.peer_index
-        self.is_lagging = is_behind and gap_ms >= LAG_GRACE_MS
+        self.is_lagging = is_behind and gap_ms >= (2 * LAG_CHECK_MS if self.is_lagging else LAG_GRACE_MS)
         if self.is_reading or not has_leader:
             return False
         self.is_reading = gap_ms >= LAG_CHECK_MS

@@ -224,6 +224,7 @@ class Fitness(msgspec.Struct, frozen=True, array_like=True, gc=False):
     space_shortage: int = 0
     """See `space_policy.space_shortage`."""
     is_stalling: bool = False
+    has_stalled: bool = False
 
 
 class NodeHeartbeat(Message, frozen=True, array_like=True, tag="NodeHeartbeat", gc=False):

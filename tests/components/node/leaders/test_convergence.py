@@ -67,9 +67,8 @@ class Model:
         self.links, self.health = connectivity(len(self.nodes), broken, self.voters), health
 
     def fitness(self, node: int) -> Fitness:
-        links, (failing, shortage, is_stalling) = self.links[node], self.health[node]
-        is_stalling |= self.histories[node].is_paused(self.now_ms, policy.STALLS)
-        return Fitness(links.unreachable, links.outside_core, links.lost_quorums, failing, shortage, is_stalling)
+        links, has_stalled = self.links[node], self.histories[node].is_paused(self.now_ms, policy.STALLS)
+        return Fitness(links.unreachable, links.outside_core, links.lost_quorums, *self.health[node], has_stalled)
 
     def reached(self, node: int) -> set[int]:
         return {*self.nodes}.difference(self.links[node].unreachable)
@@ -125,8 +124,6 @@ class Model:
         self.terms[group] += 1
         if target not in self.losers and self.has_quorum(group, target):
             self.leaders[group] = target
-            if fault is not None:
-                self.histories[leader].on_yielded(fault, self.now_ms)
 
     def run(self, duration_ms: int, step_ms: int = 500) -> None:
         for _ in range(duration_ms // step_ms):
@@ -135,9 +132,9 @@ class Model:
     def settle(self, max_transfers: int) -> None:
         """Run until nothing moves although every wait has passed, so that no backoff can hide a cycle."""
         start, quiet_steps = len(self.transfers_ms), 0
-        while quiet_steps < 2:
+        while quiet_steps < 3:
             count = len(self.transfers_ms)
-            self.step(2**60)
+            self.step(MINUTE_MS if quiet_steps < 2 else 2**60)
             quiet_steps = quiet_steps + 1 if count == len(self.transfers_ms) else 0
             assert len(self.transfers_ms) - start <= max_transfers, (self.links, self.health)
 
@@ -145,7 +142,7 @@ class Model:
         for group, leader in enumerate(self.leaders):
             voters = [node for node in self.voters[group] if self.has_quorum(group, node)]
             if leader in voters:
-                ranks = {node: policy.rank(self.fitness(node), self.group(group)) for node in voters}
+                ranks = {node: policy.rank(self.fitness(node), self.group(group))[:-1] for node in voters}
                 assert ranks[leader] == max(ranks.values()), (group, self.leaders, self.links, self.health)
                 assert not self.health[leader][0] or all(self.health[node][0] for node in voters)
 
@@ -246,3 +243,43 @@ def test_flapping_delays_only_the_same_fault_and_is_forgotten() -> None:
     assert yields_soon(FULL)
     model.run(policy.FORGET_MS, MINUTE_MS)
     assert yields_soon(FAILING)
+
+
+def test_balancing_does_not_leave_the_leadership_on_a_flapping_node() -> None:
+    model = Model(3, leader=0, zone=[0])
+    for period_ms in [20_000] * 6 + [100_000] * 6:
+        model.inject(((0, 1),), [HEALTHY] * 3)
+        model.run(2_000)
+        assert model.leaders == [2]
+        model.inject((), [HEALTHY] * 3)
+        model.run(period_ms, 2_000)
+
+
+def test_node_that_has_stalled_before_is_the_last_choice_but_better_than_one_that_stalls_now() -> None:
+    model = Model(3, leader=0)
+    for expected in 1, 2, 0:
+        model.inject((), [STALLING if node in model.leaders else HEALTHY for node in model.nodes])
+        model.run(2_000)
+        assert model.leaders == [expected]
+
+
+def test_node_with_a_lasting_fault_yields_at_once_after_each_rare_election() -> None:
+    model = Model(3, leader=0)
+    model.inject((), [FAILING, HEALTHY, HEALTHY])
+    for _ in range(10):
+        model.leaders = [0]
+        model.run(1_000)
+        assert model.leaders != [0]
+        model.run(HOUR_MS, MINUTE_MS)
+
+
+def test_leadership_stops_following_a_better_node_that_keeps_crashing() -> None:
+    model = Model(3, leader=0)
+    for _ in range(20):
+        model.leaders = [0]
+        model.histories[0].on_disconnected(2)
+        model.inject(((0, 2), (1, 2)), [FULL, FULL, HEALTHY])
+        model.run(2_000)
+        model.inject((), [FULL, FULL, HEALTHY])
+        model.run(20_000)
+    assert model.leaders == [0]

@@ -23,3 +23,7 @@ def test_search_finds_the_best_of_all_cores(broken: set[tuple[int, int]]) -> Non
 
 def test_quorums_outrank_the_size_of_a_core() -> None:
     assert best_core([frozenset({0, 3, 4}), frozenset({1, 2})], [(0, 1, 2)]) == {1, 2}
+
+
+def test_report_of_a_link_from_a_node_to_itself_is_ignored() -> None:
+    assert {*find_cores({0: (), 1: (0, 1)})} == {frozenset([0]), frozenset([1])}

@@ -204,9 +204,13 @@ def test_node_that_keeps_giving_up_the_leadership_gets_it_back_less_often(monkey
     cluster.prefer(0)
     node = cluster.nodes[0]
     group = node.groups()[0]
-    for trigger, pause_s in ("disk", 10), ("disk", 20), ("request", 10):
-        cluster.pass_time(5)  # Giving it up at once would also count as a lost election, which has its own pause.
-        cluster.simulation.run(cluster.machine(0), node.leader_transfer.transfer(group, trigger, "a test"))
+    for trigger, pause_s in ("stalls", 10), ("stalls", 20), ("request", 10):
+        cluster.pass_time(10)  # A new leader ignores its stalls.
+        if trigger == "stalls":
+            stall(cluster, [0], 2)
+            cluster.wait_for(lambda: node._monitor.stall_detector.stall is None or None)
+        else:
+            cluster.simulation.run(cluster.machine(0), node.leader_transfer.transfer(group, trigger, "a test"))
         cluster.pass_time(pause_s - 1)
         assert not group.is_ready_leader()
         cluster.wait_for_leaders({0}, 5)

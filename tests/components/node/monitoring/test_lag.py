@@ -12,7 +12,7 @@ import pytest
 from quorate.net.peer.snapshot_transfer import send_snapshot
 from quorate.net.wire.admin import HealthCheck
 from quorate.node.config.config import ReplicationConfig, StorageConfig
-from quorate.node.monitoring.readiness import LAG_GRACE_MS
+from quorate.node.monitoring.readiness import LAG_GRACE_MS, LagTimer
 from quorate.node.replication.messages import AppliedIndexes
 from quorate.objects.protocol.messages import ObjectName
 from quorate.simulation.harness.cluster import SERVICE_GROUP, node_host
@@ -172,3 +172,13 @@ def test_index_from_a_conflicting_log_does_not_make_the_other_nodes_unready() ->
             cluster.nodes.nodes[node].peer_status.on_applied_indexes(2, "", AppliedIndexes({SERVICE_GROUP: 1_000}))
         assert watch(cluster, 0.5) == {()}
     cluster.wait_until(lambda: cluster.shard(0).group.describe().asleep)
+
+
+def test_replica_with_a_constant_lag_does_not_flicker() -> None:
+    timer, states = LagTimer(0, peer_index=2), []
+    for now_ms in range(6_000, 20_000, 500):
+        timer.tick(now_ms, 1, has_leader=True)
+        states.append(timer.is_lagging)
+        if now_ms % 3_000 == 0:
+            timer.on_read(now_ms - 3_000, True)
+    assert all(states)

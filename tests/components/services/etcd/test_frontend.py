@@ -231,6 +231,7 @@ def test_rejected_write_maps_to_etcd_error(reason: RejectReason, frontends: Clus
         RejectReason.OVERLOADED: EtcdError.TOO_MANY_REQUESTS,
         RejectReason.NO_LEADER: EtcdError.NO_LEADER,
         RejectReason.DISK_FULL: EtcdError.NO_SPACE,
+        RejectReason.OUT_OF_DESCRIPTORS: EtcdError.OUT_OF_DESCRIPTORS,
     }
     assert _failure(future) == expected_status(errors_by_reason.get(reason, EtcdError.STOPPED))
 
