@@ -69,6 +69,7 @@ class ClusterRun:
         else:
             unobserved = replace(ZOOKEEPER, create_store=SmallChunkStore)
             self.cluster = SimulatedCluster(self.simulation, SETTINGS, services=lambda _: [unobserved])
+        self.cluster.on_lost_history = self.observer.on_lost_history
         self.cluster.on_exit = lambda node, error, served: self.violations.append(Violation("end", repr(error)))
         for node in range(NODES):
             self.cluster.start(node)
@@ -176,6 +177,11 @@ def test_data_loss_on_corrupt_disk_is_not_a_violation(monkeypatch: pytest.Monkey
     run.cluster.start(follower)
     run.advance(0.5)
     assert run.violations == []
+    run.observer.on_lost_history(f"node {follower}, group 1: node {follower + 1} has lost history")
+    run.observer.on_lost_history(f"the committed history of this node conflicts with that of node {follower}")
+    run.observer.on_data_lost(follower)
+    run.observer.on_lost_history(f"node {follower} has lost history")
+    assert [violation.check for violation in run.violations] == ["false history alarm"] * 3
 
 
 @pytest.mark.integration

@@ -122,9 +122,7 @@ class ZooKeeperCluster(SimulatedCluster):
         node, versions = self.nodes[leader], list[int]()
 
         async def submit() -> None:
-            assessment = assess_change(
-                node.members, change, node.peer_status.connected_nodes(), node.peer_status.lags()
-            )
+            assessment = assess_change(node.members, change, node.peer_status.working_nodes(), node.peer_status.lags())
             if assessment.rejection_reason(forced=True) is None and node.cluster_frontend is not None:
                 with contextlib.suppress(ChangeRejectedError, OutcomeUnknownError):
                     outcome = await node.cluster_frontend.submit(change)

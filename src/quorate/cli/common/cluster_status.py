@@ -588,6 +588,8 @@ def _partition_symptom(
     led = next(group for group in leader.groups if group.group == group_id)
     if shard_of(led.name) is not None and status.node not in led.voters:
         return None
+    if status.node in led.conflicting_peers:
+        return None
     # A connection through a network that silently drops packets stays open for a while.
     if any(group.group == group_id and group.leader != leader.node for group in status.groups):
         return "may be partitioned or busy: it does not follow"

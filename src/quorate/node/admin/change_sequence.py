@@ -61,9 +61,9 @@ class ChangeSequence:
 
     def _order_steps(self, changes: MembershipChanges) -> list[Step]:
         """Return the steps. Voters join before others leave, and this node leaves last, because it then stops."""
-        voters, connected = self._members.voters, self._peer_status.connected_nodes()
+        voters, working = self._members.voters, self._peer_status.working_nodes()
         this_node = self._admission.node
-        leaving = sorted(changes.remove, key=lambda node: (node == this_node, node in connected, node))
+        leaving = sorted(changes.remove, key=lambda node: (node == this_node, node in working, node))
         early = [node for node in leaving if node not in voters and node != this_node]
         steps: list[Step] = [Promote(0, node) for node in changes.promote if node not in changes.add]
         steps += [Remove(0, node) for node in early]
@@ -81,7 +81,7 @@ class ChangeSequence:
             raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, reason)
         self._check_version()
         state = ClusterStore.deserialize(self._members.serialize(), self._members.cluster_format)
-        reachable = set(self._peer_status.connected_nodes())
+        reachable = set(self._peer_status.working_nodes())
         for step in self._steps:
             if isinstance(step, Promote) and step.node not in reachable:
                 raise ClusterChangeError(ClusterErrorCode.DANGEROUS, f"node {step.node} cannot be reached")

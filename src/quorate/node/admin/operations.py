@@ -295,7 +295,7 @@ class AdminOperations:
         deadline_s = asyncio.get_running_loop().time() + wait_timeout_s
         missing, peers = await self._service_operations.find_missing_replicas(), self._peer_status
         while True:
-            verdict = assess_change(self._members, change, peers.connected_nodes(), peers.lags(), missing)
+            verdict = assess_change(self._members, change, peers.working_nodes(), peers.lags(), missing)
             if verdict.rejection_reason(forced=False) is None or asyncio.get_running_loop().time() >= deadline_s:
                 return verdict
             member = self._members.member(change.node)

@@ -247,13 +247,23 @@ class GroupManager:
             self._save_version(directory.version, topology_of(self._members))
             self._followed_version = directory.version
             shards = shards_by_group(self._members)
+            survivors: set[int] = set()
             # Delete first, because a new group may need the same port, or be a later replica of the same group.
             for group_id in sorted({*self._groups, *self._metadata.records, *self._data_dir.recovered}):
                 if self._is_following and self._is_obsolete(group_id, directory):
-                    await self._delete(group_id)
+                    group = self._groups.get(group_id)
+                    if group is not None and group_id in directory.groups and group.history.is_survivor():
+                        _log.error("group %d: keeping this node's conflicting replica until a restart", group_id)
+                        survivors.add(group_id)
+                    else:
+                        await self._delete(group_id)
             await self._update_routers(directory)
             for record in directory.groups.values():
-                if self._is_following and record.group != CLUSTER_GROUP and self._is_placed_here(record):
+                if (
+                    self._is_following
+                    and record.group not in (CLUSTER_GROUP, *survivors)
+                    and self._is_placed_here(record)
+                ):
                     await self._create_or_update(record, shards.get(record.group, FIRST_SHARD))
 
     def _is_placed_here(self, record: GroupRecord) -> bool:

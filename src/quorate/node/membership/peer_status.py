@@ -120,6 +120,11 @@ class PeerTracker:
         """Return this node and the peers that it is connected to."""
         return [self._admission.node, *(peer for peer, link in self._links.links.items() if link.is_connected)]
 
+    def working_nodes(self) -> list[NodeId]:
+        """Return the connected nodes that count toward a quorum, which a peer with a conflicting history does not."""
+        conflicting = {peer for group in self._groups.values() for peer in group.history.conflicting_peers()}
+        return [node for node in self.connected_nodes() if node not in conflicting]
+
     def unrelated_peers(self) -> set[NodeId]:
         """See `find_unrelated_peers`."""
         return find_unrelated_peers(self._admission.node, self._store, self._groups)

@@ -60,7 +60,10 @@ def replica_states(status: NodeStatus, group: GroupStatus) -> Iterator[ReplicaSt
         yield ReplicaState.PEER_HISTORY_CONFLICT if has_usable_leader else ReplicaState.HISTORY_CONFLICT
     if group.voters_with_lost_history:
         yield ReplicaState.PEER_LOST_HISTORY
-    if group.is_electing:
+    is_leader_ignored = group.leader is None and bool(group.conflicting_peers) and group.reported_leader is not None
+    if is_leader_ignored:
+        pass  # The conflict is the cause, not the network.
+    elif group.is_electing:
         yield ReplicaState.ELECTING if group.reported_leader is None else ReplicaState.LEADER_JUST_LOST
     elif group.leader is None:
         yield ReplicaState.NO_LEADER if group.reported_leader is None else ReplicaState.LEADER_UNREACHABLE

@@ -58,6 +58,8 @@ class _Peer:
     """The highest committed index that the peer is known to have stored durably."""
     conflict_index: int = 0
     """An index at which the committed entries differ, or 0."""
+    is_removed: bool = False
+    """Whether the group has continued without this conflicting peer, which is then ignored but not reported."""
     loss_report_end_ms: int = 0
 
 
@@ -109,6 +111,10 @@ class HistoryChecker:
         self.index = entries[-1].index
         if len(self._marks) != previous_count:
             self.on_marks_changed()
+        if self.has_seen_conflict and self._has_usable_leader():
+            configuration = self._replica.configuration()
+            for node, peer in self._peers.items():
+                peer.is_removed = peer.conflict_index > 0 and not configuration.has_member(node, peer.incarnation)
 
     def compact(self, index: int) -> tuple[LogMark, ...]:
         """Return the marks for a snapshot at `index`, and forget older ones."""
@@ -211,12 +217,21 @@ class HistoryChecker:
         """Return the peers that are in conflict with this replica, until a leader has removed or resynced them."""
         if not self.has_seen_conflict:
             return ()
-        configuration, has_leader = self._replica.configuration(), self._replica.status().leader is not None
+        configuration, has_leader = self._replica.configuration(), self._has_usable_leader()
         return tuple(
             node
             for node, peer in sorted(self._peers.items())
-            if peer.conflict_index and (not has_leader or configuration.has_member(node, peer.incarnation))
+            if peer.conflict_index
+            and (configuration.has_member(node, peer.incarnation) or not (has_leader or peer.is_removed))
         )
+
+    def is_survivor(self) -> bool:
+        """Return whether this replica may hold the only copy of committed entries."""
+        return bool(self.conflicting_peers()) and not self._has_usable_leader()
+
+    def _has_usable_leader(self) -> bool:
+        leader = self._replica.status().leader
+        return leader is not None and not (leader in self._peers and self._peers[leader].conflict_index)
 
     def voters_with_lost_history(self) -> tuple[NodeId, ...]:
         now_ms = self._host.driver.now_ms()

@@ -302,7 +302,7 @@ class SimulatedOperator:
         if isinstance(change, UpdateAddresses):
             frontend.submit(change).add_done_callback(self._on_change_result)
             return
-        verdict = assess_change(store, change, node.peer_status.connected_nodes(), node.peer_status.lags())
+        verdict = assess_change(store, change, node.peer_status.working_nodes(), node.peer_status.lags())
         if verdict.rejection_reason(forced) is not None:
             self._coverage["changes rejected"] += 1
             return

@@ -104,7 +104,7 @@ class World:
         self._persistent_hangs: dict[int, list[Undo]] = {}
         """The nodes whose disk hangs until they restart, each with the functions that repair the disk then."""
         cluster.on_exit = self._on_node_exit
-        cluster.on_lost_history = lambda report: self.on_violation(Violation("false history alarm", report))
+        cluster.on_lost_history = observer.on_lost_history
         cluster.on_power_loss = self._on_power_loss
         cluster.on_quarantine = self._on_quarantine
 

@@ -82,6 +82,7 @@ class InvariantObserver:
         """Callbacks for when a node's latest configuration changes or is committed."""
         self.on_forwarded_read: list[Callable[[NodeId], None]] = []
         """Callbacks for when a node forwards a read index request to its leader."""
+        self._corrupted_nodes: set[NodeId] = set()
         self._voters = tuple(voters)
         self._on_violation = on_violation
 
@@ -122,14 +123,21 @@ class InvariantObserver:
 
     def on_disk_corrupted(self, node: NodeId) -> None:
         """Skip the node's next recovery check, because a fault destroyed data that it had synced."""
+        self._corrupted_nodes.add(node)
         for group in self.groups.values():
             group.on_disk_corrupted(node)
+
+    def on_lost_history(self, report: str) -> None:
+        """Treat a report of the history check as a violation, unless it is about a loss on a corrupted disk."""
+        if not any(f"node {node} has lost history" in report for node in self._corrupted_nodes):
+            self._on_violation(Violation("false history alarm", report))
 
     def on_data_lost(self, node: NodeId) -> None:
         """Record that the node's data directory was wiped or quarantined.
 
         If the node returns, it is a new incarnation.
         """
+        self._corrupted_nodes.discard(node)
         for group in self.groups.values():
             group.on_data_lost(node)
 

@@ -7,10 +7,14 @@ from random import Random
 
 import pytest
 
+from quorate.cli.common.admin_client import StatusResponse
+from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.consensus.api.replica import SendSnapshot
 from quorate.net.wire.admin import GroupStatus, HealthCheck
 from quorate.node.config.config import ReplicationConfig
+from quorate.services.membership.commands import Remove, SetReplicas
+from tests.support.node.multi_group_cluster import MultiGroupCluster
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])]
@@ -147,3 +151,58 @@ def test_survivor_with_the_same_or_a_later_term_keeps_its_data(protocol: str, el
     cluster.write(cluster.absent, "after", writes)
     cluster.start_and_wait(cluster.survivor)
     cluster.check_survivor(digest)
+
+
+def test_survivor_is_neither_partitioned_nor_working_and_is_forgotten_once_removed(protocol: str) -> None:
+    cluster = RollbackCluster(protocol)
+    survivor = cluster.survivor
+    cluster.kill(cluster.absent)
+    cluster.write(survivor, "before", 10)
+    cluster.kill(survivor)
+    cluster.roll_back()
+    cluster.start_and_wait(cluster.absent)
+    cluster.write(cluster.absent, "after", 3)
+    cluster.start_and_wait(survivor)
+    cluster.pass_time(4)
+    results = [NodeQueryResult(key, None, StatusResponse(node.status(), {})) for key, node in cluster.nodes.items()]
+    assert not ClusterView(tuple(results)).partition_warnings()
+    assert not cluster.nodes[survivor].status().has_condition("leader_unreachable")
+    node = cluster.nodes[cluster.absent]
+    assert {*node.peer_status.working_nodes()} == {cluster.absent, cluster.restored}
+
+    cluster.kill(survivor)
+    cluster.pass_time(2)
+    cluster.change_membership(Remove(node.members.version, survivor))
+    cluster.pass_time(5)
+    cluster.kill(cluster.restored)
+    cluster.pass_time(3)
+    assert not node.status().has_condition("history_conflict")
+
+
+def test_survivor_keeps_a_replica_that_moves_away_and_back(protocol: str) -> None:
+    cluster = MultiGroupCluster(4)
+    cluster.on_lost_history = lambda report: None
+    group = cluster.create((0, 1, 2), protocol=protocol)
+    cluster.append(group, b"common")
+    cluster.pass_time(1)
+    cluster.kill(2)
+    old_disk = deepcopy(cluster.disks[2])
+    cluster.start_and_wait(2)
+    cluster.kill(1)
+    cluster.pass_time(2)
+    cluster.append(group, b"lost")
+    cluster.pass_time(1.5)
+    cluster.kill(0)
+    cluster.kill(2)
+    cluster.disks[2] = old_disk
+    cluster.start_and_wait(1)
+    cluster.start_and_wait(2)
+    cluster.pass_time(2)
+    cluster.append(group, b"new")
+    cluster.start_and_wait(0)
+    cluster.pass_time(3)
+    for nodes in (1, 2, 3), (0, 1, 2):
+        cluster.execute(SetReplicas(group, nodes))
+        cluster.pass_time(5)
+        assert group in cluster.stored_groups(0)
+        assert cluster.nodes[0].status().has_condition("history_conflict")
