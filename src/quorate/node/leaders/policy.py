@@ -8,8 +8,8 @@ core, disk space, no stalls, working links (see `Rank`), and then preferred zone
 2. **The leader of the cluster group balances.** It moves leaders to the preferred zone, and spreads those of the shards
    evenly, but only to nodes without a fault.
 
-Both rules strictly improve the ordering, and a node's rank depends only on its own report. Transfers therefore end once
-the reports stop changing. If all voters have the same fault, the leader stays.
+Both rules strictly improve the ordering, at worst by way of a relay, and a node's rank depends only on its own report.
+Transfers therefore end once the reports stop changing. If all voters have the same fault, the leader stays.
 
 Each transfer restarts the timeouts of leases, so transfers must also die down if a fault flaps, or shows only when the
 node takes over. `History` therefore doubles the wait before a repeated transfer, without an upper limit.
@@ -37,8 +37,8 @@ class Fault(enum.Enum):
     CANNOT_SERVE = "code"
     """The service has failed, its code is not loaded, or the node is leaving or misses membership updates."""
     FULL_DISK = "full"
-    SLOW_DISK = "disk"
-    SLOW_LOOP = "loop"
+    SLOW_DISK = "disk"  # The fsyncs of a leader keep finishing long after those of its peers.
+    SLOW_LOOP = "loop"  # The event loop has stalled twice within the last ten seconds.
     BROKEN_LINK = "link"
     """The node does not reach a member that a third node reaches. A member that is down is not a fault of this node."""
 
@@ -65,8 +65,8 @@ class Rank(NamedTuple):
 
     can_serve: bool
     core: tuple[int, ...]
-    """Orders the cores as `core.best_core` does, so that all leaders gather in one. A core is a set of nodes that all
-    reach each other. It counts only if it has a majority of this group.
+    """A core is a set of nodes that all reach each other. The node's core is better with a majority of more groups,
+    more nodes, and then lower IDs, so that all leaders gather in one. It must have a majority of this group.
     """
     space: int
     is_responsive: bool
@@ -266,9 +266,7 @@ class History:
         for key in {*self.faults, *curable}:
             record = self.faults.setdefault(key, _FaultRecord(now_ms))
             record.better_since_ms = (record.better_since_ms or now_ms) if key in curable else None
-            if not self.is_paused(
-                now_ms, [key[1]]
-            ):  # Balancing may hand leaderships back, so the node must yield them.
+            if not self.is_paused(now_ms, [key[1]]):  # Balancing may return leaders, so yield promptly again.
                 record.flaps = min(record.flaps, MAX_FLAPS - 1)
             if key in curable:
                 record.seen_ms = now_ms

@@ -3,8 +3,8 @@
 A rolling restart must wait until a node *has caught up since startup*, which stays true once reached. A load balancer
 must know whether it *can serve now*, but gains nothing from avoiding a node if the others would do no better.
 
-Otherwise, a node is unready only if it `is_isolated`, has failed, is excluded, forming, joining or resyncing, has a
-hung disk, runs no service, is still starting one, or lacks accepted object code (see `conditions`).
+Apart from that table, a node is unready if it `is_isolated`, has failed, is excluded, forming, joining or resyncing,
+has a hung disk, runs no service, is still starting one, or lacks accepted object code (see `conditions`).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Duty(enum.Flag):
     SHARD = enum.auto()
     EXEMPT_SHARD = enum.auto()  # It is a learner, or its shard is lost or owns no slot yet.
     VOTE = enum.auto()  # It has no clients, because it belongs to the cluster group or to a failing service.
-    EXEMPT_VOTE = enum.auto()
+    EXEMPT_VOTE = enum.auto()  # Both of the above.
     CLIENTS = SERVICE | SHARD
     ALL = CLIENTS | EXEMPT_SHARD | VOTE | EXEMPT_VOTE
 
@@ -46,11 +46,11 @@ class ReplicaState(enum.Enum):
     LEADER_NOT_READY = Duty.SERVICE, "leader_not_ready"
     LAGGING = Duty.CLIENTS, "lagging"
     LAGGING_EXEMPT = Duty.NONE, "lagging"
-    DIVERGED = Duty.CLIENTS | Duty.EXEMPT_SHARD, "diverged"
+    DIVERGED = Duty.CLIENTS | Duty.EXEMPT_SHARD, "diverged"  # The checksum of its state differs from its peers'.
     PEER_DIVERGED = Duty.NONE, "diverged"
-    HISTORY_CONFLICT = Duty.ALL, "history_conflict"
+    HISTORY_CONFLICT = Duty.ALL, "history_conflict"  # It has committed other entries than the leader.
     PEER_HISTORY_CONFLICT = Duty.NONE, "history_conflict"
-    PEER_LOST_HISTORY = Duty.NONE, "history_lost"
+    PEER_LOST_HISTORY = Duty.NONE, "history_lost"  # A voter has returned with less than it had acknowledged.
 
 
 def replica_states(status: NodeStatus, group: GroupStatus) -> Iterator[ReplicaState]:
@@ -121,7 +121,7 @@ class LagTimer:
     """Decides `GroupStatus.lagging`: a peer has applied more, and the replica was last current `LAG_GRACE_MS` ago.
 
     A replica is current while it has a leader and no peer is ahead. After a gap of `LAG_CHECK_MS`, it must apply a read
-    index, which shows that it was current when it asked. A sleeping group is current, and has no timer.
+    index, which shows that it was current when it asked. A lag ends once the gap is below twice that time.
     """
 
     current_ms: int
