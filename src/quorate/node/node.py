@@ -36,7 +36,7 @@ from quorate.node.host.environment import NodeEnvironment
 from quorate.node.membership.peer_admission import JoinState
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.messages import BackupRequest, BackupResponse, Stopping
+from quorate.node.replication.messages import BackupRequest, BackupResponse, ServiceReport, Stopping
 from quorate.node.security.context import SecurityContext
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.stages import AdminStage, BaseStage, PeerStage, ReplicationStage
@@ -151,6 +151,7 @@ class Node:
             frontend_config=self._create_frontend_config,
             on_leadership_transferred=self._on_leadership_transferred,
             best_successors=self._best_successors,
+            collect_reports=self._collect_replica_reports,
             on_diverged=self._on_diverged,
         )
         self.format_recorder = replication.format_recorder
@@ -484,6 +485,9 @@ class Node:
 
     def _best_successors(self, group: ReplicatedGroup, voters: Collection[int]) -> list[int]:
         return self.leader_placement.best_successors(group, voters)
+
+    async def _collect_replica_reports(self, directory_version: int) -> dict[int, ServiceReport | None]:
+        return await self._service_operations.collect_replica_reports(directory_version)
 
     def _on_diverged(self, reason: str) -> None:
         """Fail the node and schedule a quarantine, if possible, because its data differs from that of a quorum."""

@@ -76,7 +76,7 @@ from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import RouterEnvironment
 from quorate.node.sharding.local_log import HostedLocalLog, LocalStorage
 from quorate.node.sharding.operations import ShardOperations
-from quorate.node.sharding.recovery import RecoveryCoordinator
+from quorate.node.sharding.recovery import CollectReports, RecoveryCoordinator
 from quorate.node.status import StatusReporter
 from quorate.node.storage.disk_space import DiskSpace
 from quorate.node.storage.snapshot_transfers import SnapshotTransfers
@@ -220,6 +220,7 @@ class ReplicationStage:
         frontend_config: Callable[[HostedService], FrontendConfig],
         on_leadership_transferred: Callable[[ReplicatedGroup, str], None],
         best_successors: Callable[[ReplicatedGroup, Collection[int]], list[int]],
+        collect_reports: CollectReports,
         on_diverged: Callable[[str], None],
     ) -> None:
         config, runtime = base.config, base.runtime
@@ -382,6 +383,7 @@ class ReplicationStage:
             epochs=epochs,
             factory=factory,
             runner=runner,
+            collect_reports=collect_reports,
         )
 
 

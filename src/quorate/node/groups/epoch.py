@@ -52,6 +52,7 @@ def describe_replica(group: ReplicatedGroup, identity: str) -> ReplicaReport:
         last_term=last.term,
         last_index=last.index,
         revision=group.store.stats().get("revision", 0),
+        summary=group.history.summary(),
     )
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from quorate.consensus.api.records import RecoveredState
 from quorate.node.config.config import NodeConfig
@@ -24,7 +24,7 @@ from quorate.node.groups.replica_runner import ReplicaRunner
 from quorate.node.groups.router_set import RouterSet
 from quorate.node.membership.peer_admission import PeerAdmission, describe_role_mismatch
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.messages import ReplicaReport
+from quorate.node.replication.messages import ReplicaReport, ServiceReport
 from quorate.node.runtime import NodeRuntime
 from quorate.node.sharding.local_log import first_group_of
 from quorate.node.sharding.topology import Topology, shards_by_group, topology_of
@@ -40,6 +40,9 @@ from quorate.services.sharded import ShardedService
 from quorate.storage.datadir.metadata import IdentityMismatchError
 
 _log = logging.getLogger(__name__)
+
+COMPARISON_DELAYS_S = (0, 0.5, 1.5)
+"""The pauses before the attempts to compare a moved shard. A node that has just returned may still be connecting."""
 
 
 class GroupManager:
@@ -59,6 +62,7 @@ class GroupManager:
         epochs: EpochStarter,
         factory: ReplicaFactory,
         runner: ReplicaRunner,
+        collect_reports: Callable[[int], Awaitable[Mapping[int, ServiceReport | None]]],
     ) -> None:
         self._config = config
         self._runtime = runtime
@@ -71,6 +75,7 @@ class GroupManager:
         self._epochs = epochs
         self._factory = factory
         self._runner = runner
+        self._collect_reports = collect_reports
         self._node_id = config.node
         self._groups: Mapping[int, ReplicatedGroup] = runner.groups
         self._cluster_record = GroupRecord(CLUSTER_GROUP, CLUSTER_SERVICE, data_dir.protocols[CLUSTER_SERVICE])
@@ -247,13 +252,14 @@ class GroupManager:
             self._save_version(directory.version, topology_of(self._members))
             self._followed_version = directory.version
             shards = shards_by_group(self._members)
+            await self._compare_moved_shards(directory)
             survivors: set[int] = set()
             # Delete first, because a new group may need the same port, or be a later replica of the same group.
             for group_id in sorted({*self._groups, *self._metadata.records, *self._data_dir.recovered}):
                 if self._is_following and self._is_obsolete(group_id, directory):
                     group = self._groups.get(group_id)
                     if group is not None and group_id in directory.groups and group.history.is_survivor():
-                        _log.error("group %d: keeping this node's conflicting replica until a restart", group_id)
+                        _log.error("group %d: keeping this node's conflicting replica", group_id)
                         survivors.add(group_id)
                     else:
                         await self._delete(group_id)
@@ -265,6 +271,28 @@ class GroupManager:
                     and self._is_placed_here(record)
                 ):
                     await self._create_or_update(record, shards.get(record.group, FIRST_SHARD))
+
+    async def _compare_moved_shards(self, directory: GroupDirectory) -> None:
+        """Look for conflicts in the shards that moved while this node was away, before it deletes their replicas."""
+        unchecked = {
+            group_id: group
+            for group_id, replicas in directory.replica_sets().items()
+            if (group := self._groups.get(group_id)) and group.is_one_of_shards and group.leadership.leader is None
+            if group.replica_set
+            and group.replica_set.epoch == replicas.epoch
+            and self._is_obsolete(group_id, directory)
+        }
+        for delay_s in COMPARISON_DELAYS_S:
+            if not (unchecked and self._is_following):
+                return
+            await asyncio.sleep(delay_s)
+            for node, report in (await self._collect_reports(directory.version)).items():
+                if report is None or report.replicas is None or not self._is_following:
+                    continue
+                for replica in report.replicas:
+                    group = unchecked.pop(replica.group, None) if replica.is_settled_leader else None
+                    if group and group.history.find_conflict(replica.summary.commit_index, replica.summary.marks):
+                        group.history.on_summary(node, replica.identity, replica.summary)
 
     def _is_placed_here(self, record: GroupRecord) -> bool:
         if record.replica_set is None:

@@ -139,11 +139,14 @@ class HistoryChecker:
 
     # --- peers -------------------------------------------------------------------------------
 
+    def summary(self, conflict: tuple[str, int] | None = None) -> LogSummary:
+        status = self._replica.status()
+        return LogSummary(status.term, self.index, status.last_index, tuple(self._marks[-MAX_MARKS:]), conflict)
+
     def send_summary(self, node: NodeId) -> None:
-        status, peer = self._replica.status(), self._peers.get(node)
+        peer = self._peers.get(node)
         conflict = (peer.incarnation, peer.conflict_index) if peer is not None and peer.conflict_index else None
-        summary = LogSummary(status.term, self.index, status.last_index, tuple(self._marks[-MAX_MARKS:]), conflict)
-        if self._host.outbox.send(self._group_id, node, summary):
+        if self._host.outbox.send(self._group_id, node, self.summary(conflict)):
             self._host.driver.schedule()
 
     def on_summary(self, node: NodeId, incarnation: str, summary: LogSummary) -> None:

@@ -300,6 +300,7 @@ class ReplicaReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_term: BoundedInt
     last_index: BoundedInt
     revision: BoundedInt
+    summary: LogSummary
 
     @property
     def position(self) -> tuple[int, int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Coroutine
+from copy import deepcopy
 from random import Random
 from typing import Any, TypeVar
 
@@ -348,3 +349,32 @@ def test_data_node_gets_its_share_if_it_publishes_its_name_late(monkeypatch: pyt
         cluster.wait_for(lambda: cluster.store.member(3))
         cluster.pass_time(3)
     cluster.wait_for(lambda: len(cluster.store.shards_to_drain(3)) == 3 or None)
+
+
+def test_returning_node_keeps_the_only_copy_of_a_write_although_its_shard_was_rebuilt() -> None:
+    cluster = PlacedCluster(5, 2, rebuild_delay_s=3)
+    cluster.on_lost_history = lambda report: None
+    group, (survivor, absent, restored) = cluster.shard_groups()[1], cluster.shard(1).nodes
+    cluster.kill(restored)
+    old_disk = deepcopy(cluster.disks[restored])
+    cluster.start_and_wait(restored)
+    cluster.pass_time(1)
+    cluster.kill(absent)
+    cluster.pass_time(0.6)
+    cluster.append(group, b"lost")
+    cluster.pass_time(1.1)
+    cluster.kill(survivor)
+    cluster.kill(restored)
+    cluster.disks[restored] = old_disk
+    cluster.start_and_wait(absent)
+    cluster.start_and_wait(restored)
+    cluster.pass_time(2)
+    cluster.append(group, b"new")
+    cluster.pass_time(8)
+    assert survivor not in cluster.shard(1).nodes
+    for _ in range(2):
+        cluster.start_and_wait(survivor)
+        cluster.pass_time(5)
+        assert cluster.nodes[survivor].status().has_condition("history_conflict")
+        cluster.wait_for_data(group, [survivor], b"lost")
+        cluster.kill(survivor)
