@@ -310,7 +310,7 @@ INCIDENTS = [
         ready=[1, 2],
         alerts=["QuorateNodeDown"],
         diagnosis="node 0 accepts connections but does not respond: its process may be suspended, blocked on a hung",
-        advice="repair the disk",
+        advice="in state D, check the disk",
         remedy=MonitoredCluster.repair_disks,
     ),
     Incident(
