@@ -203,10 +203,16 @@ class Lessor:
     def _on_ttl_message(self, sender: NodeId, decoded: ttl_messages.TtlRequest | ttl_messages.TtlResponse) -> None:
         if isinstance(decoded, ttl_messages.TtlResponse):
             self._ttl_handler.on_response(decoded)
-            return
-        remaining_ms = self.local_remaining_ms(decoded.lease_id)
+        elif self.expiry.confirmed_deadlines() is None and self._group.leadership.leader == self._group.node_id:
+            # A leader that has just woken may not have heard from a quorum yet.
+            self._group.read_index(lambda _: self._answer_ttl(sender, decoded))
+        else:
+            self._answer_ttl(sender, decoded)
+
+    def _answer_ttl(self, sender: NodeId, request: ttl_messages.TtlRequest) -> None:
+        remaining_ms = self.local_remaining_ms(request.lease_id)
         if remaining_ms is not None:
-            self._group.send_message(sender, ttl_messages.encode_response(decoded.request_id, remaining_ms))
+            self._group.send_message(sender, ttl_messages.encode_response(request.request_id, remaining_ms))
 
 
 class LeaseListEncoder:
