@@ -377,7 +377,7 @@ class Node:
             *(
                 self.leader_transfer.give_up(group, reason_label, reason, SHUTDOWN_TRANSFER_TIMEOUT_MS)
                 for group in multi_voter_groups
-                if group.leadership.role is Role.LEADER or group.is_transferring
+                if group.leadership.role in (Role.LEADER, Role.CANDIDATE) or group.is_transferring
             )
         )
 

@@ -116,10 +116,13 @@ class LeaderTransfer:
         return error
 
     async def give_up(self, group: ReplicatedGroup, trigger: str, reason: str, timeout_ms: int) -> None:
-        """Like `transfer`, but first wait briefly if another transfer is running or the leader is not ready yet."""
+        """Like `transfer`, but first wait briefly if another transfer is running or this node is taking over."""
         deadline_ms = self._driver.now_ms() + timeout_ms
         while (  # noqa: ASYNC110 - the transfer itself polls too
-            (group.is_transferring or (group.leadership.role is Role.LEADER and not group.leadership.ready))
+            (
+                group.is_transferring
+                or (group.leadership.role in (Role.LEADER, Role.CANDIDATE) and not group.is_ready_leader())
+            )
             and self._available_voters(group)
             and self._driver.now_ms() < deadline_ms
         ):
