@@ -131,6 +131,8 @@ class StatusReporter:
         if last is not None and now_s < last.expires_s and last.leaderships == leaderships:
             return last.reason
         status = self._measure(groups, (), with_stats=False)
+        # The emulated probes report a missing leader at once, as the original servers do.
+        status = replace(status, groups=tuple(replace(group, is_electing=False) for group in status.groups))
         conditions = (each for each in find_conditions(status) if each.subject in ("", service))
         reason = next((each.code for each in conditions if HealthCheck.READY in each.fails), None)
         self._readiness[service] = _Readiness(reason, now_s + READINESS_MAX_AGE_S, leaderships)
