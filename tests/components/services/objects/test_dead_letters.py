@@ -24,7 +24,7 @@ from quorate.services.objects.store.task_index import place_tasks
 from quorate.services.objects.tasks import task_manager, task_scheduler
 from quorate.services.objects.tasks.task_manager import TaskAccess
 from tests.support.objects.tasks import ORIGIN, ThreeShards, change, list_tasks
-from tests.support.objects_cluster import APPLES, ObjectsCluster
+from tests.support.objects_cluster import APPLES, ObjectsCluster, SynchronizedCluster
 
 TASK_ID = "5-00000001.0"
 TIMER = Task(TaskSpec(9, "/cell/apples/add", b"{}", name="timer", is_timer=True), ORIGIN)
@@ -145,7 +145,8 @@ def test_pending_tasks_show_their_error_until_they_fail(monkeypatch: pytest.Monk
 @pytest.mark.integration
 def test_dead_letters_move_with_their_slots_and_take_effect_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_manager, "MAX_SCAN_ROWS", 2)
-    cluster = cluster_with()
+    cluster = SynchronizedCluster()  # A task that moves is due by the clock of its new leader.
+    cluster.sleep(0.5)
     specs = [TaskSpec(0, "/cell/apples/add", b'{"n": -1}', name=name) for name in "abcdef"]
     commit = Commit((), tasks=(*map(Task, specs), *[Task(spec, b"cell\0" + spec.name.encode()) for spec in specs]))
     cluster.run(0, cluster.shard(0).submit(msgspec.msgpack.encode(commit)))

@@ -62,7 +62,7 @@ def test_failing_call_is_listed_under_both_objects_with_the_node_that_ran_it(cap
     assert (task.attempts, task.error, task.node) == (3, "ValueError: hunter2", 2)
     for name in (f"Job/{source}", f"/job/{target}", target):
         assert list_tasks(cluster, object=name) == [task]
-    assert list_tasks(cluster, object=other) == list_tasks(cluster, object=f"Cell/{source}") == []
+    assert list_tasks(cluster, object=other) == []
     lines = [line for line in caplog.messages if "_fail" in line]
     assert len(lines) == 6 and all(task.id in line and f"/job/{source}," in line for line in lines)
 

@@ -56,6 +56,7 @@ def test_replicas_converge_after_a_node_starts_from_an_old_copy_of_its_disk() ->
     cluster.write(0, "ann", "add", item="tea", replicas=Replicas.ALL)
     cluster.nodes.kill(0)
     disk = cluster.nodes.disks[0]
+    cluster.nodes.on_lost_history = lambda report: None  # The peers rightly report the rollback.
     old_copy = deepcopy((disk._files, disk._durable_files))
     cluster.restart(0)
     cluster.write(0, "ann", "add", item="milk", replicas=Replicas.ALL)
