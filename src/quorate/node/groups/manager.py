@@ -41,8 +41,8 @@ from quorate.storage.datadir.metadata import IdentityMismatchError
 
 _log = logging.getLogger(__name__)
 
-COMPARISON_DELAYS_S = (0, 0.5, 1.5)
-"""The pauses before the attempts to compare a moved shard. A node that has just returned may still be connecting."""
+COMPARISON_INTERVAL_S = 0.5
+"""The pause between two attempts to compare the replicas of moved shards with their leaders."""
 
 
 class GroupManager:
@@ -82,6 +82,9 @@ class GroupManager:
         self._followed_version = 0
         """The newest directory version that this process has acted on."""
         self._follow_task: asyncio.Task[None] | None = None
+        self._uncompared: frozenset[int] = frozenset()
+        """The groups whose replicas wait for a comparison before they are deleted."""
+        self._comparison_task: asyncio.Task[None] | None = None
         self._is_following = False
 
     # --- startup and shutdown ----------------------------------------------------------------
@@ -252,47 +255,52 @@ class GroupManager:
             self._save_version(directory.version, topology_of(self._members))
             self._followed_version = directory.version
             shards = shards_by_group(self._members)
-            await self._compare_moved_shards(directory)
-            survivors: set[int] = set()
+            self._uncompared = frozenset(self._uncompared_replicas())
+            kept = {*self._uncompared}
+            if kept and (self._comparison_task is None or self._comparison_task.done()):
+                self._comparison_task = self._runtime.spawn(self._compare_moved_shards(), "compare-moved-shards")
             # Delete first, because a new group may need the same port, or be a later replica of the same group.
-            for group_id in sorted({*self._groups, *self._metadata.records, *self._data_dir.recovered}):
+            for group_id in sorted({*self._groups, *self._metadata.records, *self._data_dir.recovered} - kept):
                 if self._is_following and self._is_obsolete(group_id, directory):
                     group = self._groups.get(group_id)
                     if group is not None and group_id in directory.groups and group.history.is_survivor():
                         _log.error("group %d: keeping this node's conflicting replica", group_id)
-                        survivors.add(group_id)
+                        kept.add(group_id)
                     else:
                         await self._delete(group_id)
             await self._update_routers(directory)
             for record in directory.groups.values():
-                if (
-                    self._is_following
-                    and record.group not in (CLUSTER_GROUP, *survivors)
-                    and self._is_placed_here(record)
-                ):
+                if self._is_following and record.group not in (CLUSTER_GROUP, *kept) and self._is_placed_here(record):
                     await self._create_or_update(record, shards.get(record.group, FIRST_SHARD))
 
-    async def _compare_moved_shards(self, directory: GroupDirectory) -> None:
-        """Look for conflicts in the shards that moved while this node was away, before it deletes their replicas."""
-        unchecked = {
+    def _uncompared_replicas(self) -> dict[int, ReplicatedGroup]:
+        """Return the replicas of shards that have moved away, and whose history no current leader has confirmed.
+
+        After a disk rollback on another node, such a replica may hold the only copy of committed entries.
+        """
+        if (directory := self._current_directory()) is None:
+            return {}
+        return {
             group_id: group
             for group_id, replicas in directory.replica_sets().items()
             if (group := self._groups.get(group_id)) and group.is_one_of_shards and group.leadership.leader is None
-            if group.replica_set
-            and group.replica_set.epoch == replicas.epoch
-            and self._is_obsolete(group_id, directory)
+            if group.replica_set and group.replica_set.epoch == replicas.epoch
+            if group.history.matches_leader is None and self._is_obsolete(group_id, directory)
         }
-        for delay_s in COMPARISON_DELAYS_S:
-            if not (unchecked and self._is_following):
-                return
-            await asyncio.sleep(delay_s)
-            for node, report in (await self._collect_reports(directory.version)).items():
-                if report is None or report.replicas is None or not self._is_following:
-                    continue
-                for replica in report.replicas:
-                    group = unchecked.pop(replica.group, None) if replica.is_settled_leader else None
-                    if group and group.history.find_conflict(replica.summary.commit_index, replica.summary.marks):
-                        group.history.on_summary(node, replica.identity, replica.summary)
+
+    async def _compare_moved_shards(self) -> None:
+        """Ask for the leaders' histories for as long as it takes, and follow the directory again after each result."""
+        while self._uncompared and self._is_following:
+            reports = await self._collect_reports(self._metadata.version)
+            groups = self._uncompared_replicas()
+            for node, report in reports.items():
+                for replica in (report.replicas if report else None) or ():
+                    if replica.is_settled_leader and (group := groups.pop(replica.group, None)):
+                        group.history.compare_with_leader(node, replica.identity, replica.summary)
+            if groups.keys() != self._uncompared:
+                self._followed_version = 0
+                self.on_directory_changed()
+            await asyncio.sleep(COMPARISON_INTERVAL_S)
 
     def _is_placed_here(self, record: GroupRecord) -> bool:
         if record.replica_set is None:

@@ -5,6 +5,7 @@ must know whether it *can serve now*, but gains nothing from avoiding a node if 
 
 Apart from that table, a node is unready if it `is_isolated`, has failed, is excluded, forming, joining or resyncing,
 has a hung disk, runs no service, is still starting one, or lacks accepted object code (see `conditions`).
+The probes of the etcd, ZooKeeper and Consul APIs use the same table, but without `ELECTION_GRACE_MS`.
 """
 
 from __future__ import annotations

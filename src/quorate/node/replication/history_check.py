@@ -82,6 +82,8 @@ class HistoryChecker:
         """The number of times that a voter returned with fewer entries than it had acknowledged."""
         self.has_seen_conflict = False
         """If this is false, callers on a hot path can skip `is_in_conflict`."""
+        self.matches_leader: bool | None = None
+        """The result of `compare_with_leader`, or None before that call."""
         self._group_id = group_id
         self._label = label
         self._incarnation = incarnation
@@ -169,6 +171,12 @@ class HistoryChecker:
         if is_new:
             self.send_summary(node)  # The peer's replica may be younger than the connection.
 
+    def compare_with_leader(self, node: NodeId, incarnation: str, summary: LogSummary) -> None:
+        """Compare a replica that has left its group, and so receives no summaries, with the group's leader."""
+        if self.find_conflict(summary.commit_index, summary.marks):
+            self.on_summary(node, incarnation, summary)
+        self.matches_leader = not self.is_in_conflict(node, incarnation)
+
     def on_stored(self, node: NodeId, incarnation: str, index: int) -> None:
         """Record that a peer has durably stored the committed entries up to `index`."""
         peer = self._peers.get(node)
@@ -230,7 +238,7 @@ class HistoryChecker:
 
     def is_survivor(self) -> bool:
         """Return whether this replica may hold the only copy of committed entries."""
-        return bool(self.conflicting_peers()) and not self._has_usable_leader()
+        return bool(self.conflicting_peers()) and not (self._has_usable_leader() or self.matches_leader)
 
     def _has_usable_leader(self) -> bool:
         leader = self._replica.status().leader

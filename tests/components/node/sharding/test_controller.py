@@ -18,7 +18,7 @@ from quorate.node.leaders import policy
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
 from quorate.services.api import ClusterChangeError
-from quorate.services.membership.commands import Add, CreateGroup, FinishSlotMove, Remove
+from quorate.services.membership.commands import Add, CreateGroup, FinishSlotMove, Remove, SetReplicas
 from quorate.services.membership.directory import ReplicaSet
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
@@ -351,8 +351,8 @@ def test_data_node_gets_its_share_if_it_publishes_its_name_late(monkeypatch: pyt
     cluster.wait_for(lambda: len(cluster.store.shards_to_drain(3)) == 3 or None)
 
 
-def test_returning_node_keeps_the_only_copy_of_a_write_although_its_shard_was_rebuilt() -> None:
-    cluster = PlacedCluster(5, 2, rebuild_delay_s=3)
+def roll_back_shard(cluster: PlacedCluster) -> tuple[int, int, int]:
+    """Let shard 1 continue without a write. Return the stopped node with its only copy, and the other two voters."""
     cluster.on_lost_history = lambda report: None
     group, (survivor, absent, restored) = cluster.shard_groups()[1], cluster.shard(1).nodes
     cluster.kill(restored)
@@ -370,11 +370,45 @@ def test_returning_node_keeps_the_only_copy_of_a_write_although_its_shard_was_re
     cluster.start_and_wait(restored)
     cluster.pass_time(2)
     cluster.append(group, b"new")
+    return survivor, absent, restored
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+def test_returning_node_keeps_the_only_copy_of_a_write_although_its_shard_was_rebuilt(has_leader: bool) -> None:
+    cluster = PlacedCluster(5, 2, rebuild_delay_s=3)
+    group, (survivor, *others) = cluster.shard_groups()[1], roll_back_shard(cluster)
     cluster.pass_time(8)
     assert survivor not in cluster.shard(1).nodes
+    stopped = [] if has_leader else others
     for _ in range(2):
+        for node in stopped:
+            cluster.kill(node)
         cluster.start_and_wait(survivor)
+        for node in stopped:
+            cluster.pass_time(5)
+            cluster.start_and_wait(node)
         cluster.pass_time(5)
         assert cluster.nodes[survivor].status().has_condition("history_conflict")
         cluster.wait_for_data(group, [survivor], b"lost")
         cluster.kill(survivor)
+
+
+def test_replica_with_the_leaders_history_is_deleted_although_it_conflicts_with_a_peer() -> None:
+    cluster = PlacedCluster(5, 2)
+    group, (survivor, moved, other) = cluster.shard_groups()[1], roll_back_shard(cluster)
+    spares = tuple(sorted({*range(5)} - {survivor, moved, other}))
+    cluster.start_and_wait(survivor)
+    cluster.pass_time(3)
+    assert cluster.nodes[moved].status().has_condition("history_conflict")
+    cluster.execute(SetReplicas(group, tuple(sorted((survivor, moved, other, *spares)))))
+    cluster.pass_time(5)
+    peers = sorted({*range(5)} - {moved})
+    for node in peers:
+        cluster.partition(moved, node)
+    cluster.pass_time(2)
+    cluster.execute(SetReplicas(group, tuple(sorted((other, *spares)))))
+    cluster.pass_time(5)
+    for node in peers:
+        cluster.heal(moved, node)
+    cluster.wait_for(lambda: group not in cluster.stored_groups(moved) or None)
+    assert group in cluster.stored_groups(survivor)

@@ -19,7 +19,15 @@ from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.session_token import SessionToken, parse_token
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.api import ClusterChangeError, ConsistencyLevel
-from quorate.services.membership.commands import Add, BindIncarnation, FenceNodes, InvalidChangeError, Remove, Swap
+from quorate.services.membership.commands import (
+    Add,
+    BindIncarnation,
+    FenceNodes,
+    InvalidChangeError,
+    Remove,
+    SetReplicas,
+    Swap,
+)
 from quorate.services.membership.sharding import ShardRecovery, replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.eventual.requests import Replicas
@@ -511,3 +519,31 @@ def test_survivor_that_is_being_replaced_is_used_once_the_replacement_is_cancell
     assert "ALL ITS OBJECTS" in plan_recovery(store, reports, [*lost, survivor], BUMP).lines[0]
     assert store.execute(Remove(0, 5)).problem is None
     assert f"replica on node {survivor}" in plan_recovery(store, reports, lost, BUMP).lines[0]
+
+
+@pytest.mark.parametrize("has_moved_back", [False, True])
+def test_replica_that_waits_for_a_comparison_does_not_delay_a_recovery(has_moved_back: bool) -> None:
+    cluster = filled_cluster(5, 2)
+    away, *lost = nodes_of(cluster, 1)
+    spare, old = min({*range(5)} - {away, *lost}), cluster.shard(away, 1).group
+    frontend = cluster.nodes.nodes[spare].cluster_frontend
+    assert isinstance(old, ReplicatedGroup) and frontend is not None
+
+    async def move(nodes: Sequence[int]) -> None:
+        assert (await frontend.submit(SetReplicas(old.group_id, tuple(sorted(nodes))))).problem is None
+
+    kill(cluster, [away])
+    for nodes in [(spare, *lost), (away, *lost)][: 1 + has_moved_back]:
+        cluster.sleep(2)
+        cluster.run(spare, move(nodes))
+        cluster.sleep(2)
+    assert cluster.add(spare, cells_of(cluster, 1)[0], 1).problem is None
+    cluster.sleep(1)
+    kill(cluster, lost)
+    boot(cluster, away)
+    cluster.sleep(4)
+    kept = cluster.shard(away, 1).group
+    assert isinstance(kept, ReplicatedGroup) and kept.replica_set == old.replica_set
+    recover(cluster, lost)
+    assert cluster.shard(away, 1).group is not kept
+    assert counts(cluster, cells_of(cluster, 1)[:2]) == [2, 1]
