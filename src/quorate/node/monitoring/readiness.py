@@ -57,7 +57,7 @@ class ReplicaState(enum.Enum):
 def replica_states(status: NodeStatus, group: GroupStatus) -> Iterator[ReplicaState]:
     """Yield the states of a replica's history, leader, progress and data. A healthy replica has none."""
     if group.conflicting_peers:
-        has_usable_leader = group.leader not in (None, *group.conflicting_peers)
+        has_usable_leader = group.is_electing or group.leader not in (None, *group.conflicting_peers)
         yield ReplicaState.PEER_HISTORY_CONFLICT if has_usable_leader else ReplicaState.HISTORY_CONFLICT
     if group.voters_with_lost_history:
         yield ReplicaState.PEER_LOST_HISTORY

@@ -211,16 +211,21 @@ class TransferRequest(Message, frozen=True, array_like=True, tag="TransferReques
     target: int
 
 
+# Peers repeat a `Fitness` in every heartbeat, so its size is limited. A cluster has at most 100 members.
+_NodeList: TypeAlias = Annotated[tuple[int, ...], msgspec.Meta(max_length=512)]
+_ServiceName: TypeAlias = Annotated[str, msgspec.Meta(max_length=256)]
+
+
 class Fitness(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A node's report of how well it could lead (see `node.leaders.policy`). The defaults describe a healthy node."""
 
-    unreachable: tuple[int, ...] = ()
+    unreachable: _NodeList = ()
     """The peers that the node does not reach in both directions."""
-    outside_core: tuple[int, ...] = ()
+    outside_core: _NodeList = ()
     """The members outside the best healthy core that contains the node (see `node.leaders.core`)."""
     lost_quorums: int = 0
     """The number of replica sets without a majority in that core."""
-    failing_services: tuple[str, ...] = ()
+    failing_services: Annotated[tuple[_ServiceName, ...], msgspec.Meta(max_length=16)] = ()
     space_shortage: int = 0
     """See `space_policy.space_shortage`."""
     is_stalling: bool = False

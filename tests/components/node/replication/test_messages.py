@@ -25,9 +25,11 @@ from quorate.node.replication.messages import (
     Batch,
     Checksum,
     ChecksumRequest,
+    Fitness,
     Forward,
     ForwardingPaused,
     ForwardRejected,
+    NodeHeartbeat,
     NodeMessage,
     PauseForwarding,
     Payload,
@@ -240,3 +242,19 @@ def test_arbitrary_peer_messages_do_not_crash_a_node() -> None:
     exchange()
     assert cluster.nodes[leader].groups()[0].applied_index > 60, "the forwarded batches must have become entries"
     cluster.close()
+
+
+@pytest.mark.parametrize(
+    "fitness",
+    [
+        Fitness(unreachable=(1,) * 1000),
+        Fitness(outside_core=(1,) * 1000),
+        Fitness(failing_services=("etcd",) * 1000),
+        Fitness(failing_services=("x" * 1000,)),
+    ],
+)
+def test_fitness_that_is_too_large_to_relay_is_rejected(fitness: Fitness) -> None:
+    largest_valid = NodeHeartbeat(fitness=Fitness(tuple(range(200)), tuple(range(200))))
+    assert READER.read(msgspec.msgpack.encode([(0, largest_valid)])) == [(0, largest_valid)]
+    with pytest.raises(msgspec.ValidationError, match="length"):
+        READER.read(msgspec.msgpack.encode([(0, NodeHeartbeat(fitness=fitness))]))

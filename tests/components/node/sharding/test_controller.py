@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from quorate.net.wire.admin import HealthCheck
 from quorate.node.config.config import NodeConfig, PlacementConfig, ReplicationConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.groups.catalog import HostedService
@@ -393,21 +394,30 @@ def test_returning_node_keeps_the_only_copy_of_a_write_although_its_shard_was_re
         cluster.kill(survivor)
 
 
-def test_replica_with_the_leaders_history_is_deleted_although_it_conflicts_with_a_peer() -> None:
-    cluster = PlacedCluster(5, 2)
+def test_replica_on_the_majoritys_side_is_not_mistaken_for_the_survivor() -> None:
+    cluster = PlacedCluster(6, 2)
     group, (survivor, moved, other) = cluster.shard_groups()[1], roll_back_shard(cluster)
-    spares = tuple(sorted({*range(5)} - {survivor, moved, other}))
     cluster.start_and_wait(survivor)
     cluster.pass_time(3)
+    cluster.request(lambda operations: operations.reshard(2, 5))
+    cluster.wait_for(lambda: (len(cluster.shard(1).nodes) == 5 and not cluster.shard(1).is_changing) or None)
     assert cluster.nodes[moved].status().has_condition("history_conflict")
-    cluster.execute(SetReplicas(group, tuple(sorted((survivor, moved, other, *spares)))))
-    cluster.pass_time(5)
-    peers = sorted({*range(5)} - {moved})
+
+    leader = cluster.wait_for(lambda: cluster.leader(group))
+    follower = moved if leader == other else other
+    cluster.kill(leader)
+    cluster.wait_for(lambda: cluster.replica(follower, group).leadership.leader is None or None)
+    assert not cluster.nodes[follower].status().failing(HealthCheck.READY)
+    cluster.start_and_wait(leader)
+    cluster.pass_time(2)
+
+    peers = tuple(sorted({*range(6)} - {moved}))
     for node in peers:
         cluster.partition(moved, node)
     cluster.pass_time(2)
-    cluster.execute(SetReplicas(group, tuple(sorted((other, *spares)))))
-    cluster.pass_time(5)
+    cluster.execute(SetReplicas(group, peers))
+    cluster.wait_for(lambda: moved not in cluster.shard(1).replica_ids or None)
+    cluster.pass_time(15)  # The connections time out, so that no delayed message names a leader.
     for node in peers:
         cluster.heal(moved, node)
     cluster.wait_for(lambda: group not in cluster.stored_groups(moved) or None)
