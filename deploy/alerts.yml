@@ -258,7 +258,7 @@ groups:
           description: "Check the node's disk for failures."
           runbook: docs/operations/troubleshoot.md#data-is-corrupt-or-lost
       - alert: QuorateStalls
-        expr: increase(quorate_leader_transfers_total{reason=~"disk|loop"}[1h]) > 0
+        expr: increase(quorate_leader_transfers_total{reason=~"fsync|loop"}[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} stalled and transferred its leadership"
@@ -282,7 +282,7 @@ groups:
           summary: "Round trips from {{ $labels.instance }} to node {{ $labels.peer }} take up to {{ $value | humanizeDuration }}"
           description: "The network or one of the two nodes may be overloaded, or a catch-up may fill the link. Writes slow down, and elections become likely."
           runbook: docs/operations/service-levels.md#requests-are-slow
-      - alert: QuorateSlowDisk
+      - alert: QuorateSlowFsync
         expr: quorate_wal_fsync_in_thread == 1
         for: 15m
         labels: {severity: warning}

@@ -94,7 +94,7 @@ class NodeMonitor:
             )
 
     def record_sample(self, now_ms: int, groups: Sequence[ReplicatedGroup], routers: Sequence[HostedRouter]) -> None:
-        """Add a sample to the event log if one is due, and record an event if the disk was dangerously slow."""
+        """Add a sample to the event log if one is due, and record an event if an fsync was dangerously slow."""
         if now_ms >= self._next_sample_ms:
             self._next_sample_ms = now_ms + SAMPLE_INTERVAL_MS
             stats = {group.service_name: group.frontend.stats() for group in groups if group.shard is None}
@@ -104,4 +104,4 @@ class NodeMonitor:
             self.event_log.samples.append(LoadSample(self._wall_ms(), requests, fsyncs.count, fsyncs.sum_s))
             longest_ms = self.stall_detector.take_longest_sync_ms()
             if longest_ms >= self.stall_detector.dangerous_ms:
-                self.event_log.record(EVENT_STALL, reason=StallCause.DISK.value, duration_ms=int(longest_ms))
+                self.event_log.record(EVENT_STALL, reason=StallCause.FSYNC.value, duration_ms=int(longest_ms))

@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.needs("prometheus", "cc"), pyte
 
 wait = partial(eventually, within_s=TIMEOUT_S, every_s=0.3)
 
-SLOW_MACHINE_ALERTS = {"QuorateRequestsSlow", "QuorateSlowDisk", "QuorateSlowPeer", "QuorateStalls"}
+SLOW_MACHINE_ALERTS = {"QuorateRequestsSlow", "QuorateSlowFsync", "QuorateSlowPeer", "QuorateStalls"}
 """These correctly report a test machine that is overloaded."""
 
 

@@ -190,7 +190,7 @@ tests:
       - {series: 'quorate_condition{cluster="shop", instance="db0", code="lagging", subject="etcd"}', values: "1x30"}
       - {series: 'quorate_apply_lag_entries{cluster="shop", instance="db0", service="etcd"}', values: "10001x30"}
       - {series: 'quorate_member_resyncs_total{cluster="shop", instance="db0"}', values: "0x10 1x20"}
-      - {series: 'quorate_leader_transfers_total{cluster="shop", instance="db0", reason="disk"}', values: "0x10 1x20"}
+      - {series: 'quorate_leader_transfers_total{cluster="shop", instance="db0", reason="fsync"}', values: "0x10 1x20"}
       - {series: 'quorate_leader_transfers_total{cluster="shop", instance="db0", reason="request"}', values: "0x10 1x20"}
       - {series: 'quorate_wal_fsync_in_thread{cluster="shop", instance="db0"}', values: "1x30"}
       - {series: 'quorate_leader_changes_total{cluster="shop", instance="db0", service="etcd"}', values: "1+1x30"}
@@ -218,7 +218,7 @@ tests:
           - {labels: '{alertname="QuorateNodePartitioned"}', value: 1}
           - {labels: '{alertname="QuorateNodeResynced"}', value: 1}
           - {labels: '{alertname="QuorateServiceFailing"}', value: 1}
-          - {labels: '{alertname="QuorateSlowDisk"}', value: 1}
+          - {labels: '{alertname="QuorateSlowFsync"}', value: 1}
           - {labels: '{alertname="QuorateStalls"}', value: 1}
 
   - name: Consul fills its quota and is then cleaned up, etcd is nearly full, and ZooKeeper has room

@@ -37,7 +37,7 @@ class Fault(enum.Enum):
     CANNOT_SERVE = "code"
     """The service has failed, its code is not loaded, or the node is leaving or misses membership updates."""
     FULL_DISK = "full"
-    SLOW_DISK = "disk"  # The fsyncs of a leader keep finishing long after those of its peers.
+    SLOW_DISK = "fsync"  # The fsyncs of a leader keep finishing long after those of its peers.
     SLOW_LOOP = "loop"  # The event loop has stalled twice within the last ten seconds.
     BROKEN_LINK = "link"
     """The node does not reach a member that a third node reaches. A member that is down is not a fault of this node."""

@@ -56,7 +56,7 @@ SYNC_BOUNDS_S: Final = (
     10.0,
 )
 STALL_BOUNDS_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4)
-TRANSFER_REASONS: Final = ("disk", "full", "loop", "code", "gc", "removal", "request", "stop", "balance", "link")
+TRANSFER_REASONS: Final = ("fsync", "full", "loop", "code", "gc", "removal", "request", "stop", "balance", "link")
 """The first two are the values of `StallCause`. "code" means that a service could not perform its duties as leader."""
 PEER_FAILURE_KINDS: Final = ("link", "snapshot")
 
@@ -122,7 +122,7 @@ _NODE_GAUGES: Final = MappingProxyType(
         "wal_segments": ("wal_segments", "Number of WAL segment files."),
         "wal_fsync_in_thread": (
             "wal_fsync_in_thread",
-            "1 while WAL fsyncs run in a thread because the disk is slow on average.",
+            "1 while WAL fsyncs run in a thread because they are slow on average.",
         ),
     }
 )

@@ -55,10 +55,10 @@ SLOW_SYNC_CAUSES: Final = "the process may be waiting for the disk or for CPU ti
 
 
 class StallCause(enum.Enum):
-    """Where the time of a stall was spent: in an fsync (`DISK`) or elsewhere. The values are `reason` labels."""
+    """Where the time of a stall was spent: in an fsync or elsewhere. The values are `reason` labels."""
 
     LOOP = "loop"
-    DISK = "disk"
+    FSYNC = "fsync"
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +146,7 @@ class StallDetector:
         disk_ms = 0.0
         if inline_sync is not None and now_ms - inline_sync[0] <= stall_ms + INLINE_SLACK_MS:
             disk_ms = inline_sync[1]
-        cause = StallCause.LOOP if stall_ms - disk_ms >= self.slow_ms else StallCause.DISK
+        cause = StallCause.LOOP if stall_ms - disk_ms >= self.slow_ms else StallCause.FSYNC
         # A stall caused by an inline fsync is logged as a slow fsync. It still counts as dangerous, because the
         # followers heard nothing from the leader.
         if cause is StallCause.LOOP:
@@ -239,7 +239,7 @@ class StallDetector:
             cause = (
                 StallCause.LOOP
                 if any(cause is StallCause.LOOP for _, _, cause in self._dangerous_stalls)
-                else StallCause.DISK
+                else StallCause.FSYNC
             )
             cause_suffix = "" if cause is StallCause.LOOP else ", each time during a WAL fsync"
             details = (
@@ -250,12 +250,12 @@ class StallDetector:
             return None
         longest_ms = max([duration_ms for _, duration_ms, _ in self._slow_syncs], default=0.0)
         if self._sync_elapsed_ms > max(self._overdue_sync_ms, 2 * longest_ms):
-            return Stall(StallCause.DISK, f"a WAL fsync has not finished after {format_ms(self._sync_elapsed_ms)}")
+            return Stall(StallCause.FSYNC, f"a WAL fsync has not finished after {format_ms(self._sync_elapsed_ms)}")
         waited_ms = sum(waited_ms for _, _, waited_ms in self._slow_syncs)
         if waited_ms > WINDOW_MS / 2:
             syncs = f"{len(self._slow_syncs)} slow WAL fsyncs"
             return Stall(
-                StallCause.DISK,
+                StallCause.FSYNC,
                 f"this node's WAL lagged behind its peers for {format_ms(waited_ms)} of the last {window}, in {syncs}",
             )
         return None

@@ -264,7 +264,7 @@ def test_leader_with_a_broken_link_tries_another_node_if_the_first_hands_the_lea
     cluster.partition(0, 1)
     cluster.wait_for_leaders({2}, 3)
     node = cluster.nodes[2]
-    cluster.simulation.run(cluster.machine(2), node.leader_transfer.transfer(node.groups()[0], "disk", "a test", 1))
+    cluster.simulation.run(cluster.machine(2), node.leader_transfer.transfer(node.groups()[0], "fsync", "a test", 1))
     cluster.wait_for(lambda: cluster.leader() == 3 or None, 3)
 
 

@@ -165,10 +165,10 @@ def test_elections_and_leader_changes_are_counted(states: list[Leadership], won:
 def test_leadership_transfers_are_counted_by_reason() -> None:
     assert {stall.value for stall in StallCause} <= set(TRANSFER_REASONS)
     metrics = make_metrics()
-    metrics.record_transfer("disk")
+    metrics.record_transfer("fsync")
     page = MetricsPage(metrics=metrics)
     assert (
-        page("quorate_leader_transfers_total", reason="disk"),
+        page("quorate_leader_transfers_total", reason="fsync"),
         page("quorate_leader_transfers_total", reason="stop"),
     ) == (1, 0)
 

@@ -200,7 +200,7 @@ def test_two_long_inline_syncs_trigger_a_transfer_with_cause_disk() -> None:
         harness.sync_inline(300)
         harness.run_for(500)
     advice = harness.advice(peers_progressing=False)
-    assert advice is not None and advice.cause is StallCause.DISK
+    assert advice is not None and advice.cause is StallCause.FSYNC
 
 
 # --- transfers caused by the disk ------------------------------------------------------------------------
@@ -212,7 +212,7 @@ def test_overdue_sync_triggers_a_transfer_only_if_peers_progress() -> None:
     harness.run_for(800)
     assert harness.advice() is None
     harness.run_for(50)
-    assert harness.advice() == Stall(StallCause.DISK, "a WAL fsync has not finished after 850 ms")
+    assert harness.advice() == Stall(StallCause.FSYNC, "a WAL fsync has not finished after 850 ms")
     assert harness.advice(peers_progressing=False) is None
     harness.detector.on_sync_finished(harness.now_ms, 850)
     assert harness.advice() is None
@@ -238,7 +238,7 @@ def test_disk_that_usually_lags_behind_peers_triggers_a_transfer() -> None:
         syncs += 1
         advice = sync_while_peers_progress(harness, 200, 50)
     # 34 syncs that each lag by 150 ms add up to more than half of the 10 s window.
-    assert (advice.cause, syncs) == (StallCause.DISK, 35)
+    assert (advice.cause, syncs) == (StallCause.FSYNC, 35)
     assert advice.message == "this node's WAL lagged behind its peers for 5.1 s of the last 10 s, in 34 slow WAL fsyncs"
 
 
