@@ -298,6 +298,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         False,
         replication_messages.Fitness((1,), (3,), 1, ("etcd",), 2, True),
         {2: replication_messages.Fitness()},
+        True,
     ),
     replication_messages.Sleep(term=1, index=2),
     replication_messages.WakeUp(),

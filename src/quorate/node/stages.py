@@ -201,6 +201,7 @@ class PeerStage:
             timing=config.timing,
             links=links,
             last_received_s=listener.last_received_s,
+            has_partial_frame=listener.has_partial_frame,
             on_change=on_connectivity_changed,
             on_one_way=on_one_way_link,
         )

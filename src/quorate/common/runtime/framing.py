@@ -60,6 +60,9 @@ class FrameDecoder:
         self._needed_bytes = HEADER_BYTES
         """Number of buffered bytes at which parsing can continue."""
 
+    def has_partial_frame(self) -> bool:
+        return bool(self._chunks)
+
     def feed(self, data: bytes) -> list[bytes]:
         """Return the frame bodies that `data` completes, in order.
 

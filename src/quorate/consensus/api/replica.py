@@ -178,7 +178,7 @@ class PeerDisconnected(msgspec.Struct, frozen=True, gc=False):
 
 
 class Wake(msgspec.Struct, frozen=True):
-    """An event reporting that ticks resume after a period in which the idle group exchanged no heartbeats.
+    """An event reporting that the group exchanged no heartbeats because it was idle, or because a link was busy.
 
     `heard_ms` holds the time at which each peer's node was last known to be reachable. The replica measures its
     timeouts from then. This is no evidence of leadership, so it does not affect reads or `quorum_contact_ms`.

@@ -68,6 +68,10 @@ class Leader(BaseLeader[ZabState, Progress]):
             progress = self._progress_by_id[sender] = self._new_progress(sender, 1)
         elif progress.state is ProgressState.SNAPSHOT:
             return  # The snapshot is in flight or will be retried.
+        elif progress.bytes_in_flight:
+            # On a slow link, a follower repeats its request to join many times, and each would send the same entries
+            # again. If they were lost, the next ping detects it.
+            return
         hint_index = self.state.log.find_conflict_by_term(message.index, message.term)
         progress.become_probe(max(progress.match_index, hint_index) + 1)
         self._synchronize(progress, message.index, message.term)

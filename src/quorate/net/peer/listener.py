@@ -280,6 +280,11 @@ class PeerListener:
         connection = self._message_connections.get(peer)
         return None if connection is None else connection.last_received_s
 
+    def has_partial_frame(self, peer: int) -> bool:
+        """Return whether a frame has begun to arrive on the peer's incoming connection, and is not complete yet."""
+        connection = self._message_connections.get(peer)
+        return connection is not None and connection.decoder.has_partial_frame()
+
     def disconnect(self, peer: int) -> None:
         """Abort all incoming connections from `peer`, including snapshot transfers, and deliver nothing more from them.
 

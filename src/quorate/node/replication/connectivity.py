@@ -51,6 +51,7 @@ class Connectivity:
         timing: TimingConfig,
         links: PeerTransport,
         last_received_s: Callable[[NodeId], float | None],
+        has_partial_frame: Callable[[NodeId], bool],
         on_change: Callable[[], None],
         on_one_way: Callable[[NodeId], None],
     ) -> None:
@@ -58,6 +59,7 @@ class Connectivity:
         self._node_id = node_id
         self._links = links
         self._last_received_s = last_received_s
+        self._has_partial_frame = has_partial_frame
         self._on_change = on_change
         self._on_one_way = on_one_way
         silence_ms = max(MIN_SILENCE_MS, 2 * timing.election_timeout_ms)
@@ -67,6 +69,7 @@ class Connectivity:
         self.one_way: set[NodeId] = set()
         """The peers whose messages keep arriving, although they receive none from this node."""
         self._unheard_intervals: Counter[NodeId] = Counter()
+        self._intervals_since_heartbeat: Counter[NodeId] = Counter()
         self._fitness = Fitness()
         self._confirmed_before_s: dict[NodeId, float | None] = {}
         """For each peer that reports not to hear this node, `PeerLink.last_confirmed_s` at the first such report."""
@@ -114,9 +117,12 @@ class Connectivity:
         return [node for node in self.missing_links() if node not in down_ms or now_ms - down_ms[node] > REDIAL_MS]
 
     def heartbeat_for(self, peer: NodeId, *, is_slow: bool) -> NodeHeartbeat:
-        return NodeHeartbeat(is_slow, peer not in self._silent, self._fitness, self._cut_off.get(peer, {}))
+        is_heard = peer not in self._silent
+        has_backlog = is_heard and self._intervals_since_heartbeat[peer] > 1 and self._has_partial_frame(peer)
+        return NodeHeartbeat(is_slow, is_heard, self._fitness, self._cut_off.get(peer, {}), has_backlog)
 
     def on_heartbeat(self, peer: NodeId, heartbeat: NodeHeartbeat) -> None:
+        self._intervals_since_heartbeat[peer] = 0
         if heartbeat != self._heartbeats.get(peer):
             self._heartbeats[peer] = heartbeat
             self._silent.discard(peer)
@@ -154,6 +160,7 @@ class Connectivity:
             previous_s, intervals = previous.get(peer, (None, 0))
             intervals = intervals + 1 if received_s == previous_s else 0
             self._silences[peer] = received_s, intervals
+            self._intervals_since_heartbeat[peer] += 1
             expected_intervals = SLOW_HEARTBEAT_FACTOR if heartbeat is not None and heartbeat.is_slow else 0
             if received_s is None or intervals >= expected_intervals + self._max_silent_intervals:
                 silent.add(peer)

@@ -245,6 +245,8 @@ class NodeHeartbeat(Message, frozen=True, array_like=True, tag="NodeHeartbeat", 
     fitness: Fitness = Fitness()
     cut_off: Mapping[int, Fitness] = {}
     """The peers that the sender reaches, and that report not to reach the recipient."""
+    is_receiving_backlog: bool = False
+    """Whether the recipient's heartbeats wait behind a frame that is still arriving at the sender."""
 
 
 class Sleep(Message, frozen=True, array_like=True, tag="Sleep", gc=False):

@@ -13,6 +13,10 @@ it wake. These are the only circumstances in which a `Sleep` or `WakeUp` can be 
 A replica that wakes first receives a `Wake` event with the time of each peer's last node heartbeat. Its timers
 therefore expire when they would have if the group had stayed awake.
 
+Node heartbeats also stand in for the responses of a follower that is still receiving a backlog, because on a slow link
+one frame can outlast the election timeout. Its leaders receive `Wake`, so that they do not step down. The follower's
+own timer keeps running, so a quorum can still replace a leader whose links are all slow.
+
 Unrelated peers (see `PeerTracker.unrelated_peers`) get far fewer node heartbeats, because no election depends on them.
 Each heartbeat announces its rate, so two nodes need not agree on whether they are related.
 
@@ -229,6 +233,10 @@ class Quiescence:
         now_ms = self._heard_ms[peer] = self._driver.now_ms()
         self._silent_at_ms[peer] = now_ms + self._silence_ms * (SLOW_HEARTBEAT_FACTOR if heartbeat.is_slow else 1)
         self._connectivity.on_heartbeat(peer, heartbeat)
+        if heartbeat.is_receiving_backlog:
+            for group in [*self.awake.values()]:
+                if group.leadership.role is Role.LEADER and group.has_replica_on(peer):
+                    self._driver.step(group.group_id, Wake({peer: now_ms}))
 
     def on_connected(self, peer: NodeId) -> None:
         """Wake the peer's groups, after a heartbeat. Behind a backlog, the first one could take seconds to arrive."""

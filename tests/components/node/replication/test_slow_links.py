@@ -56,3 +56,51 @@ def test_follower_stays_reachable_while_it_catches_up(protocol: str, outage: str
         return cluster.applied_index(late) == cluster.applied_index(leader) or None
 
     cluster.wait_for(has_caught_up)
+
+
+def start_catch_up_of_only_follower(protocol: str, outage_s: int) -> tuple[ZooKeeperCluster, int, int]:
+    """Return the cluster, the leader and the follower. A message takes 2 s at 1 Mbit/s, and the backlog 4.8 s."""
+    cluster = ZooKeeperCluster(3, seed=1, protocol=protocol, replication=ReplicationConfig(max_message_bytes=1 << 18))
+    cluster.settings = replace(cluster.settings, storage=StorageConfig())
+    leader = cluster.start_all()
+    late, down = (leader + 1) % 3, (leader + 2) % 3
+
+    async def write() -> None:
+        async with ZooKeeperClient([endpoint_of(leader)], Random(1)) as client:
+            for number in range(20):
+                await client.create(f"/{number}", bytes(30_000))
+
+    cluster.pass_time(1)
+    cluster.kill(late)
+    cluster.run(write())
+    cluster.kill(down)
+    cluster.simulation.network.link(node_host(leader), node_host(late)).bytes_per_s = 125_000
+    cluster.pass_time(outage_s)
+    cluster.start_and_wait(late)
+    cluster.pass_time(1)
+    return cluster, leader, late
+
+
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+@pytest.mark.parametrize("outage_s", [0, 2], ids=["old leader", "new leader"])
+def test_leader_keeps_its_role_while_its_only_follower_catches_up(protocol: str, outage_s: int) -> None:
+    cluster, leader, late = start_catch_up_of_only_follower(protocol, outage_s)
+    group = cluster.nodes[leader].groups()[0]
+    term = group.leadership.term
+    assert cluster.applied_index(late) < cluster.applied_index(leader)
+
+    cluster.pass_time(6)
+
+    assert (group.leadership.leader, group.leadership.term) == (leader, term)
+    assert cluster.applied_index(late) == cluster.applied_index(leader)
+
+
+def test_leader_steps_down_if_its_backlog_stops_arriving() -> None:
+    cluster, leader, late = start_catch_up_of_only_follower("raft", 0)
+    group = cluster.nodes[leader].groups()[0]
+    assert group.leadership.leader == leader
+
+    cluster.simulation.network.cut(node_host(leader), node_host(late))
+    cluster.pass_time(2)
+
+    assert group.leadership.leader is None
