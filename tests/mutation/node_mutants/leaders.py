@@ -39,7 +39,7 @@ MUTANTS: Final = (
     Mutant(
         "leader_retries_relay_forever",
         "Availability: a leadership keeps bouncing off a node that cannot serve",
-        (Change(_POLICY, " if record.attempts[node] < MAX_RELAY_ATTEMPTS", ""),),
+        (Change(_POLICY, " if history.attempts(group.group, node) < MAX_RELAY_ATTEMPTS", ""),),
         check=f"{_CONVERGENCE}::test_relay_is_given_up_if_the_voter_behind_it_never_catches_up",
     ),
     Mutant(

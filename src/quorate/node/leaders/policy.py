@@ -183,7 +183,7 @@ def _plan_for_fault(view: View, history: History, group: LedGroup) -> Transfer |
             relays = [
                 node for node in view.fitness.keys() & group.voters if distant - {*view.fitness[node].unreachable}
             ]
-            targets = [node for node in relays if record.attempts[node] < MAX_RELAY_ATTEMPTS]
+            targets = [node for node in relays if history.attempts(group.group, node) < MAX_RELAY_ATTEMPTS]
         confirm_ms = CONFIRM_MS[fault] if record.flaps < MAX_FLAPS else FLAPPING_CONFIRM_MS << record.flaps - MAX_FLAPS
         waited_ms = view.now_ms - record.better_since_ms - confirm_ms
         due = [node for node in targets if waited_ms >= RETRY_MS * (2 ** record.attempts[node] - 1)]
@@ -311,6 +311,9 @@ class History:
             backoff.until_ms = view.now_ms + backoff.duration_ms  # A declined request disturbs no client.
         backoff.start(view.now_ms, SHORT_PAUSE_MS)
         self.requests[group] = view.balanced[group], target, view.now_ms
+
+    def attempts(self, group: int, target: NodeId) -> int:
+        return sum(self.faults[group, fault].attempts[target] for fault in Fault if (group, fault) in self.faults)
 
     def is_paused(self, now_ms: int, faults: Iterable[Fault | None] = (None, *Fault)) -> bool:
         return any(self.pauses[fault].is_running(now_ms) for fault in faults)

@@ -12,6 +12,7 @@ from itertools import combinations, pairwise, product
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from quorate.node.leaders import policy
 from quorate.node.leaders.core import best_core, count_lost_quorums, find_cores
@@ -283,3 +284,12 @@ def test_leadership_stops_following_a_better_node_that_keeps_crashing() -> None:
         model.inject((), [FULL, FULL, HEALTHY])
         model.run(20_000)
     assert model.leaders == [0]
+
+
+def test_leader_with_several_faults_tries_a_relay_no_more_often() -> None:
+    model = Model(3, 0)
+    model.lagging = [2]
+    model.inject(((0, 2),), [((), 1, True), FAILING, HEALTHY])
+    model.links = [replace(each, outside_core=(2,) if node == 0 else ()) for node, each in enumerate(model.links)]
+    model.settle(max_transfers=2 * policy.MAX_RELAY_ATTEMPTS)
+    assert len(model.transfers_ms) == 2 * policy.MAX_RELAY_ATTEMPTS and model.leaders == [0]
