@@ -589,6 +589,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         9,
         10,
         replication_messages.LogSummary(6, 7, 9, (), None),
+        True,
     ),
     objects_commands.Reconcile(version=1, slots=((2, 3),), map_version=4, min_revision=5, era=6),
     objects_ownership.RecoveryState(1, 2, 3, ((4, 5),), shard_map.SlotMove(6, 7, 8, 9, 10), ((11, 12),), 13, 14),

@@ -53,6 +53,7 @@ def describe_replica(group: ReplicatedGroup, identity: str) -> ReplicaReport:
         last_index=last.index,
         revision=group.store.stats().get("revision", 0),
         summary=group.history.summary(),
+        is_in_conflict=bool(group.history.conflicting_peers()),
     )
 
 

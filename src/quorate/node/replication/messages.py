@@ -308,6 +308,7 @@ class ReplicaReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_index: BoundedInt
     revision: BoundedInt
     summary: LogSummary
+    is_in_conflict: bool = False
 
     @property
     def position(self) -> tuple[int, int]:

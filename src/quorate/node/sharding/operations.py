@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
+from quorate.node.replication.history_check import CONFLICT_LINK
 from quorate.node.sharding import decisions
 from quorate.node.sharding.decisions import NodeHealth
 from quorate.node.sharding.recovery import CollectReports, RecoveryPlan, SilentSurvivorError, plan_recovery
@@ -25,7 +26,7 @@ from quorate.services.membership.commands import (
 )
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
 from quorate.services.membership.placement import PlacementError, ReplicaMove
-from quorate.services.membership.sharding import STALE_PLAN
+from quorate.services.membership.sharding import STALE_PLAN, replica_sets
 from quorate.services.membership.store import ClusterStore
 
 SHARDED_SERVICE: Final = "objects"
@@ -61,9 +62,19 @@ class ShardOperations:
             replica_count: The number of replicas of every shard. None keeps the current number. That is initially
                 three, or one on each voter for as long as there are fewer.
         """
+        frontend = self._frontend()
+        if frontend is not None and shard_count < len(replica_sets(frontend.store)):
+            await self._check_histories(frontend.store)
         await self._submit(
             lambda store: decisions.plan_reshard(store, self.health(), SHARDED_SERVICE, shard_count, replica_count)
         )
+
+    async def _check_histories(self, store: ClusterStore) -> None:
+        for node, report in (await self._collect_reports(store.directory.version)).items():
+            if report is not None and any(replica.is_in_conflict for replica in report.replicas or ()):
+                problem = "removing a shard could delete the only copy of a write"
+                message = f"node {node} reports conflicting histories, so {problem}: first follow {CONFLICT_LINK}"
+                raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, message)
 
     async def cancel_reshard(self) -> None:
         """End the reshard in progress after its current batch. The slots that have moved stay where they are."""

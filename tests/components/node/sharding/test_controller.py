@@ -402,6 +402,8 @@ def test_replica_on_the_majoritys_side_is_not_mistaken_for_the_survivor() -> Non
     cluster.request(lambda operations: operations.reshard(2, 5))
     cluster.wait_for(lambda: (len(cluster.shard(1).nodes) == 5 and not cluster.shard(1).is_changing) or None)
     assert cluster.nodes[moved].status().has_condition("history_conflict")
+    with pytest.raises(ClusterChangeError, match="could delete the only copy"):
+        cluster.request(lambda operations: operations.reshard(1))
 
     leader = cluster.wait_for(lambda: cluster.leader(group))
     follower = moved if leader == other else other

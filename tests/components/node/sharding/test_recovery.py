@@ -521,29 +521,49 @@ def test_survivor_that_is_being_replaced_is_used_once_the_replacement_is_cancell
     assert f"replica on node {survivor}" in plan_recovery(store, reports, lost, BUMP).lines[0]
 
 
+def set_replicas(cluster: ObjectsCluster, shard: int, nodes: Collection[int]) -> None:
+    node = min(cluster.routers())
+    frontend, shard_map = cluster.nodes.nodes[node].cluster_frontend, store_of(cluster).shard_map
+    assert frontend is not None and shard_map is not None
+
+    async def submit() -> None:
+        assert (await frontend.submit(SetReplicas(shard_map.groups[shard], tuple(sorted(nodes))))).problem is None
+
+    cluster.sleep(2)
+    cluster.run(node, submit())
+    cluster.sleep(2)
+
+
 @pytest.mark.parametrize("has_moved_back", [False, True])
 def test_replica_that_waits_for_a_comparison_does_not_delay_a_recovery(has_moved_back: bool) -> None:
     cluster = filled_cluster(5, 2)
     away, *lost = nodes_of(cluster, 1)
-    spare, old = min({*range(5)} - {away, *lost}), cluster.shard(away, 1).group
-    frontend = cluster.nodes.nodes[spare].cluster_frontend
-    assert isinstance(old, ReplicatedGroup) and frontend is not None
-
-    async def move(nodes: Sequence[int]) -> None:
-        assert (await frontend.submit(SetReplicas(old.group_id, tuple(sorted(nodes))))).problem is None
-
+    spare = min({*range(5)} - {away, *lost})
     kill(cluster, [away])
-    for nodes in [(spare, *lost), (away, *lost)][: 1 + has_moved_back]:
-        cluster.sleep(2)
-        cluster.run(spare, move(nodes))
-        cluster.sleep(2)
+    set_replicas(cluster, 1, [spare, *lost])
+    if has_moved_back:
+        set_replicas(cluster, 1, [away, *lost])
     assert cluster.add(spare, cells_of(cluster, 1)[0], 1).problem is None
     cluster.sleep(1)
     kill(cluster, lost)
     boot(cluster, away)
     cluster.sleep(4)
     kept = cluster.shard(away, 1).group
-    assert isinstance(kept, ReplicatedGroup) and kept.replica_set == old.replica_set
+    assert isinstance(kept, ReplicatedGroup) and kept.applied_index > 0
     recover(cluster, lost)
     assert cluster.shard(away, 1).group is not kept
     assert counts(cluster, cells_of(cluster, 1)[:2]) == [2, 1]
+
+
+def test_former_replica_is_the_source_if_all_current_ones_are_lost() -> None:
+    cluster = filled_cluster(7, 2)
+    set_replicas(cluster, 0, [0, 1, 2])
+    set_replicas(cluster, 1, [3, 4, 5])
+    kill(cluster, [3])
+    set_replicas(cluster, 1, [4, 5, 6])
+    kill(cluster, [4, 5, 6])
+    boot(cluster, 3)
+    cluster.sleep(4)
+    assert "continue from the replica on node 3" in start_recovery(cluster, [4, 5, 6]).lines[0]
+    finish_recovery(cluster)
+    assert {*counts(cluster)} == {1}
