@@ -125,6 +125,8 @@ def test_port_conflict_names_the_address_whenever_it_appears(run: Run) -> None:
             await first.start_serving()
         first.close()
         second.close()
+        with socket.create_server((HOST, port)), pytest.raises(OSError, match=expected):
+            await Listener(asyncio.Protocol, scheduler, 1).bind(HOST, port)
 
     run(scenario())
 

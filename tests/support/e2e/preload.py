@@ -1,4 +1,4 @@
-"""Libraries for `LD_PRELOAD` that give a real process a faulty disk or a wrong clock."""
+"""Libraries for `LD_PRELOAD` that give a real process a faulty disk, a blocked port or a wrong clock."""
 
 from __future__ import annotations
 
@@ -24,6 +24,24 @@ int fdatasync(int descriptor) {
 }
 """
 """Each sync takes 200 to 500 ms while the file that `SLOW_SYNCS_WHILE` names exists."""
+
+BLOCKED_PORT = r"""
+#include <errno.h>
+#include <netinet/in.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+int connect(int descriptor, const struct sockaddr *address, socklen_t size) {
+    const struct sockaddr_in *target = (const struct sockaddr_in *)address;
+    if (address->sa_family == AF_INET && ntohs(target->sin_port) == atoi(getenv("BLOCKED_PORT"))) {
+        errno = EHOSTUNREACH;
+        return -1;
+    }
+    return syscall(SYS_connect, descriptor, address, size);
+}
+"""
+"""Connections to the port in `BLOCKED_PORT` fail, as they do behind a wrong firewall rule."""
 
 FAULTY_DISK = r"""
 #define _GNU_SOURCE
