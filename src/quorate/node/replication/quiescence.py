@@ -14,8 +14,8 @@ A replica that wakes first receives a `Wake` event with the time of each peer's 
 therefore expire when they would have if the group had stayed awake.
 
 Node heartbeats also stand in for the responses of a follower that is still receiving a backlog, because on a slow link
-one frame can outlast the election timeout. Its leaders receive `Wake`, so that they do not step down. The follower's
-own timer keeps running, so a quorum can still replace a leader whose links are all slow.
+one frame can outlast the election timeout. Its leader receives `Wake`, so that it does not step down, unless the other
+voters could form a quorum without it. Their links may be faster.
 
 Unrelated peers (see `PeerTracker.unrelated_peers`) get far fewer node heartbeats, because no election depends on them.
 Each heartbeat announces its rate, so two nodes need not agree on whether they are related.
@@ -234,8 +234,10 @@ class Quiescence:
         self._silent_at_ms[peer] = now_ms + self._silence_ms * (SLOW_HEARTBEAT_FACTOR if heartbeat.is_slow else 1)
         self._connectivity.on_heartbeat(peer, heartbeat)
         if heartbeat.is_receiving_backlog:
+            others = self._connectivity.reachable.difference(heartbeat.fitness.unreachable)
             for group in [*self.awake.values()]:
-                if group.leadership.role is Role.LEADER and group.has_replica_on(peer):
+                is_leader = group.leadership.role is Role.LEADER and group.has_replica_on(peer)
+                if is_leader and not group.replica.configuration().quorum().is_quorum(others):
                     self._driver.step(group.group_id, Wake({peer: now_ms}))
 
     def on_connected(self, peer: NodeId) -> None:

@@ -99,17 +99,18 @@ def find_survivors(store: ClusterStore, reports: Reports, lost: Collection[NodeI
     for shard, replica_set in replica_sets(store).items():
         found = survivors[shard] = Survivors({}, [])
         former: dict[NodeId, ReplicaReport] = {}
+        unknown: list[NodeId] = []
         for node in dict.fromkeys([*replica_set.replica_ids, *store.members]):
             if node in lost or node not in members or not members[node].incarnation:
                 continue
             report, is_listed = reports.get(node), node in replica_set.replica_ids
             if report is None or report.replicas is None:
-                if is_listed:
-                    found.silent.append(node)
+                (found.silent if is_listed else unknown).append(node)
             elif replica := next((r for r in report.replicas if r.group == shard_map.groups[shard]), None):
                 (found.replicas if is_listed else former)[node] = replica
         if found.most_up_to_date() is None:
             found.replicas.update(former)  # A node that was down while the shard moved still has an old replica.
+            found.silent.extend(unknown)
     return survivors
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 
@@ -104,3 +106,25 @@ def test_leader_steps_down_if_its_backlog_stops_arriving() -> None:
     cluster.pass_time(2)
 
     assert group.leadership.leader is None
+
+
+def test_leader_with_slow_links_is_replaced_if_the_others_form_a_quorum() -> None:
+    cluster = ZooKeeperCluster(5, seed=1, replication=ReplicationConfig())
+    cluster.settings = replace(cluster.settings, storage=StorageConfig())
+    leader = cluster.start_all()
+    fast, down, *slow = sorted(cluster.nodes.keys() - {leader})
+    cluster.kill(down)
+    cluster.pass_time(2)
+    term = cluster.nodes[fast].groups()[0].leadership.term
+
+    async def write() -> None:
+        async with ZooKeeperClient([endpoint_of(leader)], Random(1)) as client:
+            for node in slow:
+                cluster.simulation.network.link(node_host(leader), node_host(node)).bytes_per_s = 20_000
+            await client.create("/large", bytes(900_000))
+
+    with suppress(Exception):  # The outcome of the write is unknown.
+        cluster.run(asyncio.wait_for(write(), 0.5))
+    cluster.pass_time(3)
+
+    assert cluster.nodes[fast].groups()[0].leadership.term > term

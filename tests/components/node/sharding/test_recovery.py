@@ -556,7 +556,7 @@ def test_replica_that_waits_for_a_comparison_does_not_delay_a_recovery(has_moved
 
 
 def test_former_replica_is_the_source_if_all_current_ones_are_lost() -> None:
-    cluster = filled_cluster(7, 2)
+    cluster = filled_cluster(9, 2)
     set_replicas(cluster, 0, [0, 1, 2])
     set_replicas(cluster, 1, [3, 4, 5])
     kill(cluster, [3])
@@ -565,5 +565,8 @@ def test_former_replica_is_the_source_if_all_current_ones_are_lost() -> None:
     boot(cluster, 3)
     cluster.sleep(4)
     assert "continue from the replica on node 3" in start_recovery(cluster, [4, 5, 6]).lines[0]
+    kill(cluster, [3])
+    cluster.sleep(3)
+    boot(cluster, 3)
     finish_recovery(cluster)
     assert {*counts(cluster)} == {1}
