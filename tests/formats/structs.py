@@ -243,7 +243,9 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     shared_secret_auth.AuthRequest(to_node=1, nonce=b"b2", proof=b"b3"),
     shared_secret_auth.AuthChallenge(nonce=b"b1", proof=b"b2"),
     shared_secret_auth.AuthResponse(proof=b"b1", hello=b"b2"),
-    snapshot_transfer.SnapshotOffer(group=1, term=2, index=3, index_term=4, size_bytes=5, service="s6"),
+    snapshot_transfer.SnapshotOffer(
+        group=1, term=2, index=3, index_term=4, size_bytes=5, service="s6", replica_ids=(7, 8)
+    ),
     snapshot_transfer.SnapshotChunk(offset=1, data=b"b2"),
     snapshot_transfer.SnapshotAck(error_message="s1", is_corrupt=True),
     snapshot_header.SnapshotHeader(

@@ -52,6 +52,8 @@ class SnapshotOffer(msgspec.Struct, frozen=True, tag="SnapshotOffer"):
     index_term: int
     size_bytes: int
     service: str
+    replica_ids: tuple[int, int] = (0, 0)
+    """The sending and the receiving replica. A node may still run an earlier replica of the same group."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, tag="SnapshotChunk", gc=False):
@@ -88,6 +90,7 @@ async def send_snapshot(
     info: SnapshotInfo,
     group: int,
     term: int,
+    replica_ids: tuple[int, int] = (0, 0),
 ) -> None:
     """Send one snapshot file, and wait until the peer has stored it durably.
 
@@ -103,7 +106,7 @@ async def send_snapshot(
     except OSError as error:
         raise SuspectSnapshotError(f"the snapshot cannot be opened: {error}") from None
     try:
-        await _send_file(handshake, address, peer, file, info, group, term)
+        await _send_file(handshake, address, peer, file, info, group, term, replica_ids)
     finally:
         file.close()
 
@@ -116,6 +119,7 @@ async def _send_file(
     info: SnapshotInfo,
     group: int,
     term: int,
+    replica_ids: tuple[int, int],
 ) -> None:
     try:
         reader, writer, reply_body, principal = await dial(handshake, address, peer, ConnectionPurpose.SNAPSHOT)
@@ -125,7 +129,7 @@ async def _send_file(
         raise SnapshotTransferError(f"timed out connecting to node {peer}") from None
     except Exception as error:
         raise SnapshotTransferError(f"node {peer} cannot be reached: {error or 'it closed the connection'}") from None
-    offer = SnapshotOffer(group, term, info.index, info.term, info.size_bytes, info.service)
+    offer = SnapshotOffer(group, term, info.index, info.term, info.size_bytes, info.service, replica_ids)
     try:
         handshake.verify_reply(peer, reply_body, principal)
         ack = msgspec.msgpack.decode(await _send_chunks(handshake, reader, writer, file, offer), type=SnapshotAck)

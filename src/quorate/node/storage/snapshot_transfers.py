@@ -221,8 +221,10 @@ class SnapshotTransfers:
             link = self._links.links.get(request.to)
             if link is None:
                 raise SnapshotTransferError(f"node {request.to} is no longer a member")
+            ids = {} if group.replica_set is None else group.replica_set.replica_ids
+            replica_ids = ids.get(group.node_id, 0), ids.get(request.to, 0)
             await send_snapshot(
-                self._handshake, link.address, request.to, self._snapshots, info, group_id, request.term
+                self._handshake, link.address, request.to, self._snapshots, info, group_id, request.term, replica_ids
             )
             sent_index = info.index
             self._metrics.snapshots_sent += 1
@@ -255,13 +257,13 @@ class SnapshotTransfers:
             self._driver.when_durable(lambda: self._remove_unused(offer.group))
             return
         self._snapshotter.on_received(offer.group)
-        replica_set = self._groups[offer.group].replica_set
-        if replica_set is not None and replica_set.epoch is not None and offer.index < replica_set.epoch.first_index:
-            return  # A transfer has no replica IDs, and this one began before the shard was recovered.
+        group, (sender, recipient) = self._groups[offer.group], offer.replica_ids
+        if group.replica_set is not None and not group.replica_set.is_current(peer, sender, group.node_id, recipient):
+            return
         info = next((info for info in self._snapshots.list_snapshots(offer.group) if info.index == offer.index), None)
         if info is None:
             return  # a newer snapshot has replaced it in the meantime
-        header, history = read_header(self._snapshots, info), self._groups[offer.group].history
+        header, history = read_header(self._snapshots, info), group.history
         # A snapshot has its own connection, so it can overtake the sender's `LogSummary`.
         if peer in history.conflicting_peers() or history.find_conflict(offer.index, header.marks):
             return

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from quorate.consensus.api.replica import SendSnapshot
 from quorate.node.config.config import StorageConfig
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.replication.group import ReplicatedGroup
@@ -570,3 +571,26 @@ def test_former_replica_is_the_source_if_all_current_ones_are_lost() -> None:
     boot(cluster, 3)
     finish_recovery(cluster)
     assert {*counts(cluster)} == {1}
+
+
+def test_earlier_replica_ignores_a_snapshot_for_its_successor(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = filled_cluster(4, 2)
+    set_replicas(cluster, 1, [1, 2, 3])
+    old = cluster.shard(3, 1).group
+    assert isinstance(old, ReplicatedGroup)
+    monkeypatch.setattr(cluster.nodes.nodes[3]._group_manager, "on_directory_changed", lambda: None)
+    set_replicas(cluster, 1, [0, 1, 2])
+    assert cluster.add(0, cells_of(cluster, 1)[0], 1).problem is None
+    set_replicas(cluster, 1, [1, 2, 3])
+    leader, index = cluster.leader_of(1), old.applied_index
+    node, current = cluster.nodes.nodes[leader], cluster.shard(leader, 1).group
+    assert isinstance(current, ReplicatedGroup)
+
+    async def send() -> None:
+        node.start_snapshots()
+        await asyncio.sleep(1)
+        await node.snapshot_transfers.send(old.group_id, SendSnapshot(3, current.leadership.term))
+
+    cluster.run(leader, send())
+    cluster.sleep(1)
+    assert old.applied_index == index < current.snapshot_index
