@@ -309,13 +309,15 @@ class WriteAheadLog:
         """Allocate the spare segment if there is none. Call this periodically while `is_full` is true.
 
         Returns:
-            `False` if there is no disk space or no file descriptor for the spare.
+            `False` if there is no disk space or no file descriptor for the spare, or if it must wait for a sync.
 
         Raises:
             WalSyncError: The allocation failed for another reason.
         """
         self._check_usable()
         if self._spare is None:
+            if not self._is_active_started():
+                return False
             sequence = self._active.sequence + 1
             try:
                 self._spare = self._create_segment(sequence)
@@ -546,7 +548,11 @@ class WriteAheadLog:
 
     def needs_spare(self) -> bool:
         """Return whether the spare should be allocated now. While the WAL is full, only `try_allocate` retries."""
-        return self._spare is None and self._allocation_error is None
+        return self._spare is None and self._allocation_error is None and self._is_active_started()
+
+    def _is_active_started(self) -> bool:
+        """Return whether the active segment's header is durable. Recovery infers that from the spare's existence."""
+        return self._active.durable_end > 0
 
     def _on_synced(self, segment: _Segment, end: int) -> None:
         """Record that `segment` is durable up to `end`, and delete released segments if that is now safe.

@@ -7,6 +7,7 @@ import errno
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -105,6 +106,7 @@ def test_async_allocation_gives_up_the_file_that_a_failed_inline_one_deleted(
     for index in (1, 2):
         log.append(0, [entry(index, bytes(SEGMENT_BYTES // 2))])
         log.write()
+    log.sync()
 
     async def allocate_late(file: SimulatedFile, size: int) -> None:
         log.append(0, [entry(3, bytes(SEGMENT_BYTES // 2))])
@@ -119,6 +121,23 @@ def test_async_allocation_gives_up_the_file_that_a_failed_inline_one_deleted(
     disk.capacity_bytes = None
     log.commit()
     assert len(read_wal_contents(after_kill(disk), "log").groups[0].entries) == 3
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_power_loss_between_a_rotation_and_its_sync_is_not_mistaken_for_corruption(is_async: bool) -> None:
+    for seed in range(10):
+        disk = SimulatedDisk()
+        log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
+        log.append(0, [entry(1, bytes(SEGMENT_BYTES // 2))])
+        log.commit()
+        log.append(0, [entry(2, bytes(SEGMENT_BYTES // 2))])
+        log.write()
+        if is_async:
+            asyncio.run(log.allocate_async())
+        else:
+            log.try_allocate()
+        disk.lose_power(Random(seed))
+        assert read_wal_contents(disk, "log").groups[0].entries[0].index == 1
 
 
 def test_write_allocates_segment_inline_if_async_allocation_is_pending() -> None:
