@@ -37,16 +37,16 @@ class Fault(enum.Enum):
     CANNOT_SERVE = "code"
     """The service has failed, its code is not loaded, or the node is leaving or misses membership updates."""
     FULL_DISK = "full"
-    SLOW_DISK = "fsync"  # The fsyncs of a leader keep finishing long after those of its peers.
+    SLOW_FSYNC = "fsync"  # The fsyncs of a leader keep finishing long after those of its peers.
     SLOW_LOOP = "loop"  # The event loop has stalled twice within the last ten seconds.
     BROKEN_LINK = "link"
     """The node does not reach a member that a third node reaches. A member that is down is not a fault of this node."""
 
 
-STALLS: Final = (Fault.SLOW_DISK, Fault.SLOW_LOOP)
+STALLS: Final = (Fault.SLOW_FSYNC, Fault.SLOW_LOOP)
 """A node ignores its stalls for `NEW_LEADER_MS` after an election, because taking over causes some."""
 NEW_LEADER_MS: Final = 10_000
-CONFIRM_MS: Final = MappingProxyType(dict.fromkeys(Fault, 300) | {Fault.FULL_DISK: 1_000, Fault.SLOW_DISK: 0})
+CONFIRM_MS: Final = MappingProxyType(dict.fromkeys(Fault, 300) | {Fault.FULL_DISK: 1_000, Fault.SLOW_FSYNC: 0})
 """How long a better voter must have existed. Peers need time to report the same fault: equal disks fill together."""
 MAX_FLAPS: Final = 3
 FLAPPING_CONFIRM_MS: Final = 10_000
@@ -161,7 +161,7 @@ def _better_voters(view: View, group: LedGroup, fault: Fault) -> list[NodeId]:
                 return other.can_serve > own.can_serve
             case Fault.FULL_DISK:
                 return other.space > own.space
-            case Fault.SLOW_DISK | Fault.SLOW_LOOP:
+            case Fault.SLOW_FSYNC | Fault.SLOW_LOOP:
                 return other.is_responsive > own.is_responsive
             case Fault.BROKEN_LINK:
                 return (other.core, other.links) > (own.core, own.links)
