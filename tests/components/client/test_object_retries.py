@@ -193,20 +193,30 @@ def test_own_key_that_cannot_be_enforced_is_rejected(server: quorate.Server) -> 
             bank.call(Visits.visit, "home", idempotency_key="a")
 
 
-def test_full_disk_ends_the_retries_unless_the_outcome_is_in_doubt(
-    server: quorate.Server, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("error", ["DiskFull", "OutOfDescriptors"])
+def test_storage_shortage_ends_the_retries_unless_the_outcome_is_in_doubt(
+    server: quorate.Server, monkeypatch: pytest.MonkeyPatch, error: str
 ) -> None:
     monkeypatch.setattr("quorate.net.http1.failover.FULL_DISK_RETRY_S", 0.001)
-    refusals = [rejection(503, "unavailable", error="DiskFull")] * 4
+    refusals = [rejection(503, "unavailable", error=error)] * 4
     with quorate.Objects(server.objects) as bank:
         with monkeypatch.context() as patch, pytest.raises(quorate.Unavailable):
             intercept(patch, *refusals)
-            bank.call(Account.add, "full", 1)
+            bank.call(Account.add, error, 1)
         with monkeypatch.context() as patch:
             intercept(patch, refusals[0])
-            assert bank.call(Account.add, "full", 1) == 1
+            assert bank.call(Account.add, error, 1) == 1
         intercept(monkeypatch, None, *refusals)
-        assert bank.call(Account.add, "full", 1) == 2
+        assert bank.call(Account.add, error, 1) == 2
+
+
+def test_timeout_of_the_last_attempt_does_not_hide_the_cause(
+    server: quorate.Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts = [rejection(503, "unavailable", detail="not executed: the request timed out")] * 1000
+    intercept(monkeypatch, rejection(503, "unavailable", detail="too many commands are queued"), *timeouts)
+    with quorate.Objects(server.objects, timeout=3) as bank, pytest.raises(quorate.Unavailable, match="queued"):
+        bank.call(Account.add, "late", 1)
 
 
 @pytest.mark.parametrize("key", ["4006381333931-20270101", "0000000000001-abcdefgh~7", "key1:a", "x" * 255])

@@ -51,11 +51,19 @@ from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
 from quorate.net.http1.client import ClientResponse, was_sent
 from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation, track_service
 from quorate.objects.protocol.causal_token import has_overflowed, parse_client_token
-from quorate.objects.protocol.messages import DISK_FULL, NO_DEDUPLICATION, QUOTA_EXHAUSTED, VERSION_MISMATCH
+from quorate.objects.protocol.messages import (
+    DISK_FULL,
+    NO_DEDUPLICATION,
+    OUT_OF_DESCRIPTORS,
+    QUOTA_EXHAUSTED,
+    TIMED_OUT,
+    VERSION_MISMATCH,
+)
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, id_of_key, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
 
+_SHORTAGES: Final = (DISK_FULL, OUT_OF_DESCRIPTORS)
 CATCH_UP_TIMEOUT_S: Final = 1.0
 """How long a node may take to catch up for a weak read, while other nodes remain to be tried."""
 MIN_DEADLINE_MARGIN_S: Final = 0.1
@@ -263,10 +271,13 @@ class RequestSender:
                     continue
                 if problem.code == "session_lost":
                     self._renew_strong_session(response)
-                outage = error_from_problem(problem)
-                if self._prepare_retry(request, problem, outage) is not NextStep.CORRECT_CLOCK:
+                refusal = error_from_problem(problem)
+                # The last attempt may have had almost no time. Its timeout must not hide the cause of the retries.
+                if outage is None or not problem.detail.endswith(TIMED_OUT):
+                    outage = refusal
+                if self._prepare_retry(request, problem, refusal) is not NextStep.CORRECT_CLOCK:
                     rotation.on_refusal(node, problem.code)
-                    is_full = _is_over_quota(outage) or (problem.error == DISK_FULL and not retries.is_in_doubt)
+                    is_full = _is_over_quota(refusal) or (problem.error in _SHORTAGES and not retries.is_in_doubt)
                     if is_full and rotation.stays_full(node):
                         break
                     if slot is not None and attempts == 1:
@@ -400,7 +411,7 @@ class RequestSender:
                 if problem.code == "unknown" and method != "GET":
                     raise _unknown_eventual_write(method, path, problem.detail)
                 rotation.on_refusal(node, problem.code)
-                if (problem.error == DISK_FULL or _is_over_quota(outage)) and rotation.stays_full(node):
+                if (problem.error in _SHORTAGES or _is_over_quota(outage)) and rotation.stays_full(node):
                     break
             node = await rotation.next_node(deadline_s - self._margin_s)
         raise _refusal(outage, rotation)

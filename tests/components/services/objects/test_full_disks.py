@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from quorate.node.replication.space_limits import SpaceLimits
-from quorate.objects.protocol.messages import DISK_FULL, ObjectName
+from quorate.objects.protocol.messages import DISK_FULL, OUT_OF_DESCRIPTORS, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import RejectReason
 from quorate.services.objects.store.commands import (
@@ -56,7 +56,9 @@ def test_full_disk_accepts_only_deletions_and_admitted_work(command: object, is_
 
 @pytest.mark.integration
 @pytest.mark.parametrize("full_shard", [0, 1])
-def test_transaction_with_a_full_shard_is_refused_and_logs_nothing(full_shard: int) -> None:
+def test_transaction_with_a_full_shard_is_refused_and_logs_nothing(
+    full_shard: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One of the two shards is the primary, and the other is a participant."""
     cluster = sharded_cluster(6, 2)
     shard_map = cluster.frontend(0).locator.map
@@ -68,9 +70,12 @@ def test_transaction_with_a_full_shard_is_refused_and_logs_nothing(full_shard: i
     group = cluster.nodes.group(cluster.leader_of(full_shard), shard_map.groups[full_shard])
     assert group is not None and not group.has_space_for(1)
     index = group.applied_index
-    for source, target in (keys, keys[::-1]):
-        problem = cluster.move(other_leader, source, target, 0).problem
-        assert problem is not None and RejectReason.DISK_FULL.value in problem.message
+    for shortage, name in (RejectReason.DISK_FULL, DISK_FULL), (RejectReason.OUT_OF_DESCRIPTORS, OUT_OF_DESCRIPTORS):
+        for instance in cluster.nodes.nodes.values():
+            monkeypatch.setattr(instance.disk_space, "storage_shortage", lambda shortage=shortage: shortage)
+        for source, target in (keys, keys[::-1]):
+            problem = cluster.move(other_leader, source, target, 0).problem
+            assert problem is not None and problem.name == name and shortage.value in problem.message
     cluster.sleep(1)
     assert group.applied_index == index
 

@@ -8,10 +8,11 @@ from collections.abc import Collection
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
-from quorate.objects.protocol.messages import DISK_FULL, Problem
+from quorate.objects.protocol.messages import Problem
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.api import RejectReason
 from quorate.services.objects.eventual.views import View
+from quorate.services.objects.execution.result import rejected
 
 
 class Replicas(enum.Enum):
@@ -74,11 +75,9 @@ def not_executed(reason: str) -> Problem:
 
 def log_full(shortage: RejectReason | None) -> Problem:
     """Return the error for a request whose data the local log cannot take."""
-    if shortage is RejectReason.DISK_FULL:
-        return Problem("unavailable", DISK_FULL, f"not executed: {RejectReason.DISK_FULL.value}")
-    return not_executed(
-        shortage.value if shortage else "this node's log is not open, or too many writes await an fsync"
-    )
+    if shortage is not None:
+        return rejected(shortage)
+    return not_executed("this node's log is not open, or too many writes await an fsync")
 
 
 def outcome_unknown(reason: str) -> Problem:

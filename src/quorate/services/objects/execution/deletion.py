@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.objects.protocol.messages import Deletion, ObjectName
+from quorate.objects.protocol.messages import TIMED_OUT, Deletion, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import STORAGE_SHORTAGES, Group, RejectReason
 from quorate.services.objects.execution.commits import FutureWaiter, submit_command
@@ -119,7 +119,7 @@ async def delete_object(
                     reason = result.value
                     await asyncio.sleep(REJECTION_BACKOFF_S)
     except TimeoutError:
-        return outcome_unknown() if in_doubt or is_retry else unavailable(reason or "the request timed out")
+        return outcome_unknown() if in_doubt or is_retry else unavailable(reason or TIMED_OUT)
 
 
 def _build_commit(target: ObjectName, revision: int, result_key: bytes, result: CachedResult) -> Commit:

@@ -12,6 +12,7 @@ import msgspec
 
 from quorate.objects.protocol.messages import (
     DISK_FULL,
+    OUT_OF_DESCRIPTORS,
     QUOTA_EXHAUSTED,
     REPLAY_NOTICE,
     REQUEST_REUSED,
@@ -214,8 +215,13 @@ def not_logged(reason: RejectReason, in_doubt: bool) -> RequestResult:
     """Return the error for a commit that the group has rejected. If `in_doubt`, an earlier attempt may take effect."""
     if in_doubt:
         return _error_result("unknown", "OutcomeUnknown", f"{reason.value}; {_OUTCOME_UNKNOWN}")
-    name = DISK_FULL if reason is RejectReason.DISK_FULL else "Unavailable"
-    return _error_result("unavailable", name, f"not executed: {reason.value}")
+    return RequestResult(problem=rejected(reason))
+
+
+def rejected(reason: RejectReason) -> Problem:
+    """Return the problem for a write that a log has rejected. Its name tells the client of a lasting shortage."""
+    names = {RejectReason.DISK_FULL: DISK_FULL, RejectReason.OUT_OF_DESCRIPTORS: OUT_OF_DESCRIPTORS}
+    return Problem("unavailable", names.get(reason, "Unavailable"), f"not executed: {reason.value}")
 
 
 def forbidden_by_other_code(type_name: str, operation: str) -> Problem:

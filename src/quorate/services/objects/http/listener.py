@@ -69,6 +69,7 @@ from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.indexes import COUNT_PATH
 from quorate.objects.protocol.messages import (
     READ_FIELDS,
+    TIMED_OUT,
     Call,
     Catalogue,
     ClassVersions,
@@ -678,7 +679,7 @@ class HttpListener:
         except RequestError as error:
             return problem_response(error.problem)
         except TimeoutError:
-            return _to_response(unavailable("the request timed out"))
+            return _to_response(unavailable(TIMED_OUT))
 
     async def _count(
         self, query: ListQuery, read_options: ObjectReadOptions, contexts: str, deadline_s: float

@@ -16,6 +16,7 @@ import msgspec
 
 from quorate.net.http1.messages import Request, Response
 from quorate.net.http1.strict_input import NoFields, parse_body, read_json_object, read_query
+from quorate.objects.protocol.messages import TIMED_OUT
 from quorate.services.objects.execution.result import unavailable
 from quorate.services.objects.http.common import (
     MAX_CONCURRENT_LISTS,
@@ -61,7 +62,7 @@ class TaskRoutes:
         except TaskRequestError as error:
             return problem_response(error.problem)
         except TimeoutError:
-            problem = unavailable("the request timed out").problem
+            problem = unavailable(TIMED_OUT).problem
             assert problem is not None
             return problem_response(problem)
         return Response(HTTPStatus.OK, "application/json", msgspec.json.encode(page) + b"\n")

@@ -24,7 +24,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from quorate.objects.protocol.indexes import Query, key_at
-from quorate.objects.protocol.messages import Problem
+from quorate.objects.protocol.messages import TIMED_OUT, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.api import ConsistencyLevel
@@ -200,7 +200,7 @@ class KeyLister:
 
     def _timeout_result(self, awaited: Sequence[ShardId], slot: int, was_misrouted: bool) -> RequestResult:
         if slot < 0:
-            return unavailable("the request timed out")
+            return unavailable(TIMED_OUT)
         shard = min(
             awaited, key=lambda shard: not self._locator.is_leaderless(shard), default=self._locator.owner(slot)
         )

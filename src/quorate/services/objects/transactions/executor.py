@@ -25,6 +25,7 @@ from quorate.common.backoff import RetryDelays
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import (
+    TIMED_OUT,
     ClassVersions,
     ObjectName,
     TaskSpec,
@@ -295,7 +296,7 @@ class TransactionExecutor:
             return outcome_unknown()
         if txn.conflict_key:
             return conflict(txn.conflict_key)
-        return unavailable("the request timed out")
+        return unavailable(TIMED_OUT)
 
     async def _run_with_retries(self, txn: _TransactionRequest) -> RequestResult | None:
         """Run attempts until one has a result.
