@@ -15,7 +15,8 @@ therefore expire when they would have if the group had stayed awake.
 
 Node heartbeats also stand in for the responses of a follower that is still receiving a backlog, because on a slow link
 one frame can outlast the election timeout. Its leader receives `Wake`, so that it does not step down, unless the other
-voters could form a quorum without it. Their links may be faster.
+voters could form a quorum without it. Their links may be faster. They may be just as slow, so the successor receives
+`Wake` until it is ready. Otherwise, the elections would never end.
 
 Unrelated peers (see `PeerTracker.unrelated_peers`) get far fewer node heartbeats, because no election depends on them.
 Each heartbeat announces its rate, so two nodes need not agree on whether they are related.
@@ -236,8 +237,9 @@ class Quiescence:
         if heartbeat.is_receiving_backlog:
             others = self._connectivity.reachable.difference(heartbeat.fitness.unreachable)
             for group in [*self.awake.values()]:
-                is_leader = group.leadership.role is Role.LEADER and group.has_replica_on(peer)
-                if is_leader and not group.replica.configuration().quorum().is_quorum(others):
+                if group.leadership.role is not Role.LEADER or not group.has_replica_on(peer):
+                    continue
+                if not (group.leadership.ready and group.replica.configuration().quorum().is_quorum(others)):
                     self._driver.step(group.group_id, Wake({peer: now_ms}))
 
     def on_connected(self, peer: NodeId) -> None:

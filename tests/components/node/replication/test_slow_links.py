@@ -115,7 +115,6 @@ def test_leader_with_slow_links_is_replaced_if_the_others_form_a_quorum() -> Non
     fast, down, *slow = sorted(cluster.nodes.keys() - {leader})
     cluster.kill(down)
     cluster.pass_time(2)
-    term = cluster.nodes[fast].groups()[0].leadership.term
 
     async def write() -> None:
         async with ZooKeeperClient([endpoint_of(leader)], Random(1)) as client:
@@ -125,6 +124,34 @@ def test_leader_with_slow_links_is_replaced_if_the_others_form_a_quorum() -> Non
 
     with suppress(Exception):  # The outcome of the write is unknown.
         cluster.run(asyncio.wait_for(write(), 0.5))
-    cluster.pass_time(3)
+    cluster.pass_time(8)
 
-    assert cluster.nodes[fast].groups()[0].leadership.term > term
+    successor = cluster.nodes[fast].groups()[0].leadership.leader
+    assert successor is not None and successor != leader
+    assert cluster.nodes[successor].groups()[0].leadership.ready
+
+
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_elections_end_if_two_followers_are_slow_under_every_leader(protocol: str) -> None:
+    cluster = ZooKeeperCluster(5, seed=1, protocol=protocol, replication=ReplicationConfig())
+    cluster.settings = replace(cluster.settings, storage=StorageConfig())
+    leader = cluster.start_all()
+    fast, down, *slow = sorted(cluster.nodes.keys() - {leader})
+
+    async def write(count: int) -> None:
+        async with ZooKeeperClient([endpoint_of(leader)], Random(1)) as client:
+            for number in range(count):
+                await client.create(f"/{count}-{number}", bytes(30_000))
+
+    cluster.pass_time(1)
+    for node in slow:
+        cluster.kill(node)
+    cluster.run(write(40))
+    for node in slow:
+        for other in {leader, fast, *slow} - {node}:
+            cluster.simulation.network.link(node_host(other), node_host(node)).bytes_per_s = 125_000
+        cluster.start_and_wait(node)
+    cluster.kill(down)
+    cluster.pass_time(25)
+
+    cluster.run(asyncio.wait_for(write(1), 5))
