@@ -15,11 +15,11 @@ x-settings: &settings
   QUORATE_INSECURE: "true"
 
 x-node: &node
-  build: {context: .., dockerfile: deploy/Containerfile}
+  image: quorate
+  pull_policy: never  # quorate-0 builds the image for all nodes.
   command: [node]
   restart: unless-stopped
   stop_grace_period: 15s
-  ulimits: {nofile: 40000}
   healthcheck:
     # The image has no curl.
     test: [CMD, python3, -c, "import urllib.request; urllib.request.urlopen('http://127.0.0.1:4181/readyz')"]
@@ -30,6 +30,7 @@ x-node: &node
 services:
   quorate-0:
     <<: *node
+    build: {context: .., dockerfile: deploy/Containerfile}
     environment: {<<: *settings, QUORATE_NODE: "0"}
     ports: ["127.0.0.1:2379:2379", "127.0.0.1:2181:2181", "127.0.0.1:4181:4181"]
     volumes: ["data-0:/var/lib/quorate"]

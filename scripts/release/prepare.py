@@ -25,7 +25,18 @@ CITATION: Final = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
 """A page that a deployment file, a docstring or a comment names by its path in the repository."""
 RELATIVE_LINK: Final = re.compile(r'(\]\(|\b(?:href|src|srcset)=")(?![a-z]+:|#)([^)"\s]+)')
 RELEASE_TEXT: Final = re.compile(r"<!-- release: (.*?) -->.*?<!-- /release -->", re.DOTALL)
-"""A statement that is true only until the first release. The opening comment holds its replacement."""
+"""Text that is true only in the repository. The opening comment holds its replacement; see `Release.fill`."""
+RELEASE_COMMANDS: Final = {
+    r"""(pip install (?:--\S+ )*)(['"]?)(?:\.|\$\(ls quorate_cluster-\S+\.whl\))(\[[\w,]+\])?\2(?![\w./])""": (
+        r"\1\2quorate-cluster\3=={version}\2"
+    ),
+    rf"(\bhelm (?:\\\n|[^`\n])*? ){CHART}(?![\w/])": r"\1{chart} --version {version}",
+    r"(?m)^image: \{repository: registry\.example\.com/quorate,.*\n": "",
+    r"\$ docker build -t quorate .*": "$ docker pull {image}:{version}",
+    r"(?m)(\bdocker run (?:.*\\\n)*.* )quorate$": r"\1{image}:{version}",
+    r"(\$ docker compose .* up) --build": r"$ curl -fsSL {deploy_archive} | tar -xz\n\1",
+}
+"""Patterns of code that needs a checkout, and templates of their replacements. A code block cannot hide a comment."""
 
 
 class ReleaseError(Exception):
@@ -45,6 +56,22 @@ class Release:
     @property
     def docs_url(self) -> str:
         return f"{self.site_url}/{self.version}/"
+
+    @property
+    def chart(self) -> str:
+        return f"oci://{self.image}/charts/quorate"
+
+    def fill(self, template: str) -> str:
+        """Replace `{version}`, `{image}`, `{chart}` and `{deploy_archive}` in a text."""
+        archive = f"{self.repository_url}/releases/download/v{self.version}/quorate-deploy-{self.version}.tar.gz"
+        return template.format(version=self.version, image=self.image, chart=self.chart, deploy_archive=archive)
+
+    def with_published_artifacts(self, markdown: str) -> str:
+        """Return the text of a page for a reader who installs the published package, image and chart."""
+        markdown = RELEASE_TEXT.sub(lambda match: self.fill(match[1]), markdown)
+        for pattern, template in RELEASE_COMMANDS.items():
+            markdown = re.sub(pattern, self.fill(template), markdown)
+        return markdown
 
     def check(self, tag: str | None) -> None:
         """Raise `ReleaseError` unless this release can be published. A rehearsal has no tag."""
@@ -97,22 +124,27 @@ def write_settings(source: Path, release: Release) -> None:
     chart = f'appVersion: "{version}"\nhome: {release.docs_url}\nsources: ["{release.repository_url}"]'
     replace_once(source / CHART / "Chart.yaml", r"^appVersion:.*", chart)
     replace_once(source / CHART / "values.yaml", r"^(image:\n(?: .*\n)*?  repository:).*", rf"\1 {release.image}")
+    compose = source / "deploy/compose.yaml"
+    replace_once(compose, r"^  image: .*\n  pull_policy: .*", f"  image: {release.image}:{version}")
+    replace_once(compose, r"^    build: .*\n", "")
+    replace_once(compose, r" --build\b", "")
     for unit in source.glob("deploy/*.service"):
         replace_once(unit, r"^(Description=.*)", rf"\1\nDocumentation={release.url('docs/operations/index.md')}")
 
 
 def write_links(source: Path, release: Release) -> None:
-    """Rewrite the links and statements that are valid only in the repository."""
+    """Rewrite the links, statements and commands that are valid only in the repository."""
     for pattern in ("*.md", "docs/**/*.md", "deploy/**/*", "src/**/*.py"):
         for file in source.glob(pattern):
             if file.is_dir():
                 continue
             path, text = file.relative_to(source), file.read_text(encoding="utf-8")
-            text = RELEASE_TEXT.sub(r"\1", text)
             if file.suffix != ".md":
                 text = CITATION.sub(lambda match: release.url(match[0]), text)
-            elif not path.is_relative_to("docs"):  # MkDocs resolves the links of the site.
-                text = release.with_absolute_links(text, path.parent.as_posix())
+            else:
+                text = release.with_published_artifacts(text)
+                if not path.is_relative_to("docs"):  # MkDocs resolves the links of the site.
+                    text = release.with_absolute_links(text, path.parent.as_posix())
             file.unlink()  # This turns the chart's symbolic links into files, which every system can unpack.
             file.write_text(text, encoding="utf-8")
 
@@ -124,7 +156,7 @@ def release_notes(source: Path, release: Release) -> str:
         f"- [Documentation]({release.docs_url})\n"
         f"- Package: `pip install quorate-cluster=={release.version}`\n"
         f"- Image: `{release.image}:{release.version}`\n"
-        f"- Chart: `oci://{release.image}/charts/quorate`, version {release.version}\n{changes}"
+        f"- Chart: `{release.chart}`, version {release.version}\n{changes}"
     )
 
 

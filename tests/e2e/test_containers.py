@@ -549,9 +549,10 @@ def test_compose_services_form_a_cluster(tmp_path: Path) -> None:
 
 def start_compose_services(directory: Path) -> None:
     services = json.loads((directory / "compose.json").read_text())["services"]
+    (build,) = (service["build"] for service in services.values() if "build" in service)
+    assert Path(build["context"], build["dockerfile"]).is_file()
     network, containers = Network(directory), {}
     for name, service in services.items():
-        assert Path(service["build"]["context"], service["build"]["dockerfile"]).is_file()
         assert all(port["host_ip"] == "127.0.0.1" for port in service["ports"])
         mounts = {volume["target"]: directory / volume["source"] for volume in service["volumes"]}
         for volume in mounts.values():  # A new volume inherits the owner and mode of the directory in the image.

@@ -107,6 +107,36 @@ class TestPreparedSource:
         claim = re.compile(r"not on PyPI|not been released|not released yet|no release yet|尚未(正式)?发布")
         assert [page for page in source.rglob("*.md") if claim.search(page.read_text())] == []
 
+    def test_no_page_installs_from_a_checkout(self, source: Path) -> None:
+        checkout = re.compile(
+            rf"pip install [^`\n]*(?<!\w)\.|\.whl|make dist|\$ make run|docker build|up --build|[ `=]\.?/?{CHART}"
+            r"|file://\S*helm|registry\.example\.com/quorate|<!-- /?release"
+        )
+        pages = set(source.rglob("*.md")) - {source / "CONTRIBUTING.md", *source.glob("docs/internals/*")}
+        assert [line for page in pages for line in page.read_text().splitlines() if checkout.search(line)] == []
+
+    @pytest.mark.parametrize(
+        ("page", "command"),
+        [
+            ("README.md", "pip install quorate-cluster==VERSION\n"),
+            ("README.zh-CN.md", "pip install quorate-cluster==VERSION\n"),
+            ("docs/getting-started/index.md", "$ pip install quorate-cluster==VERSION\n"),
+            ("docs/zh/getting-started/index.md", "`pip install 'quorate-cluster[re2]==VERSION'`"),
+            ("docs/operations/deploy.md", ":/var/lib/quorate images.example/team/q:VERSION\n"),
+            ("docs/operations/upgrade.md", 'pip install --upgrade "quorate-cluster[re2]==VERSION"\n'),
+            ("docs/operations/kubernetes.md", " oci://images.example/team/q/charts/quorate --version VERSION "),
+            ("docs/operations/kubernetes.md", "/team/quorate/releases/download/vVERSION/quorate-deploy-VERSION.tar.gz"),
+            (f"{CHART}/README.md", " oci://images.example/team/q/charts/quorate --version VERSION "),
+        ],
+    )
+    def test_page_installs_the_published_version(self, source: Path, page: str, command: str) -> None:
+        assert command.replace("VERSION", __version__) in (source / page).read_text()
+
+    def test_compose_file_pulls_the_image(self, source: Path) -> None:
+        for service in yaml.safe_load((source / "deploy/compose.yaml").read_text())["services"].values():
+            assert service["image"] == f"{RELEASE.image}:{__version__}"
+            assert not service.keys() & {"build", "pull_policy"}
+
     def test_deployment_files_link_to_the_site(self, source: Path) -> None:
         files = [file for file in source.glob("deploy/**/*") if file.is_file()]
         assert [file for file in files if CITATION.search(file.read_text())] == []
