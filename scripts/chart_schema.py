@@ -81,6 +81,13 @@ DNS_NAME: Final = "[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?"
 OPTIONAL_NAME: Final = text(f"|{DNS_NAME}")
 LABELS: Final = map_of(text("|[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?"))
 DURATION: Final = text("([0-9]+[hms])+")
+SECRET_KEY: Final = section(secret=OPTIONAL_NAME, key=text("[A-Za-z0-9._-]+"))
+SERVICE: Final = section(
+    type=choice("ClusterIP", "NodePort", "LoadBalancer"),
+    annotations=map_of(STRING),
+    dnsNames=list_of(text(DNS_NAME)),
+    objectsDnsNames=list_of(text(DNS_NAME)),
+)
 
 
 def setting_schema(setting: Field[Any]) -> Schema:
@@ -150,6 +157,9 @@ def combinations() -> list[Schema]:
     rules = [
         (serves("objects"), [given("objects.code")]),
         (given("objects.code"), [serves("objects")]),
+        (given("tokens.objects.secret"), [serves("objects")]),
+        # Prometheus and the commands in a pod identify themselves with certificates.
+        ({"anyOf": [given("tokens.operators.secret"), given("tokens.observers.secret")]}, [enabled("tls")]),
         # Without TLS, a data pod could act as a core node or as an operator.
         (enabled("dataNodes"), [serves("objects"), enabled("tls")]),
         # An agent forwards its callers' requests with its own certificate, so only ACLs can tell the callers apart.
@@ -174,6 +184,7 @@ def values_schema() -> Schema:
     peers = list_of(optional_keys(namespaceSelector=OBJECT, podSelector=OBJECT, ipBlock=OBJECT) | {"minProperties": 1})
     return section(
         **{"global": OBJECT},  # Helm passes this to every subchart.
+        enabled=BOOLEAN,
         fullnameOverride=text("|[a-z]([a-z0-9-]{0,45}[a-z0-9])?"),
         cluster=settings["cluster"],
         clusterDomain=text(DNS_NAME),
@@ -190,6 +201,7 @@ def values_schema() -> Schema:
         services=list_of(choice(*SERVICES)) | {"minItems": 1, "uniqueItems": True},
         settings=settings_schema(),
         objects=section(code=STRING, files=map_of(STRING, r"[A-Za-z0-9_-]+\.py")),
+        tokens=section(objects=SECRET_KEY, operators=SECRET_KEY, observers=SECRET_KEY),
         consul=section(acl=section(enabled=BOOLEAN, secret=OPTIONAL_NAME)),
         tls=section(
             enabled=BOOLEAN,
@@ -203,8 +215,6 @@ def values_schema() -> Schema:
                 issuerRef=section(name=OPTIONAL_NAME, kind=text("[A-Za-z0-9]+"), group=text(DNS_NAME)),
                 duration=DURATION,
                 renewBefore=DURATION,
-                coreDnsNames=list_of(text(rf"(\*\.)?{DNS_NAME}")),
-                objectsDnsNames=list_of(text(DNS_NAME)),
                 maxDataNodes=integer(1, MAX_MEMBERS - 1),
             ),
         ),
@@ -239,7 +249,7 @@ def values_schema() -> Schema:
             rules=section(enabled=BOOLEAN, labels=LABELS),
             dashboard=section(enabled=BOOLEAN, labels=LABELS),
         ),
-        service=section(type=choice("ClusterIP", "NodePort", "LoadBalancer"), annotations=map_of(STRING)),
+        service=SERVICE,
         networkPolicy=section(enabled=BOOLEAN, clients=peers, admin=peers, agentClients=peers),
         podDisruptionBudget=section(enabled=BOOLEAN),
         readinessDelaySeconds=integer(0, 3600),

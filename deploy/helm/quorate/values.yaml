@@ -1,6 +1,9 @@
 # NAME below stands for the prefix of all resource names: the release's name if it contains "quorate", and otherwise
-# RELEASE-quorate. The chart creates no Secret, so an upgrade never changes a credential.
+# RELEASE-quorate. For a dependency with an alias, it is RELEASE-ALIAS. The chart creates no Secret, so an upgrade never
+# changes a credential.
 
+# For the `condition` of a chart that depends on this one.
+enabled: true
 # Replaces NAME. It cannot change later.
 fullnameOverride: ""
 # The cluster's name in certificates, backups and alerts. Give each cluster its own. It cannot change later.
@@ -42,6 +45,14 @@ objects:
   # The contents of Python files by name, as from --set-file 'objects.files.shop\.py=shop.py'.
   files: {}
 
+# Bearer tokens from your Secrets. The key holds `TOKEN` or `USER TOKEN` on each line. Changing it restarts no pod.
+tokens:
+  # Callers of objects must present one of these.
+  objects: {secret: "", key: tokens}
+  # These grant a role on the admin port without a client certificate. They require TLS.
+  operators: {secret: "", key: tokens}
+  observers: {secret: "", key: tokens}
+
 consul:
   acl:
     enabled: true
@@ -68,9 +79,6 @@ tls:
     duration: 2160h
     # `quorate status` warns 30 days before a certificate expires.
     renewBefore: 1080h
-    # Further names of the Services NAME and NAME-objects, such as those of load balancers.
-    coreDnsNames: []
-    objectsDnsNames: []
     # Certificates are issued in advance for this many data nodes, so that scaling restarts no pod.
     maxDataNodes: 12
 
@@ -208,6 +216,10 @@ monitoring:
 service:
   type: ClusterIP
   annotations: {}
+  # Further names of NAME and of NAME-objects, such as those of load balancers. The nodes accept them, and cert-manager
+  # adds them to the certificates.
+  dnsNames: []
+  objectsDnsNames: []
 
 # Limits incoming connections, if the network plugin enforces policies. Each list holds the `from` entries of a rule,
 # and an empty list admits no further pod.

@@ -82,6 +82,14 @@ def test_chart_passes_strict_lint(values: dict[str, Any]) -> None:
         (f"{OBJECTS},dataNodes.enabled=true,core.extraEnv[0].name=QUORATE_OBJECTS_TOKEN_FILE", "in both"),
         (f"{OBJECTS},dataNodes.enabled=true,dataNodes.extraEnv[0].name=QUORATE_TLS_OBJECTS_CLIENT_CA", "in both"),
         ("service.type=LoadBalancer,tls.enabled=false", "/tls/enabled"),
+        ("enabled=false", "condition: quorate.enabled"),
+        ("tokens.objects.secret=shop", "/services"),
+        ("tokens.operators.secret=staff,tls.enabled=false", "/tls/enabled"),
+        ("tokens.observers.secret=staff,settings.admin.observer_token_file=/tokens", "replaces the setting"),
+        (
+            "tokens.operators.secret=staff,core.extraEnv[0].name=QUORATE_ADMIN_OPERATOR_TOKEN_FILE",
+            "replaces the setting",
+        ),
         ("removedMembers={2}", "lists node 2"),
     ],
 )

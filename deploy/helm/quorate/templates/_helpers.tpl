@@ -1,11 +1,16 @@
 {{/*
 The prefix of all resource names. A Service's name starts with a letter and has no dots, and that of a StatefulSet has
-at most 52 characters. A release name that breaks these rules gets a hash, which keeps it distinct.
+at most 52 characters. A name that breaks these rules gets a hash, which keeps it distinct.
+
+In a dependency with an alias, .Chart.Name is the alias. It is always appended, because a release's name may contain two.
 */}}
 {{- define "quorate.name" -}}
-{{- $name := contains "quorate" .Release.Name | ternary .Release.Name (print .Release.Name "-quorate") }}
+{{- $name := print .Release.Name "-" .Chart.Name }}
+{{- if and (eq .Chart.Name "quorate") (contains "quorate" .Release.Name) }}
+{{- $name = .Release.Name }}
+{{- end }}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,46}$" $name) }}
-{{- $name = printf "quorate-%s-%s" (.Release.Name | replace "." "-" | trunc 30) (sha256sum .Release.Name | trunc 8) }}
+{{- $name = printf "quorate-%s-%s" (.Release.Name | replace "." "-" | trunc 30) (sha256sum $name | trunc 8) }}
 {{- end }}
 {{- .Values.fullnameOverride | default $name }}
 {{- end }}
@@ -15,10 +20,14 @@ at most 52 characters. A release name that breaks these rules gets a hash, which
 {{- index . 1 | default (printf "%s-%s" (include "quorate.name" (first .)) (last .)) | quote }}
 {{- end }}
 
-{{/* The DNS name of a node. Takes the root context and the node's ID. */}}
+{{/* The name of a node's pod. Takes the root context and the node's ID. */}}
+{{- define "quorate.pod" -}}
+{{ include "quorate.name" (first .) }}{{ if ge (last .) 100 }}-data{{ end }}-{{ last . }}
+{{- end }}
+
+{{/* The DNS name by which the peers reach a node. Takes the same arguments. */}}
 {{- define "quorate.host" -}}
-{{- $name := include "quorate.name" (first .) }}
-{{- $name }}{{ if ge (last .) 100 }}-data{{ end }}-{{ last . }}.{{ $name }}-nodes.{{ (first .).Release.Namespace }}.svc
+{{ include "quorate.pod" . }}.{{ include "quorate.name" (first .) }}-nodes.{{ (first .).Release.Namespace }}.svc
 {{- end }}
 
 {{/* The name of the Service that routes to a listener. Takes the root context and the listener's name. */}}
@@ -26,11 +35,24 @@ at most 52 characters. A release name that breaks these rules gets a hash, which
 {{ include "quorate.name" (first .) }}{{ if eq (last .) "objects" }}-objects{{ end }}
 {{- end }}
 
-{{/* All DNS names of that Service, as JSON. Takes the same arguments. */}}
-{{- define "quorate.serviceHosts" -}}
-{{- $name := include "quorate.service" . }}
-{{- $qualified := print $name "." (first .).Release.Namespace }}
-{{- list $name $qualified (print $qualified ".svc") (print $qualified ".svc." (first .).Values.clusterDomain) | toJson }}
+{{/*
+Every DNS name by which a node is reached, as JSON. Takes `root`, `isCore` and `podName`.
+
+The node's certificate has these names, and its HTTP listeners accept them. A test compares the scripts in the guides
+with this list.
+*/}}
+{{- define "quorate.dnsNames" -}}
+{{- $name := include "quorate.name" .root }}
+{{- $names := list .podName }}
+{{- range list (print .podName "." $name "-nodes") (print $name "-nodes") (print $name "-objects") (.isCore | ternary $name "") | compact }}
+{{- $qualified := print . "." $.root.Release.Namespace }}
+{{- $names = list . $qualified (print $qualified ".svc") (print $qualified ".svc." $.root.Values.clusterDomain) | concat $names }}
+{{- end }}
+{{- $names = concat $names .root.Values.service.objectsDnsNames }}
+{{- if .isCore }}
+{{- $names = concat $names .root.Values.service.dnsNames (list "localhost") }}
+{{- end }}
+{{- uniq $names | toJson }}
 {{- end }}
 
 {{/* The kind of a node's certificate, which is also the prefix of its files. Takes `isCore`. */}}
@@ -49,12 +71,12 @@ at most 52 characters. A release name that breaks these rules gets a hash, which
 
 {{/* Selects the core nodes and the data nodes. */}}
 {{- define "quorate.nodeLabels" -}}
-app.kubernetes.io/name: quorate
+app.kubernetes.io/name: {{ quote .Chart.Name }}
 app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
 {{- define "quorate.agentLabels" -}}
-app.kubernetes.io/name: quorate-agent
+app.kubernetes.io/name: {{ .Chart.Name }}-agent
 app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 

@@ -1,5 +1,5 @@
 {{/*
-The environment of a node. Takes `root` and `isCore`.
+The environment of a node. Takes `root`, `pod` and `isCore`.
 
 The settings are part of the pod template, so a change causes a rollout, and a bad one stops at the first pod.
 $(NAME) refers only to earlier entries.
@@ -85,17 +85,40 @@ $(NAME) refers only to earlier entries.
 {{- end }}
 {{- end }}
 
-{{- /* Clients may use every name of a Service. Health checks and objects must not reach the cluster through it. */}}
-{{- range without (include "quorate.listeners" . | fromJsonArray) "peer" "admin" "zookeeper" }}
-{{- $hosts := include "quorate.serviceHosts" (list $root .) | fromJsonArray }}
-{{- $settings = mergeOverwrite $settings (dict . (dict "allowed_hosts" (dig . "allowed_hosts" list $settings | concat $hosts))) }}
+{{- range include "quorate.tokens" . | fromJsonArray }}
+{{- $variable := print "QUORATE_" .section "_" .setting | upper }}
+{{- if or (dig .section .setting "" $settings) (toJson $.pod.extraEnv | contains (quote $variable)) }}
+{{- fail (printf "tokens.%s.secret replaces the setting %s.%s: remove that from settings and extraEnv" .name .section .setting) }}
 {{- end }}
+- {name: {{ $variable }}, value: /etc/quorate/tokens/{{ .name }}}
+{{- end }}
+
+{{- $hosts := include "quorate.dnsNames" (dict "root" $root "isCore" .isCore "podName" "$(POD_NAME)") | fromJsonArray }}
+{{- range without (include "quorate.listeners" . | fromJsonArray) "peer" "zookeeper" }}
+- {name: QUORATE_{{ upper . }}_ALLOWED_HOSTS, value: {{ dig . "allowed_hosts" list $settings | concat $hosts | toJson | quote }}}
+{{- $_ := unset (dig . dict $settings) "allowed_hosts" }}
+{{- end }}
+
+{{- /* Health checks and objects must not reach the cluster through a Service. */}}
 {{- $deny := dig "outbound" "deny" list $settings }}
 {{- range $values.services }}
 {{- $deny = printf "%s.%s.svc:%s" (include "quorate.service" (list $root .)) $root.Release.Namespace (include "quorate.port" .) | append $deny }}
 {{- end }}
 {{- $settings = mergeOverwrite $settings (dict "outbound" (dict "deny" $deny)) }}
 {{- include "quorate.variables" (list "QUORATE" $settings) }}
+{{- end }}
+
+{{/* The token files that a node reads from Secrets, as JSON. Takes `root` and `isCore`. A data node is no operator. */}}
+{{- define "quorate.tokens" -}}
+{{- $files := list }}
+{{- $settings := dict "objects" (list "objects" "token_file") "observers" (list "admin" "observer_token_file") "operators" (list "admin" "operator_token_file") }}
+{{- range $name, $source := .root.Values.tokens }}
+{{- if and $source.secret (or $.isCore (ne $name "operators")) }}
+{{- $setting := get $settings $name }}
+{{- $files = merge (dict "name" $name "section" (first $setting) "setting" (last $setting)) $source | append $files }}
+{{- end }}
+{{- end }}
+{{- toJson $files }}
 {{- end }}
 
 {{/* The names of a node's listeners, as JSON. Takes `root` and `isCore`. */}}

@@ -24,7 +24,18 @@ The mounts, volumes and variable sources that a node shares with the maintenance
 - name: backups
   persistentVolumeClaim: {claimName: {{ quote .root.Values.backup.existingClaim }}}
 {{- end }}
-{{ include "quorate.items" .pod.extraVolumes }}
+{{ include "quorate.extraVolumes" .pod }}
+{{- end }}
+
+{{/* Takes the values of a pod. Secrets get the mode 0440, because a node refuses those with the default of 0644. */}}
+{{- define "quorate.extraVolumes" -}}
+{{- $volumes := deepCopy .extraVolumes }}
+{{- range $volumes }}
+{{- with .secret | default .projected }}
+{{- $_ := set . "defaultMode" (dig "defaultMode" 288 .) }}
+{{- end }}
+{{- end }}
+{{- include "quorate.items" $volumes }}
 {{- end }}
 
 {{- define "quorate.envFrom" -}}

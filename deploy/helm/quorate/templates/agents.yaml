@@ -95,5 +95,5 @@ spec:
           secret:
             secretName: {{ include "quorate.secret" (list . $agents.secret "agent") }}
             defaultMode: 288  # 0440
-        {{- include "quorate.items" $agents.extraVolumes | nindent 8 }}
+        {{- include "quorate.extraVolumes" $agents | nindent 8 }}
 {{- end }}

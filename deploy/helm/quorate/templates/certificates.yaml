@@ -5,7 +5,7 @@
 {{- range $isCore := .Values.dataNodes.enabled | ternary (list true false) (list true) }}
 {{- $kind := include "quorate.certificateKind" (dict "isCore" $isCore) }}
 {{- range $id := include "quorate.certificateIds" (dict "root" $ "isCore" $isCore) | fromJsonArray }}
-{{- $host := include "quorate.host" (list $ (int $id)) }}
+{{- $pod := include "quorate.pod" (list $ (int $id)) }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -16,15 +16,8 @@ spec:
   commonName: {{ $kind }}-{{ $id }}
   uris: ["quorate://{{ $.Values.cluster }}/{{ $kind }}/{{ $id }}"]
   usages: [digital signature, server auth, client auth]
-  dnsNames:
-    - {{ $host }}
-    - {{ $host }}.{{ $.Values.clusterDomain }}
-    - {{ $name }}-nodes.{{ $.Release.Namespace }}.svc
-    {{- include "quorate.serviceHosts" (list $ "objects") | fromJsonArray | toYaml | nindent 4 }}
-    {{- include "quorate.items" $.Values.tls.certManager.objectsDnsNames | nindent 4 }}
+  dnsNames: {{- include "quorate.dnsNames" (dict "root" $ "isCore" $isCore "podName" $pod) | fromJsonArray | toYaml | nindent 4 }}
   {{- if $isCore }}
-    {{- include "quorate.serviceHosts" (list $ "etcd") | fromJsonArray | toYaml | nindent 4 }}
-    {{- include "quorate.items" $.Values.tls.certManager.coreDnsNames | nindent 4 }}
   ipAddresses: [127.0.0.1, "::1"]
   {{- end }}
 {{- end }}

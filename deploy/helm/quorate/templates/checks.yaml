@@ -5,6 +5,9 @@
 {{- $dataNodes := .Values.dataNodes.enabled | ternary .Values.dataNodes.replicas 0 | int }}
 {{- $removed := toStrings .Values.removedMembers }}
 
+{{- if not .Values.enabled }}
+{{- fail (printf "enabled: false takes effect only in a dependency with `condition: %s.enabled`" .Chart.Name) }}
+{{- end }}
 {{- with .Values.objects }}
 {{- if and .code (not (isAbs .code)) (not (hasKey .files .code)) }}
 {{- fail "objects.code must be a key of objects.files, or an absolute path" }}

@@ -7,6 +7,7 @@
 {{- $selector := merge (dict "app.kubernetes.io/component" $role) $nodes }}
 {{- $scheme := $.Values.tls.enabled | ternary "HTTPS" "HTTP" }}
 {{- $hasConsulToken := and $isCore (has "consul" $.Values.services) $.Values.consul.acl.enabled }}
+{{- $tokens := include "quorate.tokens" $context | fromJsonArray }}
 {{- $zones := $.Values.zones }}
 ---
 apiVersion: v1
@@ -127,6 +128,9 @@ spec:
             {{- if not $isCore }}
             - {name: hooks, mountPath: /etc/quorate/hooks, readOnly: true}
             {{- end }}
+            {{- if $tokens }}
+            - {name: token-files, mountPath: /etc/quorate/tokens, readOnly: true}
+            {{- end }}
             {{- if $hasConsulToken }}
             - {name: consul, mountPath: /etc/quorate/consul, readOnly: true}
             {{- end }}
@@ -150,6 +154,15 @@ spec:
               - configMap: {name: {{ $name }}-hooks}
               - configMap: {name: kube-root-ca.crt}
               - serviceAccountToken: {path: token}
+        {{- end }}
+        {{- if $tokens }}
+        - name: token-files
+          projected:
+            defaultMode: 288
+            sources:
+              {{- range $tokens }}
+              - secret: {name: {{ quote .secret }}, items: [{key: {{ quote .key }}, path: {{ .name }}}]}
+              {{- end }}
         {{- end }}
         {{- if $hasConsulToken }}
         - name: consul
