@@ -20,11 +20,81 @@ from tests.support.programs import require_namespaces
 ACCESS_CHECKS = r"""
 <!-- test: run . deploy/../tests/support/doc_cluster.sh && start_cluster -->
 
+An application can use its own recipes, but can neither use nor disturb those of another one.
+
+```console
+$ quorate certs client shop2 && quorate auth add shop2
+$ ! quorate auth add ann
+...already has full access...
+$ (source quorate-certs/credentials/client-shop/env.sh; quorate elect shop/leader -- true && ! quorate auth enable)
+...an operator's certificate...
+```
+
+```python
+import ssl
+from concurrent.futures import ThreadPoolExecutor
+from subprocess import run
+
+import pytest
+
+import quorate
+
+def connect(name):
+    tls = ssl.create_default_context(cafile="quorate-certs/ca.pem")
+    tls.load_cert_chain(f"quorate-certs/{name}.pem", f"quorate-certs/{name}.key")
+    return quorate.Client("10.0.0.1:2379", tls=tls, timeout=60)
+
+shop, other = connect("client-shop"), connect("client-shop2")
+for use in (
+    lambda client: client.lock("shop/a").acquire(),
+    lambda client: client.election("shop/a").acquire(),
+    lambda client: client.counter("shop/a").add(1),
+    lambda client: client.queue("shop/a").put("job"),
+    lambda client: client.queue("shop/a").get().done(),
+    lambda client: client.put("shop/a", "value", ttl=60),
+):
+    with pytest.raises(quorate.Refused, match="permission denied"):
+        use(other)
+    use(shop)
+
+with shop.lock("shop/b"):
+    [claim] = shop.scan("quorate/locks/shop%2Fb/")
+    marker = next(entry for entry in other.scan("quorate/sessions/") if entry.lease == claim.lease)
+    with pytest.raises(quorate.Refused, match="permission denied"):
+        other.delete(marker.key)
+
+# The job of a worker with another user returns to the queue when that worker's session ends.
+operator = connect("operator-ann")
+shop.queue("shop/b").put("job")
+job = operator.queue("shop/b").get()
+operator.delete_prefix("quorate/sessions/ann:")
+shop.queue("shop/b").get(timeout=60).done()
+
+# Adding an application does not make the requests of the others fail.
+add = "source quorate-certs/credentials/operator-ann/env.sh; quorate auth add shop3"
+adding = ThreadPoolExecutor().submit(run, ["bash", "-c", add], check=True)
+while not adding.done():
+    shop.put("shop/a", "value")
+adding.result()
+```
+
+Only three ports are open, and none of them serves an anonymous client.
+
+```console
+$ ss -Hltun src 10.0.0.1 | grep -o '10.0.0.1:[0-9]*' | sort
+10.0.0.1:2379 10.0.0.1:3181 10.0.0.1:4181
+$ ! curl -fs --cacert $QUORATE_CA https://10.0.0.1:2379/version
+$ ! curl -fs http://10.0.0.1:2379/version
+$ curl -s --cacert $QUORATE_CA -o /dev/null -w '%{http_code}' https://10.0.0.1:4181/backup
+401
+```
+
 An operator can also reach the cluster through its client ports.
 
 ```console
 $ quorate status --endpoint 10.0.0.2:2379
 cluster production (3 nodes, ...
+$ retry quorate service enable zookeeper
 $ quorate status --endpoint 10.0.0.2:2181
 cluster production (3 nodes, ...
 ```
@@ -43,8 +113,8 @@ A client's write is audited, and its certificate does not open the admin listene
 $ printf '[audit]\nrequests = ["writes"]\n' >> /etc/quorate/node.toml
 $ systemctl restart quorate && wait_until_ready 0
 $ export QUORATE_CERT=quorate-certs/client-shop.pem QUORATE_KEY=quorate-certs/client-shop.key
-$ quorate put greeting hello --url 10.0.0.1:2379
-$ retry grep '"shop","auth_method":"certificate".*"KV/Put","details":{"key":"greeting"}' /var/lib/quorate/audit.log
+$ quorate put shop/a hello --url 10.0.0.1:2379
+$ retry grep '"shop","auth_method":"certificate".*"KV/Put","details":{"key":"shop/a"}' /var/lib/quorate/audit.log
 $ ! quorate status --endpoint 10.0.0.1:4181
 ...authentication failed. Pass the credentials...
 ```

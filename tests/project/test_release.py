@@ -123,6 +123,8 @@ class TestPreparedSource:
             ("docs/getting-started/index.md", "$ pip install quorate-cluster==VERSION\n"),
             ("docs/zh/getting-started/index.md", "`pip install 'quorate-cluster[re2]==VERSION'`"),
             ("docs/operations/deploy.md", ":/var/lib/quorate images.example/team/q:VERSION\n"),
+            ("docs/operations/deploy.md", "$ pip install quorate-cluster==VERSION\n"),
+            ("docs/operations/deploy.md", " --operator ann --client shop\n"),
             ("docs/operations/upgrade.md", 'pip install --upgrade "quorate-cluster[re2]==VERSION"\n'),
             ("docs/operations/kubernetes.md", " oci://images.example/team/q/charts/quorate --version VERSION "),
             ("docs/operations/kubernetes.md", "/team/quorate/releases/download/vVERSION/quorate-deploy-VERSION.tar.gz"),

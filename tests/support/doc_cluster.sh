@@ -10,7 +10,7 @@ if ! grep -q ' 1$' /proc/self/uid_map; then
 fi
 ip address add 10.0.0.254/24 dev lo || return
 mkdir .etc && { cp -a /etc/. .etc 2>/dev/null; rm -rf .etc/quorate; } && mkdir .etc/quorate || return
-mount --bind .etc /etc && mount -t tmpfs tmpfs /var/lib || return
+mount --bind .etc /etc && mount -t tmpfs tmpfs /var/lib && mkdir /var/lib/quorate-backups || return
 
 sudo() {
     if [[ $1 == -u ]]; then shift 2; fi
@@ -37,10 +37,34 @@ systemctl() {
     if [[ $1 != stop ]]; then
         quorate node --config "$(config_directory "$id")/node.toml" --node "$id" --data "$data" \
             --listen-admin "$host:4181" --listen-etcd "$host:2379" --listen-zookeeper "$host:2181" \
-            --listen-consul "$host:8500" --listen-dns "127.0.0.$((id + 1)):8600" \
+            --listen-peer "$host:3181" --listen-consul "$host:8500" --listen-dns "127.0.0.$((id + 1)):8600" \
             2>>"node-$id.log" &
         node_pids[id]=$!
     fi
+}
+
+# The machines have Quorate already, so install.sh does not open the wheel.
+create_empty_wheel() { mkdir dist && touch "dist/quorate_cluster-$(quorate --version | sed 's/.* //')-py3-none-any.whl"; }
+
+# Supports `scp -r DIRECTORY HOST:`.
+scp() { mkdir -p "home-${3%:}" && cp -r "$2" "home-${3%:}"; }
+
+# Supports `ssh -t HOST sudo SCRIPT ARGUMENT...` for install.sh. If that starts the unit, the node starts afterwards,
+# with the variables that the unit would have read.
+ssh() {
+    local id=$((${2##*.} - 1)) home=$PWD/home-$2
+    rm -f "$home/started"
+    HOME=$home unshare --mount bash -ec "$(declare -f install)"'
+        mount --bind "$0" /etc/quorate
+        for directory in /opt /run /usr/local/bin; do mount -t tmpfs tmpfs $directory; done
+        install -D /bin/true /opt/quorate/bin/quorate
+        useradd() { :; }
+        systemctl() {
+            [[ $1 != restart ]] || cp "$(sed -n s/^EnvironmentFile=-//p /etc/systemd/system/quorate.service)" ~/started
+        }
+        export -f install useradd systemctl
+        cd && bash "$@"' "$(config_directory $id)" "${@:4}" || return
+    if [[ -e $home/started ]]; then eval "$(<"$home/started") node=$id systemctl start quorate"; fi
 }
 
 # Repeat a command until it succeeds, for up to RETRY_TIMEOUT_S, which doc_pages.py sets.
@@ -76,7 +100,7 @@ install_certificates() {
     local source=${2:-quorate-certs} target
     target=$(config_directory "$1")
     cp "$source/node-$1.pem" "$target/node.pem" && cp -p "$source/node-$1.key" "$target/node.key" &&
-        { [[ -e $target/ca.pem ]] || cp "$source/ca.pem" "$target"; }
+        { [[ -e $target/ca.pem ]] || cp "$source"/{ca,crl}.pem "$target"; }
 }
 
 # Start node $1 with the configuration that a command printed to file $2.
@@ -89,23 +113,17 @@ start_printed_node() {
 
 # Give the three nodes their certificates and the documented configuration, and act as the operator.
 configure_cluster() {
-    local id page
-    page=$(dirname "${BASH_SOURCE[0]}")/../../docs/operations/deploy.md
-    # One process runs all the commands, because starting Python takes longer than they do.
-    python -c 'import sys; from quorate.cli.ops.certs import certs
-for command in sys.argv[1:]: certs(command.split(), standalone_mode=False)' \
-        'authority production' 'operator ann' 'client shop' 'node 0 10.0.0.1' 'node 1 10.0.0.2' 'node 2 10.0.0.3' || return
+    local id
+    quorate certs cluster production 10.0.0.{1,2,3} --operator ann --client shop || return
     for id in 0 1 2; do
-        install_certificates $id || return
-        sed -n '/^# node.toml$/,/^```$/p' "$page" | sed '$d' >"$(config_directory $id)/node.toml"
+        cp -p "quorate-certs/hosts/10.0.0.$((id + 1))"/{node.*,ca.pem,crl.pem} "$(config_directory $id)" || return
     done
-    export QUORATE_CA=quorate-certs/ca.pem
-    export QUORATE_CERT=quorate-certs/operator-ann.pem QUORATE_KEY=quorate-certs/operator-ann.key
+    source quorate-certs/credentials/operator-ann/env.sh
 }
 
 start_cluster() {
     local id
     configure_cluster || return
-    for id in 0 1 2; do node=$id systemctl start quorate; done
-    wait_until_ready 0 1 2
+    for id in 0 1 2; do QUORATE_JOIN=false node=$id systemctl start quorate; done
+    wait_until_ready 0 1 2 && quorate auth enable shop --url 10.0.0.1:2379
 }

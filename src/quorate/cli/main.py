@@ -37,6 +37,7 @@ SECTIONS = MappingProxyType(
             "task",
             "twophase",
             "certs",
+            "auth",
         ),
         "Back up and recover": ("snapshot", "export", "import", "recover", "wal"),
         "Learn": ("lab", "demo", "exercise", "docs"),

@@ -199,7 +199,7 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
             f"no node has any data: {format_nodes(empty)} started with an empty data directory",
             "mount the original volumes, or restore a backup with `quorate snapshot restore` "
             f"(see {docs_link('operations/troubleshoot.md#volumes-are-lost')}); "
-            "to form a new cluster, remove `join = true`",
+            "to form a new cluster, remove `join = true` or run `install.sh --bootstrap`",
         )
         return
     wiped = [node for node in empty if node in view.voters()]

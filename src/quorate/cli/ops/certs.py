@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import datetime
 import json
+import os
+import tempfile
+import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,18 +16,30 @@ from click.decorators import FC
 
 from quorate.cli.common.errors import CliError
 from quorate.cli.common.tables import render_table
+from quorate.cli.ops.config_template import render_host_config
+from quorate.cli.ops.hosts.directories import WHEEL_PATTERN, ClusterDirectories, peer_address
+from quorate.common.docs_links import docs_help
 from quorate.common.security.ca import (
     CA_FILE_STEM,
     CRL_FILE,
     CertificateAuthority,
     CertificateError,
     CertificateInfo,
+    check_application_name,
+    check_name,
     describe_certificate,
     list_certificates,
     load_certificate,
 )
-from quorate.common.security.certificate_identity import EXPIRY_WARNING_S, IDENTITY_KINDS, IdentityKind
+from quorate.common.security.certificate_identity import (
+    EXPIRY_WARNING_S,
+    IDENTITY_KINDS,
+    CertificateIdentity,
+    IdentityKind,
+)
+from quorate.common.security.ip_addresses import is_loopback
 from quorate.common.security.revocation import RevocationList, RevocationListError, format_serial, parse_serial
+from quorate.node.config.config import ConfigError, make_config
 
 DEFAULT_CERTS_DIR = Path("quorate-certs")
 CA_VALIDITY_DAYS = 3650
@@ -32,12 +47,16 @@ NODE_VALIDITY_DAYS = 365
 USER_VALIDITY_DAYS = 90
 
 EPILOG = """\b
-Create a CA and certificates for three nodes and a client:
+Prepare three hosts, an operator and an application:
+  quorate certs cluster production db1 db2 db3 --operator ann --client shop
+
+\b
+Or create only a CA and certificates for three nodes and a client:
   quorate certs authority production
   quorate certs node 0 db1.example 10.0.0.1
   quorate certs node 1 db2.example 10.0.0.2
   quorate certs node 2 db3.example 10.0.0.3
-  quorate certs client ann
+  quorate certs client shop
 
 Give each node and client ca.pem and its own certificate and key. Do not distribute ca.key, and preferably keep it
 offline: anyone who has it can impersonate any node or user.
@@ -67,7 +86,81 @@ def days_option(default: int) -> Callable[[FC], FC]:
 
 @click.group(epilog=EPILOG)
 def certs() -> None:
-    """Create and revoke certificates for nodes, clients and operators."""
+    """Prepare hosts, and create and revoke certificates."""
+
+
+@certs.command("cluster", epilog=docs_help("operations/deploy.md"))
+@click.argument("cluster")
+@click.argument("hosts", metavar="HOST...", nargs=-1, required=True)
+@click.option("--operator", metavar="NAME", default="admin", show_default=True, help="Name of the operator.")
+@click.option("--client", metavar="NAME", default="app", show_default=True, help="Name of the application.")
+@click.option(
+    "--wheels",
+    "wheel_directory",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Directory with wheels of this version, which the hosts install instead of the published package.",
+)
+@directory_option
+def cluster_(
+    cluster: str, hosts: tuple[str, ...], operator: str, client: str, wheel_directory: Path | None, directory: Path
+) -> None:
+    """Prepare a new cluster for hosts with systemd.
+
+    CLUSTER is its name. Each HOST is the name or IP address by which nodes and clients reach one host.
+
+    The command creates a CA in a new directory. There, each host gets a directory with its configuration, certificates,
+    systemd unit and installation script, and the operator and the application get their credentials.
+    """
+    members = dict(enumerate(map(peer_address, hosts)))
+    if len(set(members.values())) < len(members):
+        raise CliError("a host is listed twice: each node needs its own host.")
+    if len({is_loopback(peer.host) for peer in members.values()}) > 1:
+        raise CliError(
+            "other hosts cannot connect to a loopback address: use such addresses for all hosts or for none."
+        )
+    if "." in cluster:
+        raise CliError(f"{cluster!r} looks like a host: give the cluster's name first, without dots.")
+    with _translate_errors(directory):
+        check_name("the cluster name", cluster)
+        check_name("the operator name", operator)
+        check_application_name(client, operator)
+        make_config(tomllib.loads(render_host_config(cluster, 0, members)))
+    wheels = sorted(wheel_directory.glob(WHEEL_PATTERN)) if wheel_directory else []
+    if wheel_directory and not wheels:
+        raise CliError(f"{wheel_directory} contains no {WHEEL_PATTERN}.")
+    holders: list[tuple[IdentityKind, str, list[str], int]] = [
+        *(("node", str(node_id), [peer.host], NODE_VALIDITY_DAYS) for node_id, peer in members.items()),
+        ("operator", operator, [], USER_VALIDITY_DAYS),
+        ("client", client, [], USER_VALIDITY_DAYS),
+    ]
+    rows = []
+    with _create_atomically(directory) as root, _translate_errors(directory):
+        ca = CertificateAuthority.create(root, cluster, CA_VALIDITY_DAYS)
+        directories = ClusterDirectories(root, members, wheels)
+        for kind, name, host_names, days in holders:
+            ca.issue(kind, name, host_names, days)
+            written = directories.write(CertificateIdentity(cluster, kind, name))
+            rows.append([str(directory / written.relative_to(root)), f"{kind} {name}"])
+    click.echo(render_table(["directory", "for"], rows))
+    click.echo(
+        f"\nKeep {directory / CA_FILE_STEM}.key secret, and off the hosts.\n"
+        "Copy each host's directory to it, and run its `install.sh --bootstrap` as root.\n"
+        f"Then source the operator's env.sh, and run `quorate auth enable {client}`."
+    )
+
+
+@contextmanager
+def _create_atomically(directory: Path) -> Iterator[Path]:
+    """Yield an empty, private directory, which becomes `directory` only if the block succeeds."""
+    if os.path.lexists(directory):
+        raise CliError(f"{directory} already exists, and nothing was changed. Name a new directory with --dir.")
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".quorate-", dir=directory.parent) as parent:
+        root = Path(parent, directory.name)
+        root.mkdir(0o700)
+        yield root
+        root.rename(directory)  # This fails if another process has put files there meanwhile.
 
 
 @certs.command()
@@ -161,6 +254,8 @@ def revoke(targets: tuple[str, ...], serials: tuple[str, ...], directory: Path) 
             chosen |= {certificate.serial: certificate for certificate in _select(ca, known, target)}
         count = ca.revoke(chosen)
         revoked = _revoked_serials(directory)
+        if directories := ClusterDirectories.open(directory):
+            directories.copy_revocation_list()
     for serial, found in chosen.items():
         holder = f"which is not in {directory}: check the number" if found is None else _format_subject(found)
         click.echo(f"revoked {format_serial(serial)}, {holder}")
@@ -235,9 +330,19 @@ def list_(directory: Path, as_json: bool) -> None:
 
 def _issue(directory: Path, kind: IdentityKind, name: str, hosts: tuple[str, ...], days: int) -> None:
     assert kind in IDENTITY_KINDS
+    # A data node needs the configuration and code of the objects service, which the directories lack.
+    directories = None if kind == "data-node" else ClusterDirectories.open(directory)
+    if directories and kind == "node":
+        directories.add_member(int(name), hosts[0])
+    namesake = {"client": "operator", "operator": "client"}.get(kind)
+    if directories and namesake and (directory / f"{namesake}-{name}.pem").exists():
+        raise CliError(f"the {namesake} {name} exists, and both would be the same etcd user: choose another name.")
     with _translate_errors(directory):
-        path = CertificateAuthority.open(directory).issue(kind, name, hosts, days)
+        ca = CertificateAuthority.open(directory)
+        path = ca.issue(kind, name, hosts, days)
     click.echo(f"{path}\n{path.with_suffix('.key')}")
+    if directories:
+        click.echo(f"{directories.write(CertificateIdentity(ca.cluster, kind, name))}/")
 
 
 def _format_subject(certificate: CertificateInfo) -> str:
@@ -257,7 +362,7 @@ def _format_expiry(certificate: CertificateInfo, now: datetime.datetime) -> str:
 def _translate_errors(directory: Path) -> Iterator[None]:
     try:
         yield
-    except (CertificateError, RevocationListError) as error:
+    except (CertificateError, ConfigError, RevocationListError) as error:
         raise CliError(str(error)) from error
     except FileNotFoundError as error:
         raise CliError(

@@ -1,4 +1,4 @@
-"""Builds the configuration files that `member add`, `member replace`, `snapshot restore` and `recover` print.
+"""Builds the configuration files of `certs cluster`, `member add`, `member replace`, `snapshot restore` and `recover`.
 
 Operators paste these files, so an omitted setting silently falls back to a default, and most defaults are permissive. A
 new node's configuration is therefore a copy of an existing node's, with only the node-specific settings changed.
@@ -84,7 +84,7 @@ def default_template(spec: NodeSpec) -> Settings:
     """
     template: dict[str, Any] = {"node": spec.node, "members": {str(spec.node): str(spec.peer)}, "listen": {}}
     if not is_loopback(spec.peer.host):
-        wildcard, defaults = "::" if ":" in spec.peer.host else "0.0.0.0", ListenConfig(spec.peer)
+        wildcard, defaults = _wildcard_for(spec.peer), ListenConfig(spec.peer)
         # Extra listeners cannot use TLS, so they stay on the loopback address.
         for name in ("admin", *spec.services):
             template["listen"][name] = str(Address(wildcard, defaults[name].port))
@@ -139,6 +139,30 @@ def render_node_config(spec: NodeSpec, template: Settings, in_use: Collection[Ad
     return "\n".join(f"  {line}" for line in _toml_lines(settings, comments))
 
 
+def render_host_config(cluster: str, node: int, members: Mapping[int, Address]) -> str:
+    """Return the `node.toml` of a host that runs the systemd unit, with TLS on every port and scheduled backups."""
+    peer = members[node]
+    # The peer listener needs the wildcard too, because Debian resolves a host's own name to 127.0.1.1.
+    host, defaults = peer.host if is_loopback(peer.host) else _wildcard_for(peer), ListenConfig(peer)
+    settings = {
+        "cluster": cluster,
+        "node": node,
+        "data": "/var/lib/quorate",
+        "services": ["etcd"],  # The other services would give every certificate full access to their data.
+        "join": True,
+        "members": {str(member): str(address) for member, address in sorted(members.items())},
+        "listen": {name: str(Address(host, defaults[name].port)) for name in ("peer", "admin", "etcd", "zookeeper")},
+        "tls": {"cert": "node.pem", "key": "node.key", "ca": "ca.pem", "client_ca": "ca.pem", "crl": "crl.pem"},
+        "backup": {"destination": "/var/lib/quorate-backups"},
+    }
+    comments = {
+        "join": "never form a new cluster, except in `install.sh --bootstrap`",
+        "zookeeper": "closed until the service is enabled",
+        "destination": "prefer a shared directory or s3://BUCKET/PREFIX",
+    }
+    return "\n".join(_toml_lines(settings, comments)).replace("\n[", "\n\n[") + "\n"
+
+
 def start_command(services: Collection[str], template: Settings) -> str:
     """Return the command that starts a node whose configuration is in FILE."""
     if "objects" not in services:
@@ -155,6 +179,10 @@ def listening_addresses(settings: Settings) -> list[Address]:
     peer = parse_address(settings["members"][str(settings["node"])])
     addresses = [address for value in settings["listen"].values() for address in _parse_listen_value(value)]
     return [Address(peer.host, address.port) if address.host in WILDCARD_HOSTS else address for address in addresses]
+
+
+def _wildcard_for(peer: Address) -> str:
+    return "::" if ":" in peer.host else "0.0.0.0"
 
 
 def _parse_listen_value(value: str | list[str]) -> list[Address]:

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -29,6 +30,7 @@ from quorate.client.etcd.errors import (
     EtcdClientError,
     NotExecuted,
     OutcomeUnknown,
+    Rejected,
     Unavailable,
     error_for,
     is_member_failure,
@@ -45,6 +47,7 @@ from quorate.net.grpc.client.channel import Channel, ClientStream
 from quorate.net.grpc.status import GrpcError, NotSentError
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import (
+    AuthUserGetRequest,
     CompactionRequest,
     CompactionResponse,
     DeleteRangeRequest,
@@ -67,6 +70,7 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     TxnResponse,
     WatchCreateRequest,
 )
+from quorate.net.wire.etcd.extensions import CERTIFICATE_USER_PATH
 
 if TYPE_CHECKING:
     import ssl
@@ -215,6 +219,8 @@ class EtcdClient:
         self._find_leader = find_leader
         if tls is not None:
             tls.set_alpn_protocols(["h2"])
+        self._user = user
+        self._has_tls = tls is not None
         self._authenticator = Authenticator(user, password) if user else None
         self.connections = 0
         """The number of connections made so far. Callers compare it with an earlier value to detect a reconnection."""
@@ -292,6 +298,19 @@ class EtcdClient:
     def resume(self) -> None:
         """Allow the client to reconnect after `suspend`."""
         self._may_connect.set()
+
+    async def current_user(self, deadline_s: float) -> str:
+        """Return the client's user name, or an empty string if it has none. Raises like `send_repeatable`.
+
+        The name in a certificate comes from the server, because an `SSLContext` does not reveal its own certificate.
+        """
+        if self._user or not self._has_tls:
+            return self._user
+        send = partial(self.call, CERTIFICATE_USER_PATH, response_type=AuthUserGetRequest)
+        try:
+            return (await self.send_repeatable(send, AuthUserGetRequest(), deadline_s)).name
+        except Rejected:  # etcd does not have this method.
+            return ""
 
     # --- keys --------------------------------------------------------------------------------
 
@@ -405,7 +424,7 @@ class EtcdClient:
         """Call any unary method of the etcd API.
 
         Args:
-            method: The service and method, for example `"Auth/UserList"`.
+            method: The service and method, for example `"Auth/UserList"`, or the full path of an extension.
             request: The request message.
             response_type: The class of the response message.
 
@@ -413,6 +432,7 @@ class EtcdClient:
             NotExecuted: The request was not executed.
             OutcomeUnknown: The request may have been executed.
         """
+        path = method if method[0] == "/" else f"/etcdserverpb.{method}"
         message = request.SerializeToString()
         loop = asyncio.get_running_loop()
         now_s, repeat_deadline_s = loop.time(), _REPEAT_DEADLINE_S.get()
@@ -434,9 +454,7 @@ class EtcdClient:
             member.request_bytes += len(message)
             try:
                 with self.failover.attempt(member, can_repeat=can_repeat, needs_leader=needs_leader):
-                    response = await channel.unary(
-                        f"/etcdserverpb.{method}", message, timeout_s, REQUIRE_LEADER if needs_leader else ()
-                    )
+                    response = await channel.unary(path, message, timeout_s, REQUIRE_LEADER if needs_leader else ())
                 member.on_served()
                 return response_type.FromString(response)
             except GrpcError as error:
@@ -451,6 +469,8 @@ class EtcdClient:
             self._on_error(connection, rejection, now_s)
             if self._authenticator is not None and is_token_error(rejection):
                 await self._renew_token(connection, sent_metadata, method, deadline_s - loop.time())
+            elif (rejection.code, rejection.message) == EtcdError.AUTH_REVISION_OLD.value:
+                pass  # Users or roles changed while the request of a certificate's user was in flight.
             elif needs_leader and is_no_space(rejection):
                 self.no_space_errors += 1
                 if not await self.failover.leave_full_node(member, retry_deadline_s):

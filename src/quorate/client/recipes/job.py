@@ -5,7 +5,7 @@ A job is a single key from when it is added until it is done. Each state change 
 ```text
 quorate/queues/NAME/waiting/RANK/ID              ready; workers take the first key
 quorate/queues/NAME/later/TIME/RANK/ID           delayed until TIME, in Unix milliseconds
-quorate/queues/NAME/taken/LEASE/NUMBER/RANK/ID   held by a worker while its session lives
+quorate/queues/NAME/taken/SESSION/NUMBER/RANK/ID held by a worker while its session lives
 quorate/queues/NAME/dead/RANK/ID                 a dead letter
 quorate/queues/NAME/dedup/DEDUP_ID               not a job: holds a job's RANK/ID until its lease expires
 ```

@@ -264,7 +264,7 @@ class JobConsumer:
     async def _claim_jobs(self, jobs: list[KeyValue], count: int) -> list[AsyncJob]:
         """Take up to `count` of `jobs`, skipping those that other consumers took first. Raises `SessionEnded`."""
         session = await self._context.sessions.get_shared(self._ttl_s)
-        own_prefix = self._taken_prefix + b"%x/%d/" % (session.lease, self._context.next_sequence())
+        own_prefix = self._taken_prefix + b"%b/%d/" % (session.id, self._context.next_sequence())
         takes = []
         for offset in range(min(count, len(jobs))):
             # Nested transactions take the first candidate that still exists. Each take has its own candidates, so no
@@ -315,10 +315,10 @@ class JobConsumer:
             key=self._taken_prefix, range_end=prefix_range_end(self._taken_prefix), keys_only=True
         )
         keys = (await self._context.etcd.range(read_taken)).kvs
-        leases = [*dict.fromkeys(job.key.removeprefix(self._taken_prefix).split(b"/")[0] for job in keys)]
-        self._worker_count = max(len(leases), 1)
-        for offset in range(0, len(leases), TAKE_BATCH_SIZE):
-            reads = [self._read_orphans_op(lease) for lease in leases[offset : offset + TAKE_BATCH_SIZE]]
+        session_ids = [*dict.fromkeys(job.key.removeprefix(self._taken_prefix).split(b"/")[0] for job in keys)]
+        self._worker_count = max(len(session_ids), 1)
+        for offset in range(0, len(session_ids), TAKE_BATCH_SIZE):
+            reads = [self._read_orphans_op(each) for each in session_ids[offset : offset + TAKE_BATCH_SIZE]]
             response = await self._context.etcd.txn(TxnRequest(success=reads))
             orphan_reads = [response.response_txn for response in response.responses if response.response_txn.succeeded]
             for job in (job for txn in orphan_reads for job in txn.responses[0].response_range.kvs):
@@ -330,9 +330,9 @@ class JobConsumer:
                         raise
                     await self._context.etcd.txn(TxnRequest(success=[if_full]))
 
-    def _read_orphans_op(self, lease: bytes) -> RequestOp:
+    def _read_orphans_op(self, session_id: bytes) -> RequestOp:
         """Return an operation that reads a session's jobs only if it has ended. A live session always has keys."""
-        session_prefix, taken_prefix = SESSIONS_PREFIX + lease + b"/", self._taken_prefix + lease + b"/"
+        session_prefix, taken_prefix = SESSIONS_PREFIX + session_id + b"/", self._taken_prefix + session_id + b"/"
         has_ended = Compare(
             key=session_prefix,
             range_end=prefix_range_end(session_prefix),

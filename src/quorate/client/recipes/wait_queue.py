@@ -42,10 +42,28 @@ from quorate.net.wire.etcd.etcd_pb2 import (
 )
 
 REJECTED_RETRY_DELAY_S: Final = 0.5
+RECIPE_KINDS: Final = (
+    "barriers",
+    "celery-beat",
+    "config",
+    "counters",
+    "cron",
+    "double-barriers",
+    "elections",
+    "limits",
+    "locks",
+    "queues",
+    "rwlocks",
+    "semaphores",
+    "services",
+    "twophase",
+)
+"""The kinds of recipes that store keys. `quorate auth` grants an application its own names of each kind."""
 
 
 def recipe_key(kind: str, name: str) -> bytes:
     """Return the key `quorate/KIND/NAME`, with `%` and `/` escaped in the name."""
+    assert kind in RECIPE_KINDS
     if not isinstance(name, str):
         raise TypeError(f"{kind}: the name must be a string, not {name!r}")
     if not name:

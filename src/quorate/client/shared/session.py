@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from math import inf
 from typing import Any, Final
+from urllib.parse import quote
 from weakref import WeakValueDictionary
 
 from quorate.client.concurrency.task_group import BackgroundTasks
@@ -41,6 +42,14 @@ _BY_LEASE: Final[WeakValueDictionary[int, Session]] = WeakValueDictionary()
 """The sessions of this process, for `quorate.Server`. Servers choose lease IDs at random, so they do not collide."""
 
 
+def session_id_prefix(user: str) -> bytes:
+    """Return how the IDs of an etcd user's sessions start, so that a role can be limited to writing their keys.
+
+    A user who could delete the keys of all sessions could make other applications lose their locks and jobs.
+    """
+    return f"{quote(user, safe='')}:".encode() if user else b""
+
+
 def mark_expired(leases: Iterable[int]) -> None:
     """Make `is_live` false immediately for this process's sessions that use these expired leases. Thread-safe.
 
@@ -65,10 +74,14 @@ class Session:
     in time.
     """
 
-    def __init__(self, etcd: EtcdClient, lease: int, ttl_s: float, expires_at_s: float, owner: bytes) -> None:
+    def __init__(
+        self, etcd: EtcdClient, lease: int, ttl_s: float, expires_at_s: float, owner: bytes, user: str
+    ) -> None:
         self._etcd = etcd
         self._loop = asyncio.get_running_loop()
         self.lease = lease
+        self.id = session_id_prefix(user) + b"%x" % lease
+        """Identifies the session in keys. It contains no slash."""
         self.ttl_s = ttl_s
         """Seconds for which the lease survives after the last keep-alive that the server received."""
         self.end_reason = ""
@@ -84,7 +97,7 @@ class Session:
         """The claim keys in use. `None` until the first claim, because a user's lease holds keys that are not
         claims.
         """
-        self._prefix = SESSIONS_PREFIX + b"%x/" % lease
+        self._prefix = SESSIONS_PREFIX + self.id + b"/"
         self.exactly_once = ExactlyOnceCommitter(etcd, self._prefix, lease, owner, lambda: self.is_live)
         self.spawn(self._keep_alive())
         self.spawn(self._watch_for_end())
@@ -290,6 +303,7 @@ async def open_session(etcd: EtcdClient, ttl_s: float, owner: bytes, timeout_s: 
     while True:
         sent_s = loop.time()
         try:
+            user = await etcd.current_user(deadline_s)
             grant = await etcd.send_repeatable(etcd.lease_grant, LeaseGrantRequest(TTL=rounded_ttl_s), deadline_s)
         except EtcdClientError as error:
             # Another member may have a leader. If a lease was granted but the response was lost, that lease simply
@@ -300,7 +314,7 @@ async def open_session(etcd: EtcdClient, ttl_s: float, owner: bytes, timeout_s: 
                 raise
             await backoff.sleep(deadline_s)
         else:
-            return Session(etcd, grant.ID, grant.TTL, sent_s + grant.TTL * (1 - CLOCK_MARGIN), owner)
+            return Session(etcd, grant.ID, grant.TTL, sent_s + grant.TTL * (1 - CLOCK_MARGIN), owner, user)
 
 
 def _round_ttl(ttl_s: float) -> int:

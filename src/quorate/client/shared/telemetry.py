@@ -98,7 +98,7 @@ class ObservedClient(EtcdClient):
     observer: TelemetryObserver
 
     async def call(self, method: str, request: Message, response_type: type[M]) -> M:
-        with self.observer.observe_call(f"etcdserverpb.{method}", self.member):
+        with self.observer.observe_call(method[1:] if method[0] == "/" else f"etcdserverpb.{method}", self.member):
             return await super().call(method, request, response_type)
 
 

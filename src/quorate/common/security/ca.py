@@ -181,13 +181,23 @@ class CertificateAuthority:
             .add_extension(x509.CRLNumber(number), critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        _write_file(self.directory / CRL_FILE, 0o644, crl.public_bytes(serialization.Encoding.PEM))
+        write_file(self.directory / CRL_FILE, 0o644, crl.public_bytes(serialization.Encoding.PEM))
 
 
 def check_name(description: str, name: str) -> None:
     """Raise `CertificateError` unless `name` is safe to use in a URI, a file name and a common name."""
     if not _NAME_PATTERN.fullmatch(name):
         raise CertificateError(f"{description} {name!r} is not valid in a certificate: use letters, digits and . _ @ -")
+
+
+def check_application_name(name: str, operator: str = "") -> None:
+    """Raise `CertificateError` unless a client with this name can be limited to the keys under `NAME/`."""
+    check_name("the application name", name)
+    # The recipes of all applications are under `quorate/`, and the user name of a node's certificate is its ID.
+    if name in ("root", "quorate", operator) or name.isdecimal():
+        raise CertificateError(
+            f"the application name {name!r} must not be root, quorate, a number or an operator's name"
+        )
 
 
 def load_certificate(path: Path) -> x509.Certificate:
@@ -251,7 +261,7 @@ def _keep_replaced(path: Path) -> None:
         return
     directory = path.parent / REPLACED_DIRECTORY
     directory.mkdir(0o755, exist_ok=True)
-    _write_file(_pem_path(directory, f"{path.stem}-{format_serial(serial)[:12]}"), 0o644, path.read_bytes())
+    write_file(_pem_path(directory, f"{path.stem}-{format_serial(serial)[:12]}"), 0o644, path.read_bytes())
 
 
 def _common_name(certificate: x509.Certificate) -> str:
@@ -328,10 +338,11 @@ def _write_key_pair(directory: Path, name: str, certificate: x509.Certificate, k
         ("key", 0o600, key.private_bytes(pem, pkcs8, no_encryption)),
         ("pem", 0o644, certificate.public_bytes(pem)),
     ):
-        _write_file(directory / f"{name}.{suffix}", mode, content)
+        write_file(directory / f"{name}.{suffix}", mode, content)
 
 
-def _write_file(path: Path, mode: int, content: bytes) -> None:
+def write_file(path: Path, mode: int, content: bytes) -> None:
+    """Replace a file atomically. It never has more permissions than `mode`."""
     temp_path = path.with_name(f".{path.name}.new")
     temp_path.unlink(missing_ok=True)
     with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode), "wb") as file:

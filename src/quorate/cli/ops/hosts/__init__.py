@@ -1,0 +1,1 @@
+"""The files that `quorate certs cluster` prepares for hosts with systemd. Start with `directories`."""
