@@ -20,6 +20,8 @@ Schema: TypeAlias = dict[str, Any]
 
 SCHEMA_FILE: Final = Path(__file__).parents[1] / "deploy" / "helm" / "quorate" / "values.schema.json"
 
+MAX_GENERATION: Final = 999_999
+"""Helm prints larger numbers with an exponent."""
 MANAGED_SETTINGS: Final = (
     *("cluster", "node", "role", "data", "members", "join", "services", "listen.peer", "listen.admin", "objects.code"),
     *("tls.cert", "tls.key", "tls.ca", "tls.client_ca", "tls.crl"),
@@ -170,10 +172,9 @@ def combinations() -> list[Schema]:
         ({"anyOf": [claim, bucket]}, [enabled("backup")]),
         ({"anyOf": [given("backup.s3.endpoint"), given("backup.s3.secret")]}, [bucket]),
         (at("settings", {"required": ["backup"]}), [enabled("backup")]),
-        # The nodes whose volumes are emptied must join the restored node.
+        # The other nodes start with empty directories, and must join the restored node.
         (enabled("maintenance"), [at("bootstrap", {"const": False})]),
-        # A value that is left from an earlier maintenance must not skip the check of the claims.
-        (enabled("maintenance"), [at("maintenance.cancel", {"const": False})]),
+        (at("generation", {"minimum": 1}), [at("bootstrap", {"const": False})]),
         (at("service.type", choice("NodePort", "LoadBalancer")), [enabled("tls")]),
     ]
     return [{"if": condition, "then": {"allOf": requirements}} for condition, requirements in rules]
@@ -190,6 +191,8 @@ def values_schema() -> Schema:
         clusterDomain=text(DNS_NAME),
         ipFamily=choice("IPv4", "IPv6"),
         bootstrap=BOOLEAN,
+        generation=integer(0, MAX_GENERATION),
+        abandonedGenerations=list_of(integer(1, MAX_GENERATION)),
         removedMembers=list_of(integer(0, 100 + MAX_MEMBERS)),
         image=section(
             repository=text("([A-Za-z0-9.-]+(:[0-9]+)?/)?[a-z0-9._/-]+"),
@@ -243,7 +246,7 @@ def values_schema() -> Schema:
             existingClaim=OPTIONAL_NAME,
             s3=section(url=text("|s3://[A-Za-z0-9._-]+(/.*)?"), endpoint=text("|https?://[^@]+"), secret=OPTIONAL_NAME),
         ),
-        maintenance=section(enabled=BOOLEAN, node=integer(0, MAX_CORE_NODES - 1), cancel=BOOLEAN),
+        maintenance=section(enabled=BOOLEAN, node=integer(0, MAX_CORE_NODES - 1)),
         monitoring=section(
             podMonitor=section(enabled=BOOLEAN, labels=LABELS, interval=DURATION, secret=OPTIONAL_NAME),
             rules=section(enabled=BOOLEAN, labels=LABELS),

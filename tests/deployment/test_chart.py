@@ -5,6 +5,8 @@ The tests share one release with three core nodes and two data nodes. Each leave
 
 from __future__ import annotations
 
+import itertools
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +16,7 @@ import pytest
 from tests.support.deadlines import scaled
 from tests.support.deployment import receipts
 from tests.support.deployment.client_pod import ClientPod
-from tests.support.deployment.helm_release import CHART, TIMEOUT, HelmRelease
+from tests.support.deployment.helm_release import TIMEOUT, HelmRelease
 from tests.support.deployment.images import quorate_image
 from tests.support.deployment.kubernetes import MACHINE_IP, MACHINE_NAME, TIMEOUT_S, Kubernetes
 from tests.support.deployment.sandbox import open_sandbox
@@ -28,6 +30,8 @@ CORE_PODS = ("quorate-0", "quorate-1", "quorate-2")
 DATA_PODS = ("quorate-data-100", "quorate-data-101")
 VOTERS = {0: "voter", 1: "voter", 2: "voter"}
 MEMBERS = VOTERS | {100: "data", 101: "data"}
+NODES = "-l quorate/fullname=quorate"
+GENERATIONS = itertools.count(1)
 BACKUP_CLAIM = {
     "apiVersion": "v1",
     "kind": "PersistentVolumeClaim",
@@ -61,12 +65,14 @@ def release(kubernetes: Kubernetes, client: ClientPod) -> HelmRelease:
     kubernetes.apply(BACKUP_CLAIM)
     client.start(f"{IMAGE}:first")
     try:
-        values = r"-f values.yaml --set-file 'objects.files.receipts\.py=receipts.py'"
-        kubernetes.shell(f"helm -n quorate install quorate {CHART} {values} --wait {TIMEOUT}")
-        release.upgrade("bootstrap=false")
+        release.apply("generation=0")
+        for report in ("get statefulset quorate -o yaml", "logs quorate-0"):
+            assert "bootstrap is true" in release.kubectl(report)
+        release.apply("bootstrap=false")
+        assert "bootstrap is true" not in release.kubectl("get statefulsets,configmaps -o yaml")
         client.wait_for_writes()
         release.as_operator("quorate shard reshard --shards 4")
-        release.upgrade("dataNodes.enabled=true")
+        release.apply("dataNodes.enabled=true")
         wait_until_settled(release, MEMBERS)
     finally:
         print(release.describe())
@@ -136,10 +142,12 @@ def test_data_pod_is_not_an_operator(release: HelmRelease) -> None:
 
 
 def test_upgrade(release: HelmRelease, client: ClientPod) -> None:
-    release.upgrade("image.tag=second", "dataNodes.updateStrategy=OnDelete")
-    release.upgrade("dataNodes.updateStrategy=RollingUpdate")
+    release.apply("image.tag=second", "dataNodes.updateStrategy=OnDelete", wait=False)
+    release.kubectl(f"rollout status statefulset quorate {TIMEOUT}")
+    release.apply("dataNodes.updateStrategy=RollingUpdate")
     for pod in (*CORE_PODS, *DATA_PODS):
         release.kubectl(f"exec {pod} -- test -e /second")
+        assert "bootstrap is true" not in release.kubectl(f"logs {pod}")
     check_recovered(release, client)
 
 
@@ -159,18 +167,99 @@ def test_lose_a_volume(release: HelmRelease, client: ClientPod, pod: str) -> Non
     assert release.kubectl(get_volume) != old_volume
 
 
+def save_backup(release: HelmRelease, client: ClientPod) -> set[str]:
+    """Return the keys that the backup must contain, once the client has written others too."""
+    saved = client.acknowledged()
+    release.as_operator("rm -f backup.quorate; quorate snapshot save backup.quorate")
+    client.wait_for_writes()
+    return saved
+
+
+def restore_backup(release: HelmRelease, client: ClientPod, saved: set[str]) -> None:
+    """Run the commands of "Recover from lost volumes"."""
+    section = (ROOT / "docs/operations/kubernetes.md").read_text().partition("## Recover from lost volumes")[2]
+    blocks = re.findall(r"```console\n(.*?)```", section, re.DOTALL)
+    wait, _, restore, add_members = (block.replace("$ ", "") for block in blocks[:4])
+    release.apply(f"generation={next(GENERATIONS)}", "maintenance.enabled=true", wait=False)
+    release.kubernetes.shell(wait)
+    after_backup = client.acknowledged() - saved
+    release.kubernetes.shell(restore)
+    release.apply("maintenance.enabled=false", wait=False)
+    release.wait_until_ready("quorate-0")
+    release.as_operator(f"{add_members}\nquorate task resume-outbound")
+    check_cluster_was_replaced(release, client, after_backup)
+    assert "maintenance" not in release.kubectl("get pods")
+
+
+def check_cluster_was_replaced(release: HelmRelease, client: ClientPod, may_be_lost: set[str]) -> None:
+    """The writes that are lost on purpose show that the client notices a loss in either service."""
+    release.wait_until_ready(*CORE_PODS, *DATA_PODS)
+    lost = client.lost()
+    assert {key.partition("-")[0] for key in lost} == {"etcd", "objects"}
+    assert lost <= may_be_lost
+    client.discarded |= lost
+    client.expected_cluster_changes += 1
+    check_recovered(release, client)
+
+
+def wait_for_log(release: HelmRelease, pods: tuple[str, ...], text: str) -> None:
+    for pod in pods:
+        release.kubernetes.wait_until_succeeds(f"kubectl -n quorate logs {pod} | grep -F '{text}'")
+
+
+def test_restore_beside_old_claims_and_roll_back(release: HelmRelease, client: ClientPod) -> None:
+    old_generation, discarded_earlier = release.values["generation"], set(client.discarded)
+    saved = save_backup(release, client)
+    in_old_cluster = client.acknowledged()
+    restore_backup(release, client, saved)
+    generation = release.values["generation"]
+
+    # The rollout of the first revision stops at one pod of each role. The others refuse too when they are replaced.
+    release.apply("generation=0", "bootstrap=true", wait=False)
+    refusal = f"this volume has seen generation {generation}"
+    wait_for_log(release, (CORE_PODS[-1], DATA_PODS[-1]), refusal)
+    release.kubectl(f"delete pod {NODES}")
+    wait_for_log(release, CORE_PODS + DATA_PODS, refusal)
+    client.check_nothing_is_served()
+
+    release.apply(f"generation={generation}", "bootstrap=false", wait=False)
+    release.kubectl(f"delete pod {NODES}")
+    check_recovered(release, client)
+
+    # The old cluster still has the writes that the restore has discarded.
+    in_old_cluster |= client.discarded
+    client.discarded = discarded_earlier
+    release.apply(f"generation={old_generation}", f"abandonedGenerations[0]={generation}", wait=False)
+    release.kubectl(f"delete pod {NODES}")
+    check_cluster_was_replaced(release, client, client.acknowledged() - in_old_cluster)
+    assert client.clusters()[-1] == client.clusters()[-3]
+
+
+def test_lose_all_volumes(release: HelmRelease, client: ClientPod) -> None:
+    saved = save_backup(release, client)
+    release.kubectl("delete pvc --wait=false " + " ".join(f"data-{pod}" for pod in CORE_PODS + DATA_PODS))
+    diagnose = "(kubectl -n quorate exec quorate-0 -- quorate doctor || true) | grep 'no node has any data'"
+    for values in ((), ("generation=0", "bootstrap=true")):  # A rollback must not form an empty cluster either.
+        release.apply(*values, wait=False)
+        release.kubectl(f"delete pod {NODES}")
+        release.kubernetes.wait_until_succeeds(diagnose)
+        client.check_nothing_is_served()
+    release.apply("bootstrap=false", wait=False)
+    restore_backup(release, client, saved)
+
+
 def test_scale_the_data_nodes(release: HelmRelease, client: ClientPod) -> None:
-    release.upgrade("dataNodes.replicas=3")
+    release.apply("dataNodes.replicas=3")
     wait_until_settled(release, MEMBERS | {102: "data"})
     client.check_nothing_is_lost()
 
-    release.upgrade("dataNodes.replicas=1", wait=False)  # Two pods drain their nodes at the same time.
+    release.apply("dataNodes.replicas=1", wait=False)  # Two pods drain their nodes at the same time.
     release.kubectl(f"wait --for delete pod quorate-data-101 quorate-data-102 {TIMEOUT}")
     wait_until_settled(release, VOTERS | {100: "data"})
     release.kubectl("delete pvc data-quorate-data-101 data-quorate-data-102")
     client.check_nothing_is_lost()
 
-    release.upgrade("dataNodes.replicas=2")  # The new pod has the ID of a removed node.
+    release.apply("dataNodes.replicas=2")  # The new pod has the ID of a removed node.
     check_recovered(release, client)
 
 
@@ -181,7 +270,7 @@ def test_agent_serves_its_machine(release: HelmRelease, kubernetes: Kubernetes) 
         kubectl label namespace quorate-agents pod-security.kubernetes.io/enforce=privileged
         kubectl -n quorate-agents create secret generic quorate-agent --from-file=agent
     """)
-    release.upgrade("agents.enabled=true", "agents.namespace=quorate-agents")
+    release.apply("agents.enabled=true", "agents.namespace=quorate-agents")
     rollout = "kubectl -n quorate-agents rollout"
     kubernetes.shell(f"{rollout} status daemonset quorate-agent {TIMEOUT}")
 
@@ -197,38 +286,10 @@ def test_agent_serves_its_machine(release: HelmRelease, kubernetes: Kubernetes) 
     assert kubernetes.shell(f"{consul} kv get greeting") == "hello\n"
     assert kubernetes.shell(f"{consul} catalog services -node {MACHINE_NAME}") == "web\n"
     kubernetes.wait_until_succeeds(resolve)
-    release.upgrade("agents.enabled=false")
+    release.apply("agents.enabled=false")
+    kubernetes.shell("kubectl -n quorate-agents delete daemonset quorate-agent")
 
 
 def test_scheduled_backups_are_valid(release: HelmRelease) -> None:
     inspect = "quorate snapshot inspect $(ls -t /var/backups/quorate/*.quorate | head -1)"
     release.kubernetes.wait_until_succeeds(f"kubectl -n quorate exec quorate-0 -- sh -c '{inspect}'")
-
-
-def test_restore_a_backup(release: HelmRelease, client: ClientPod) -> None:
-    before_backup = client.acknowledged()
-    release.as_operator("quorate snapshot save backup.quorate")
-    client.wait_for_writes()
-
-    release.upgrade("maintenance.enabled=true")
-    release.kubectl(f"wait --for delete pod -l app.kubernetes.io/name=quorate {TIMEOUT}")
-    after_backup = client.acknowledged() - before_backup
-    release.kubectl("cp backup.quorate quorate-maintenance:/tmp/backup.quorate")
-    release.kubectl("exec quorate-maintenance -- mv /var/lib/quorate/data /var/lib/quorate/old")
-    release.kubectl(
-        "exec quorate-maintenance -- quorate snapshot restore /tmp/backup.quorate"
-        f" --data /var/lib/quorate/data --node 0 --peer {peer_host(0)}:3181"
-    )
-    release.kubectl("delete pvc " + " ".join(f"data-{pod}" for pod in (*CORE_PODS[1:], *DATA_PODS)))
-    release.upgrade("maintenance.enabled=false", wait=False)
-    release.wait_until_ready("quorate-0")
-    for node in (1, 2):
-        release.as_operator(f"quorate member add {node} {peer_host(node)}:3181; quorate member promote {node}")
-    release.as_operator("quorate task resume-outbound")
-
-    # A restore discards the writes after its backup, which shows that the check notices a loss in either service.
-    lost = client.lost()
-    assert {key.partition("-")[0] for key in lost} == {"etcd", "objects"}
-    assert lost <= after_backup
-    client.discarded |= lost
-    check_recovered(release, client)

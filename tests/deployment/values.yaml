@@ -1,7 +1,8 @@
-# The values with which test_chart.py installs the chart. Probes, hooks, TLS and security keep their defaults.
+# The values with which test_chart.py installs the chart. Hooks, TLS and security keep their defaults.
 image: {repository: localhost/quorate, tag: first}
 services: [etcd, zookeeper, consul, objects]
 objects: {code: receipts.py}
+readinessDelaySeconds: 10
 zones: {enabled: true}
 backup: {enabled: true, existingClaim: backups, intervalSeconds: 60}
 

@@ -98,8 +98,9 @@ def test_api_server_accepts_the_chart(
         (tmp_path / "hooks.py").write_text(find(objects, "ConfigMap", "quorate-hooks")["data"]["hooks.py"])
         shutil.copy(tmp_path / "api" / "apiserver.crt", tmp_path / "ca.crt")
         check_hooks(api, tmp_path / "hooks.py", upgrade)
-        api.call("GET", "/api/v1/namespaces/quorate/pods/quorate-maintenance")
-        check_end_of_maintenance(api, claim, upgrade)
+        maintenance = api.call("GET", "/apis/apps/v1/namespaces/quorate/deployments/quorate-maintenance")["spec"]
+        assert maintenance["replicas"] == 1
+        create({**pod, "metadata": {"name": "maintenance"}, "spec": maintenance["template"]["spec"]})
     finally:
         api.close()
 
@@ -109,7 +110,7 @@ def check_unsafe_upgrades(upgrade: Callable[[str], None]) -> None:
     for assignments, message in [
         ("fullnameOverride=other", "empty volumes"),
         ("cluster=other", "cannot change"),
-        ("core.replicas=5", "second cluster"),
+        ("core.replicas=5", "must join"),
         ("bootstrap=false,core.replicas=1,removedMembers={1}", "quorate member remove 2"),
         ("dataNodes.enabled=false", "quorate member remove 100"),
     ]:
@@ -120,24 +121,6 @@ def check_unsafe_upgrades(upgrade: Callable[[str], None]) -> None:
     )
     with pytest.raises(HelmError, match="cannot return to true"):
         upgrade("core.replicas=1")
-
-
-def check_end_of_maintenance(api: ApiServer, claim: dict[str, Any], upgrade: Callable[[str], None]) -> None:
-    """Check that the nodes start only if the restored claim is the last one, or if the operator cancels."""
-    claims, values = "/api/v1/namespaces/quorate/persistentvolumeclaims", "bootstrap=false,core.replicas=1"
-    for pod in ("quorate-0", "quorate-1", "quorate-data-100", "quorate-other-0"):
-        api.call("POST", claims, claim | {"metadata": {"name": f"data-{pod}"}})
-    with pytest.raises(HelmError, match=r"old data first: data-quorate-1 data-quorate-data-100\."):
-        upgrade(values)
-    for pod in ("quorate-1", "quorate-data-100"):
-        api.call("DELETE", f"{claims}/data-{pod}")
-    upgrade(values)
-
-    upgrade(f"{values},maintenance.enabled=true")
-    api.call("DELETE", f"{claims}/data-quorate-0")
-    with pytest.raises(HelmError, match="data-quorate-0 was deleted"):
-        upgrade(values)
-    upgrade(f"{values},maintenance.cancel=true")
 
 
 def issue_token(api: ApiServer, account: str, pod: str = "") -> str:
@@ -415,12 +398,41 @@ def recover_pods(directory: Path) -> None:
 
     assert operate(pods, f"snapshot save {directory}/backup.quorate")
     page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text().replace("\\\n", "")
-    recover, *restore = re.findall(r"exec quorate-maintenance -- (.*)", page)
-    recover_lost_volumes(pods, [1, 2], "the quorum is lost: nodes 1, 2", [recover])
-    recover_lost_volumes(pods, [0, 1, 2], "no node has any data", restore)
+    raise_generation_by_mistake(pods)
+    *recover, restore = re.findall(r"deploy/quorate-maintenance -- sh -c '(.*)'", page)
+    recover_lost_volumes(pods, [1, 2], "the quorum is lost: nodes 1, 2", recover, generation=2)
+    check_rollback_is_refused(pods)
+    recover_lost_volumes(pods, [0, 1, 2], "no node has any data", [restore], generation=3)
 
 
-def recover_lost_volumes(pods: StatefulSet, lost: list[int], diagnosis: str, commands: list[str]) -> None:
+def raise_generation_by_mistake(pods: StatefulSet) -> None:
+    """The rollout replaces one pod. The others must not resync it, which would invalidate its old directory."""
+    pods.delete(2)
+    pods.values["generation"] = 1
+    pods.load()
+    pods.start(2)
+    eventually(lambda: "`secret_file`" in Path("quorate-2.log").read_text(), "the peers reject the node", TIMEOUT_S)
+    pods.delete(2)
+    pods.values |= {"generation": 0, "abandonedGenerations": [1]}
+    pods.load()
+    pods.start(2)
+    assert_greeting(pods)
+
+
+def check_rollback_is_refused(pods: StatefulSet) -> None:
+    """Return to the values of the installation, and roll forward again."""
+    first_revision = StatefulSet(pods.network, {}, SECRETS)
+    for index in (2, 0):
+        pods.delete(index)
+        assert first_revision.start_container(index).process.exit_code(TIMEOUT_S) == 1
+        assert "this volume has seen generation 2" in Path(f"quorate-{index}.log").read_text()
+        pods.start(index)
+    assert_greeting(pods)
+
+
+def recover_lost_volumes(
+    pods: StatefulSet, lost: list[int], diagnosis: str, commands: list[str], generation: int
+) -> None:
     """Follow "Recover from lost volumes". `commands` are those that the page runs in the maintenance pod."""
     for index in lost:
         pods.delete(index)
@@ -432,13 +444,14 @@ def recover_lost_volumes(pods: StatefulSet, lost: list[int], diagnosis: str, com
         eventually(is_diagnosed, f"doctor names the cause in {pod.spec.name}", TIMEOUT_S, 1)
     for index in range(3):
         pods.delete(index)
+    pods.values["generation"] = generation
+    pods.load()
     maintenance = pods.start_maintenance_pod()
     shell(f"install -m 644 backup.quorate {maintenance.spec.mounts['/tmp']}")
     for command in commands:
-        assert maintenance.execute(command.split())
+        assert maintenance.execute(["sh", "-c", f"exec < /tmp/backup.quorate; {command}"])
+    maintenance.process.assert_running()
     maintenance.process.kill()
-    for index in (1, 2):
-        shutil.rmtree(pods.volume("data", index))
     for index in range(3):
         pods.start(index)
     pods.wait_until_ready(0)

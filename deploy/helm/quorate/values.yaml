@@ -16,6 +16,11 @@ ipFamily: IPv4
 # Lets nodes with empty volumes form a new cluster. Set it to false once they have, which restarts no pod. If all
 # volumes are lost, the nodes then wait for a restore instead of serving an empty cluster.
 bootstrap: true
+# Raise this for each restore or recovery. Each generation has its own directory on the volumes, the Services route only
+# to the current one, and a volume that has seen a newer generation refuses an older one.
+generation: 0
+# The generations that you have given up for good, in order to return to an older one. Their data stays on the volumes.
+abandonedGenerations: []
 # The IDs of nodes that you have removed with `quorate member remove`. The chart refuses to lower core.replicas, or to
 # disable the data nodes, unless the affected nodes are listed here.
 removedMembers: []
@@ -187,13 +192,12 @@ backup:
     # A Secret with variables such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. An IAM role needs none.
     secret: ""
 
-# Stops all nodes, and mounts one core node's volume in the pod NAME-maintenance, to recover or restore its data.
+# Stops all nodes, and mounts one core node's volume in the Deployment NAME-maintenance, to recover or restore its data
+# into a new `generation`.
 maintenance:
   enabled: false
+  # Keep this value when maintenance ends. Only this node may start with restored data.
   node: 0
-  # Maintenance ends only after the claims of all other nodes were deleted. If you have restored or recovered nothing,
-  # set this for the upgrade that disables maintenance, and keep the claims.
-  cancel: false
 
 monitoring:
   # This and the rules need the Prometheus Operator.

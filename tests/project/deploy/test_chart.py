@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -78,7 +79,8 @@ def test_chart_passes_strict_lint(values: dict[str, Any]) -> None:
         ("backup.s3.url=s3://backups", "/backup/enabled"),
         ("backup.enabled=true,backup.existingClaim=backups,backup.s3.url=s3://backups", "/backup/s3/url"),
         ("maintenance.enabled=true", "/bootstrap"),
-        ("bootstrap=false,maintenance.enabled=true,maintenance.cancel=true", "/maintenance/cancel"),
+        ("generation=1", "/bootstrap"),
+        ("bootstrap=false,generation=1,abandonedGenerations={1}", "lists the current generation"),
         (f"{OBJECTS},dataNodes.enabled=true,core.extraEnv[0].name=QUORATE_OBJECTS_TOKEN_FILE", "in both"),
         (f"{OBJECTS},dataNodes.enabled=true,dataNodes.extraEnv[0].name=QUORATE_TLS_OBJECTS_CLIENT_CA", "in both"),
         ("service.type=LoadBalancer,tls.enabled=false", "/tls/enabled"),
@@ -187,7 +189,7 @@ def test_data_pods_get_only_the_keys_of_data_nodes(overrides: dict[str, Any], ke
 @pytest.mark.parametrize(
     ("assignments", "restarted"),
     [
-        ("bootstrap=false,dataNodes.replicas=2", set()),
+        ("bootstrap=false,dataNodes.replicas=2,abandonedGenerations={1},maintenance.node=1", set()),
         ("settings.log.level=error", {"quorate", "quorate-data"}),
         (r"objects.files.shop\.py=changed", {"quorate", "quorate-data"}),
         (r"agents.files.web\.hcl=changed", {"quorate-agent"}),
@@ -196,6 +198,30 @@ def test_data_pods_get_only_the_keys_of_data_nodes(overrides: dict[str, Any], ke
 def test_upgrade_restarts_only_the_affected_pods(objects: list[Any], assignments: str, restarted: set[str]) -> None:
     before, after = pod_templates(objects), pod_templates(render(ALL_FEATURES, f"--set={assignments}"))
     assert {name for name in before if before[name] != after[name]} == restarted
+
+
+@pytest.mark.parametrize("assignment", ["generation=1", "fullnameOverride=other"])
+def test_no_service_selects_pods_with_other_data(objects: list[Any], assignment: str) -> None:
+    changed = render(ALL_FEATURES, f"--set=bootstrap=false,{assignment}")
+    for services, pods in product((objects, changed), repeat=2):
+        labels = [pod["metadata"]["labels"].items() for pod in pod_templates(pods).values()]
+        for selector in (each["spec"]["selector"] for each in services if each["kind"] == "Service"):
+            assert any(selector.items() <= each for each in labels) == (services is pods)
+
+
+def test_restore_needs_no_pruning_and_no_hook(objects: list[Any]) -> None:
+    restoring = render(ALL_FEATURES, "--set=bootstrap=false,generation=1,maintenance.enabled=true")
+    assert "helm.sh/hook" not in json.dumps(restoring)
+    for before, after in zip(objects, restoring, strict=True):
+        assert before["metadata"]["name"] == after["metadata"]["name"]
+        if before["kind"] == "StatefulSet":
+            assert before["spec"]["selector"] == after["spec"]["selector"]
+            assert {*after["spec"]["persistentVolumeClaimRetentionPolicy"].values()} == {"Retain"}
+
+
+def test_manifests_warn_only_while_bootstrap_is_true(objects: list[Any]) -> None:
+    assert "bootstrap is true" in find(objects, "StatefulSet")["metadata"]["annotations"]["quorate/warning"]
+    assert "bootstrap is true" not in json.dumps(render({"bootstrap": False}))
 
 
 def test_monitoring_uses_the_shared_rules_and_dashboard(objects: list[Any]) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import groupby
 from typing import Final
 
 from tests.support.deployment.kubernetes import TIMEOUT_S, Kubernetes
 from tests.support.e2e.cluster import eventually
 
 WRITES_PER_SERVICE: Final = 30
+REFUSED_REQUESTS: Final = 15
 
 
 class ClientPod:
@@ -18,6 +20,7 @@ class ClientPod:
         self._kubernetes = kubernetes
         self.discarded: set[str] = set()
         """The acknowledged keys that a test has lost on purpose, by restoring an older backup."""
+        self.expected_cluster_changes = 0
 
     def start(self, image: str) -> None:
         self._kubernetes.shell("""
@@ -39,10 +42,23 @@ class ClientPod:
         self._kubernetes.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "client"}, "spec": spec})
         self._kubernetes.wait_until_succeeds("kubectl wait --for condition=Ready pod client")
 
-    def acknowledged(self) -> set[str]:
+    def _logged(self, event: str) -> list[str]:
         log = self._kubernetes.shell("kubectl logs client")
         assert "Traceback" not in log, log[log.index("Traceback") :]
-        return {line.split()[1] for line in log.splitlines() if line.startswith("acknowledged ")}
+        return [line.split()[1] for line in log.splitlines() if line.startswith(f"{event} ")]
+
+    def acknowledged(self) -> set[str]:
+        return set(self._logged("acknowledged"))
+
+    def clusters(self) -> list[str]:
+        """Return the IDs of the clusters that have answered, in order. Two clusters behind one Service alternate."""
+        return [cluster for cluster, _ in groupby(self._logged("cluster"))]
+
+    def check_nothing_is_served(self) -> None:
+        served = (self.acknowledged(), self._logged("cluster"))
+        target = len(self._logged("unavailable")) + REFUSED_REQUESTS
+        eventually(lambda: len(self._logged("unavailable")) >= target, "requests are refused", TIMEOUT_S, every_s=2)
+        assert (self.acknowledged(), self._logged("cluster")) == served
 
     def wait_for_writes(self) -> None:
         """Wait until both services have acknowledged further writes."""
@@ -63,3 +79,4 @@ class ClientPod:
     def check_nothing_is_lost(self) -> None:
         self.wait_for_writes()
         assert self.lost() == set()
+        assert len(self.clusters()) == 1 + self.expected_cluster_changes

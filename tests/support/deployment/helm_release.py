@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from typing import Any, Final
 
 from tests.support.deployment.kubernetes import TIMEOUT_S, Kubernetes
@@ -21,18 +22,25 @@ until grep -q 8500 port-forward.log; do kill -0 $!; sleep 0.1; done
 
 
 class HelmRelease:
-    """Changes and inspects the release in the namespace `quorate`."""
+    """Changes and inspects the release in the namespace `quorate`. Helm only renders it, so `lookup` finds nothing."""
 
     def __init__(self, kubernetes: Kubernetes) -> None:
         self.kubernetes = kubernetes
+        self.values: dict[str, str] = {}
+        """The values that override values.yaml, by dotted key."""
 
     def kubectl(self, arguments: str) -> str:
         return self.kubernetes.shell(f"kubectl -n quorate {arguments}")
 
-    def upgrade(self, *values: str, wait: bool = True) -> None:
-        """Change values, which have the form KEY=VALUE. With `wait`, return once all pods are updated and ready."""
-        options = f"--reset-then-reuse-values --set {','.join(values)} {'--wait' if wait else ''} {TIMEOUT}"
-        self.kubernetes.shell(f"helm -n quorate upgrade quorate {CHART} {options}")
+    def apply(self, *values: str, wait: bool = True) -> None:
+        """Change values, which have the form KEY=VALUE. With `wait`, return once all rollouts have finished."""
+        self.values |= dict(value.split("=") for value in values)
+        options = [r"--set-file=objects.files.receipts\.py=receipts.py"]
+        options += [f"--set={key}={value}" for key, value in self.values.items()]
+        render = f"helm -n quorate template quorate {CHART} -f values.yaml {shlex.join(options)}"
+        self.kubernetes.shell(f"{render} | kubectl apply -f -")
+        if wait:
+            self.kubectl(f"rollout status statefulset {TIMEOUT}")
 
     def as_operator(self, script: str) -> str:
         """Run a script with an operator's certificate and forwarded ports. Pod names do not resolve there."""
@@ -56,7 +64,7 @@ class HelmRelease:
             set +e
             kubectl get pods --all-namespaces
             kubectl events --all-namespaces --types Warning | tail -20
-            kubectl logs client | grep -v ^acknowledged | tail -20
+            kubectl logs client | grep -v ^acknowledged | uniq | tail -20
             kubectl -n quorate logs -l app.kubernetes.io/instance=quorate --prefix --tail 20
         """
         return self.kubernetes.shell(script, check=False)

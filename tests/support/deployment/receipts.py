@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import json
 import os
+import ssl
 import sys
 import threading
 from collections.abc import Callable
+from http.client import HTTPException
+from urllib.request import urlopen
 
 import quorate
 
@@ -31,6 +35,7 @@ def connect(timeout_s: float) -> tuple[quorate.Client, quorate.Objects]:
 def write_forever() -> None:
     """Write new keys to etcd and to objects, and print the outcome of each write."""
     etcd, objects = connect(timeout_s=10)
+    threading.Thread(target=_report_clusters).start()
     threading.Thread(target=_write_keys, args=("etcd", lambda key: etcd.put(key, key))).start()
     _write_keys("objects", lambda key: objects.call(Receipt.record, key))
 
@@ -45,6 +50,21 @@ def _write_keys(service: str, write: Callable[[str], object]) -> None:
             line = f"failed {key} {error!r}\n"
         os.write(sys.stdout.fileno(), line.encode())  # Unlike `print`, this cannot mix the lines of two threads.
         threading.Event().wait(PAUSE_S)  # Limits the rate. The pod cannot import the tests' `pause`.
+
+
+def _report_clusters() -> None:
+    """Print the ID of each cluster that answers. New connections reach all pods of the Service."""
+    context = ssl.create_default_context(cafile=CA)
+    context.load_cert_chain(CERT, KEY)
+    request = json.dumps({"key": "AA==", "serializable": True}).encode()
+    while True:
+        try:
+            with urlopen("https://quorate.quorate.svc:2379/v3/kv/range", request, 2, context=context) as response:
+                line = f"cluster {json.load(response)['header']['cluster_id']}\n"
+        except (OSError, HTTPException) as error:
+            line = f"unavailable {error!r}\n"
+        os.write(sys.stdout.fileno(), line.encode())
+        threading.Event().wait(3 * PAUSE_S)
 
 
 def print_stored_keys() -> None:

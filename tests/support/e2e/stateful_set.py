@@ -12,7 +12,7 @@ from typing import Any
 
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
-from tests.support.e2e.containers import ENTRYPOINT, Container, ContainerSpec, Network
+from tests.support.e2e.containers import Container, ContainerSpec, Network
 from tests.support.helm import expand, find, pod_variables, render
 
 TIMEOUT_S = scaled(90.0)
@@ -47,26 +47,31 @@ class StatefulSet:
 
     def start(self, index: int) -> None:
         """Start a pod. Its name is published only once it is live, as if DNS were slow."""
+        pod = self.start_container(index)
+        eventually(lambda: self.probe(pod, "startupProbe"), f"{pod.spec.name} has started", TIMEOUT_S, 0.2)
+        self.pods[index] = pod
+        self._publish()
+
+    def start_container(self, index: int) -> Container:
         security, container = self._pod["securityContext"], self._container
         variables = pod_variables(self._objects, self._name, index)
         spec = ContainerSpec(
             f"{self._name}-{index}",
-            [*container.get("command", ENTRYPOINT), *(expand(each, variables) for each in container["args"])],
+            [*container["command"], *(expand(each, variables) for each in container["args"])],
             variables,
             {mount["mountPath"]: self.volume(mount["name"], index) for mount in container["volumeMounts"]},
             security["runAsUser"],
             (security["runAsGroup"], security["fsGroup"]),
         )
-        pod = Container(self.network, spec)
-        eventually(lambda: self.probe(pod, "startupProbe"), f"{spec.name} has started", TIMEOUT_S, 0.2)
-        self.pods[index] = pod
-        self._publish()
+        return Container(self.network, spec)
 
     def start_maintenance_pod(self) -> Container:
         objects = render(self.values | {"maintenance": {"enabled": True}})
         assert find(objects, "StatefulSet")["spec"]["replicas"] == len(self.pods) == 0
-        pod = find(objects, "Pod", "quorate-maintenance")
-        name, security, [container] = pod["metadata"]["name"], pod["spec"]["securityContext"], pod["spec"]["containers"]
+        name = "quorate-maintenance"
+        pod = find(objects, "Deployment", name)["spec"]["template"]
+        security, [container] = pod["spec"]["securityContext"], pod["spec"]["containers"]
+        variables = {entry["name"]: entry["value"] for entry in container["env"]}
         volumes = {}
         for volume in pod["spec"]["volumes"]:
             if "persistentVolumeClaim" in volume:
@@ -74,10 +79,11 @@ class StatefulSet:
             else:
                 volumes[volume["name"]] = Path(tempfile.mkdtemp(dir=self.network.directory))
                 volumes[volume["name"]].chmod(0o777)
+                write_volume(volumes[volume["name"]], volume, objects, self._secrets)
         mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
         groups = (security["runAsGroup"], security["fsGroup"])
         return Container(
-            self.network, ContainerSpec(name, container["command"], {}, mounts, security["runAsUser"], groups)
+            self.network, ContainerSpec(name, container["command"], variables, mounts, security["runAsUser"], groups)
         )
 
     def wait_until_ready(self, index: int) -> None:

@@ -60,6 +60,23 @@ with this list.
 {{ .isCore | ternary "node" "data-node" }}
 {{- end }}
 
+{{- define "quorate.dataDirectory" -}}
+/var/lib/quorate/generation-{{ int .Values.generation }}
+{{- end }}
+
+{{/* Selects the nodes that share one history of the data. Pods with another name have other volumes. */}}
+{{- define "quorate.generationLabels" -}}
+{{ include "quorate.nodeLabels" . }}
+quorate/fullname: {{ include "quorate.name" . | quote }}
+quorate/generation: {{ int .Values.generation | quote }}
+{{- end }}
+
+{{- define "quorate.bootstrapWarning" -}}
+{{- if .Values.bootstrap -}}
+bootstrap is true, so nodes that lose all their volumes form a new, empty cluster. Once the cluster has formed, set `bootstrap: false` in the chart's values.
+{{- end }}
+{{- end }}
+
 {{- define "quorate.wildcard" -}}
 {{ eq .Values.ipFamily "IPv6" | ternary "[::]" "0.0.0.0" }}
 {{- end }}

@@ -16,8 +16,11 @@ $(NAME) refers only to earlier entries.
   valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
 - {name: QUORATE_CLUSTER, value: {{ quote $values.cluster }}}
 - {name: QUORATE_NODE, value: $(POD_INDEX)}
-{{- /* The volume's root belongs to root and may contain lost+found. */}}
-- {name: QUORATE_DATA, value: /var/lib/quorate/data}
+- {name: QUORATE_DATA, value: {{ include "quorate.dataDirectory" $root }}}
+{{- range list "abandonedGenerations" "maintenanceNode" "bootstrapWarning" }}
+- name: CHART_{{ snakecase . | upper }}
+  valueFrom: {configMapKeyRef: {name: {{ $name }}-cluster, key: {{ . }}}}
+{{- end }}
 - {name: QUORATE_SERVICES, value: {{ join "," $values.services | quote }}}
 
 {{- $members := list }}

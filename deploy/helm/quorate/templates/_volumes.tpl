@@ -5,6 +5,7 @@ The mounts, volumes and variable sources that a node shares with the maintenance
 {{- define "quorate.mounts" -}}
 - {name: data, mountPath: /var/lib/quorate}
 - {name: tmp, mountPath: /tmp}
+- {name: start, mountPath: /etc/quorate/start, readOnly: true}
 {{- if .root.Values.objects.files }}
 - {name: code, mountPath: /etc/quorate/code, readOnly: true}
 {{- end }}
@@ -16,6 +17,8 @@ The mounts, volumes and variable sources that a node shares with the maintenance
 
 {{- define "quorate.volumes" -}}
 - {name: tmp, emptyDir: {}}
+- name: start
+  configMap: {name: {{ include "quorate.name" .root }}-start}
 {{- if .root.Values.objects.files }}
 - name: code
   configMap: {name: {{ include "quorate.name" .root }}-code}

@@ -13,6 +13,9 @@
 {{- fail "objects.code must be a key of objects.files, or an absolute path" }}
 {{- end }}
 {{- end }}
+{{- if has (toString .Values.generation) (toStrings .Values.abandonedGenerations) }}
+{{- fail "abandonedGenerations lists the current generation: a restore needs a number that was never used" }}
+{{- end }}
 {{- if ge (int .Values.maintenance.node) $coreNodes }}
 {{- fail "maintenance.node must be less than core.replicas" }}
 {{- end }}
@@ -47,7 +50,14 @@
 {{- end }}
 {{- end }}
 
-{{- /* `helm template` and `helm rollback` do not look at the installed release. */}}
+{{- /*
+These checks only report a mistake earlier. `helm template` and `helm rollback` skip them, and then:
+- Renamed pods get other claims and Services, and the old claims remain.
+- A node with another cluster name or TLS setting does not become ready, which stops the rollout.
+- files/start.py ignores `bootstrap: true` on a volume that has seen false.
+- Added pods form no cluster, because that needs the consent of node 0.
+- Stopped members keep their claims. The others may lack a quorum until the change is reverted.
+*/}}
 {{- range (lookup "v1" "ConfigMap" .Release.Namespace "").items }}
 {{- $labels := .metadata.labels | default dict }}
 {{- $wanted := merge (dict "app.kubernetes.io/component" "cluster") (include "quorate.nodeLabels" $ | fromYaml) }}
@@ -63,7 +73,7 @@
 {{- fail "bootstrap cannot return to true: add `bootstrap: false` to your values. For a new cluster, uninstall the release first" }}
 {{- end }}
 {{- if and $.Values.bootstrap (ne (int .data.coreNodes) $coreNodes) }}
-{{- fail "set bootstrap to false to change core.replicas, so that the new pods cannot form a second cluster" }}
+{{- fail "set bootstrap to false to change core.replicas, because the new pods must join the existing cluster" }}
 {{- end }}
 {{- $stopped := untilStep $coreNodes (int .data.coreNodes) 1 }}
 {{- if not $dataNodes }}
@@ -72,23 +82,6 @@
 {{- range $stopped }}
 {{- if not (has (toString .) $removed) }}
 {{- fail (printf "this upgrade would stop node %d for good: run `quorate member remove %d` first, and add the ID to removedMembers" . .) }}
-{{- end }}
-{{- end }}
-
-{{- /* After a restore, a majority with old volumes would serve the old cluster behind the same Service as the new one. */}}
-{{- if and .data.maintenanceNode (not $.Values.maintenance.enabled) (not $.Values.maintenance.cancel) }}
-{{- $restored := printf "data-%s-%s" $name .data.maintenanceNode }}
-{{- $claims := list }}
-{{- range (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace "").items }}
-{{- if and (regexMatch (printf "^data-%s-([0-9]|data-[0-9]{3})$" $name) .metadata.name) (not .metadata.deletionTimestamp) }}
-{{- $claims = append $claims .metadata.name }}
-{{- end }}
-{{- end }}
-{{- if not (has $restored $claims) }}
-{{- fail (printf "the claim %s was deleted, and its data lasts only as long as the maintenance pod: copy the data out, and then set maintenance.cancel" $restored) }}
-{{- end }}
-{{- with without $claims $restored }}
-{{- fail (printf "if you have restored or recovered %s, delete the claims with the old data first: %s. If you have changed nothing, keep them, and set maintenance.cancel" $restored (join " " .)) }}
 {{- end }}
 {{- end }}
 

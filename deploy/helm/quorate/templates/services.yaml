@@ -6,7 +6,7 @@ spec:
   clusterIP: None
   # A node becomes ready only after it has reached its peers, so their names must resolve before that.
   publishNotReadyAddresses: true
-  selector: {{- include "quorate.nodeLabels" . | nindent 4 }}
+  selector: {{- include "quorate.generationLabels" . | nindent 4 }}
   ports:
     - {name: peer, port: 3181, targetPort: peer}
     - {name: admin, port: 4181, targetPort: admin}
@@ -23,7 +23,7 @@ metadata:
 spec:
   type: {{ $.Values.service.type }}
   selector:
-    {{- include "quorate.nodeLabels" $ | nindent 4 }}
+    {{- include "quorate.generationLabels" $ | nindent 4 }}
     {{- if ne $suffix "objects" }}
     app.kubernetes.io/component: core
     {{- end }}

@@ -19,13 +19,19 @@ automountServiceAccountToken: false
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {{- include "quorate.metadata" $context | nindent 2 }}
+metadata:
+  {{- include "quorate.metadata" $context | nindent 2 }}
+  {{- if and $isCore $.Values.bootstrap }}
+  annotations:
+    quorate/warning: {{ include "quorate.bootstrapWarning" $ | quote }}
+  {{- end }}
 spec:
   replicas: {{ $.Values.maintenance.enabled | ternary 0 $pod.replicas }}
   {{- if not $isCore }}
   # A pod's ordinal is its node ID, so it must differ from those of the core nodes.
   ordinals: {start: 100}
   {{- end }}
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   serviceName: {{ $name }}-nodes
   # No node is ready without its peers, so starting the pods in order would wait forever. Updates still replace one pod
   # at a time.
@@ -39,7 +45,7 @@ spec:
     matchLabels: {{- toYaml $selector | nindent 6 }}
   template:
     metadata:
-      labels: {{- merge (dict) $selector $pod.podLabels $.Values.commonLabels | toYaml | nindent 8 }}
+      labels: {{- merge (include "quorate.generationLabels" $ | fromYaml) $selector $pod.podLabels $.Values.commonLabels | toYaml | nindent 8 }}
       annotations:
         {{- merge (dict "checksum/code" (toJson $.Values.objects.files | sha256sum)) $pod.podAnnotations | toYaml | nindent 8 }}
     spec:
@@ -79,6 +85,8 @@ spec:
       containers:
         - name: quorate
           {{- include "quorate.containerFields" $context | nindent 10 }}
+          # An init container would not run again when the node restarts with new values from the ConfigMap.
+          command: [python3, /etc/quorate/start/start.py]
           args: [node{{ if $zones.enabled }}, --config=/etc/quorate/zone/node.toml{{ end }}]
           envFrom: {{ include "quorate.envFrom" $context }}
           env:

@@ -1,0 +1,100 @@
+"""Tests the script that starts the chart's pods. Stubs that print their variables replace the programs."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from quorate.node.security.tls_reloader import MIN_SECRET_BYTES
+from tests.support.helm import CHART
+
+
+class RefusedError(Exception):
+    """The script has not started its program."""
+
+
+@dataclass
+class Volume:
+    path: Path
+    log: str = ""
+
+    def start(self, generation: int, command: str = "node", **overrides: str) -> dict[str, str]:
+        """Run the script as node 1, and return the variables that its program receives."""
+        variables = {
+            "PATH": str(self.path),
+            "TMPDIR": str(self.path),
+            "QUORATE_DATA": str(self.path / f"generation-{generation}"),
+            "QUORATE_NODE": "1",
+            "QUORATE_JOIN": "true",
+            "CHART_ABANDONED_GENERATIONS": "[]",
+            "CHART_MAINTENANCE_NODE": "0",
+            "CHART_BOOTSTRAP_WARNING": "bootstrap is true",
+        }
+        script = [sys.executable, str(CHART / "files" / "start.py"), command]
+        result = subprocess.run(script, env=variables | overrides, capture_output=True, text=True)
+        self.log = result.stderr
+        if result.returncode:
+            raise RefusedError(result.stderr)
+        return dict(line.split("=", 1) for line in result.stdout.splitlines())
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Volume:
+    for name in ("quorate", "sleep"):
+        (tmp_path / name).write_text("#!/bin/sh\nexec /usr/bin/env\n")
+        (tmp_path / name).chmod(0o755)
+    return Volume(tmp_path)
+
+
+def test_older_generation_starts_only_after_all_newer_ones_are_abandoned(volume: Volume) -> None:
+    volume.start(2)
+    volume.start(9)
+    (volume.path / "generation-10").mkdir()  # Restored, but never started.
+    with pytest.raises(RefusedError, match="has seen generation 10"):
+        volume.start(2)
+    with pytest.raises(RefusedError, match="has seen generation 9"):
+        volume.start(2, CHART_ABANDONED_GENERATIONS="[10]")
+    volume.start(2, CHART_ABANDONED_GENERATIONS="[9,10]")
+    with pytest.raises(RefusedError, match=r"9 was abandoned. Set `generation: 2`.* into generation 11"):
+        volume.start(9)
+    assert (volume.path / "generation-10").exists()
+
+
+def test_bootstrap_warns_and_cannot_return(volume: Volume) -> None:
+    assert volume.start(0, QUORATE_JOIN="false")["QUORATE_JOIN"] == "false"
+    assert volume.log == "WARNING: bootstrap is true\n"
+    volume.start(0)
+    assert not volume.log
+    assert volume.start(0, QUORATE_JOIN="false")["QUORATE_JOIN"] == "true"
+
+
+def test_later_generation_ignores_a_config_map_that_was_rolled_back(volume: Volume) -> None:
+    assert volume.start(1, QUORATE_JOIN="false")["QUORATE_JOIN"] == "true"
+
+
+def test_only_the_maintenance_node_starts_with_restored_data(volume: Volume) -> None:
+    (volume.path / "generation-1").mkdir()
+    with pytest.raises(RefusedError, match="was restored on node 1"):
+        volume.start(1)
+    volume.start(1, CHART_MAINTENANCE_NODE="1")
+    volume.start(1)
+
+
+def test_maintenance_needs_an_unused_generation_and_leaves_no_mark(volume: Volume) -> None:
+    for generation in (0, 1):
+        volume.start(generation + 1, "maintenance")
+        volume.start(generation)
+        with pytest.raises(RefusedError, match=f"Set `generation: {generation + 1}`"):
+            volume.start(generation, "maintenance")
+
+
+def test_peer_secret_depends_on_the_generation_and_the_configured_secret(volume: Volume) -> None:
+    configured = volume.path / "secret"
+    configured.write_text("x" * MIN_SECRET_BYTES)
+    starts = [volume.start(1), volume.start(2), volume.start(2, QUORATE_SECRET_FILE=str(configured))]
+    secrets = {Path(variables["QUORATE_SECRET_FILE"]).read_text().strip() for variables in starts}
+    assert len(secrets) == 3 and min(map(len, secrets)) >= MIN_SECRET_BYTES
