@@ -145,7 +145,7 @@ deployment: $(VENV)/.stamp-dev $(if $(CI),deployment-programs)
 # Docker's packages provide containerd and runc too, and Debian's would remove them.
 .PHONY: deployment-programs
 deployment-programs: peers
-	scripts/install-peers.sh busybox-static containernetworking-plugins iptables $$(command -v containerd >/dev/null || echo containerd)
+	scripts/install-peers.sh busybox-static openssh-client python3-venv containernetworking-plugins iptables $$(command -v containerd >/dev/null || echo containerd)
 	scripts/install-from-conda.sh coredns 1 coredns
 
 .PHONY: leader-stability

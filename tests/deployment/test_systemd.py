@@ -1,6 +1,7 @@
-"""Runs the commands of the operations guides on four machines with real systemd and the units in deploy/.
+"""Runs the commands of the operations guides on five machines with real systemd, ssh and sudo.
 
-Three machines are nodes. The fourth is the operator's workstation and an application host with an agent.
+Three machines are nodes. The fourth is the operator's workstation and an application host with an agent. The fifth
+is empty until it is added to the cluster.
 """
 
 from __future__ import annotations
@@ -20,10 +21,12 @@ from zipfile import ZipFile
 import pytest
 
 from quorate import __version__
+from scripts.release.prepare import Release
 from tests.support.deadlines import scaled
 from tests.support.deployment import systemd_app
 from tests.support.deployment.sandbox import open_sandbox
 from tests.support.deployment.systemd import Machine, boot_machines
+from tests.support.doc_pages import COMMAND
 from tests.support.e2e.cluster import eventually
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
@@ -33,6 +36,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.timeout(scaled(1800))]
 NEXT_VERSION = "999.0.0"
 ENDPOINT = "--endpoint 10.0.0.1:4181"
 APP = "/opt/quorate/bin/python /opt/app.py"
+GUIDE = (ROOT / "docs/operations/deploy.md").read_text()
 AGENT_API = "http://127.0.0.1:8500/v1"
 
 
@@ -51,48 +55,69 @@ class Deployment:
     """The cluster of docs/operations/deploy.md with objects and Consul, and the writes that it has acknowledged."""
 
     def __init__(self, machines: list[Machine]) -> None:
-        *self.nodes, self.workstation = self.machines = machines
+        *self.nodes, self.workstation, self.spare = self.machines = machines
         self.acknowledged = self.workstation.home / "acknowledged"
         self.acknowledged.touch()
 
-    def install(self) -> None:
-        """Follow step 1 on the workstation, and copy the result to the nodes."""
-        home = self.workstation.home
+    def provide_packages(self) -> None:
+        """Give each machine a directory in place of PyPI, and the workstation the pure wheel of `make dist`."""
+        dist = self.workstation.home / "dist"
         pip = [sys.executable, "-m", "pip", "--python", "/usr/bin/python3"]
-        subprocess.run([*pip, "wheel", "--quiet", "--wheel-dir", home, f"{ROOT}[re2]"], check=True)
-        commands = from_guide("deploy", "python3 -m venv")
-        self.workstation.run(f"export PIP_NO_INDEX=1 PIP_FIND_LINKS=.\n{commands}")
-        shutil.copy(systemd_app.__file__, self.workstation.root / "opt/app.py")
-        for node in self.nodes:
-            subprocess.run(["cp", "--archive", "--link", self.workstation.root / "opt", node.root], check=True)
-            node.run("\n".join(line for line in commands.splitlines() if "venv" not in line and "pip" not in line))
+        subprocess.run([*pip, "wheel", "--quiet", "--wheel-dir", dist, f"{ROOT}[re2]"], check=True)
+        shutil.copy(next(dist.glob("quorate_cluster-*")), self.workstation.home)
+        for machine in self.machines:
+            unpublished = shutil.ignore_patterns("quorate*") if machine in self.nodes else None
+            shutil.copytree(dist, machine.root / "var/index", ignore=unpublished)
+            (machine.root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /var/index\n")
 
-    def start(self) -> None:
-        """Follow steps 2 to 5."""
-        self.workstation.run(from_guide("deploy", "certs authority"))
-        config = from_guide("deploy", "# node.toml").replace('"etcd"]', '"etcd", "objects", "consul"]')
-        config = config.replace("[listen]", '[listen]\nobjects = "0.0.0.0:8000"\nconsul = "0.0.0.0:8500"')
-        config += from_guide("deploy", "[objects]")
-        for number, node in enumerate(self.nodes):
-            self.install_certificate(number)
-            (node.root / "etc/quorate/node.toml").write_text(config.replace("node = 0", f"node = {number}"))
-            shutil.copy(ROOT / "deploy/quorate.service", node.home)
-            node.run(from_guide("deploy", "enable --now"))
+    def follow_guide(self) -> None:
+        """Run the five steps in one shell, without pauses. Step 1 is that of a release, which compiles nothing."""
+        self.workstation.set_up_ssh([*self.nodes, self.spare])
+        released = Release(__version__, "", "", "", "").with_published_artifacts(GUIDE)
+        steps = released.partition("## 2.")[0] + GUIDE[GUIDE.index("## 2.") : GUIDE.index("## Serve")]
+        commands = [command for command, _ in COMMAND.findall(steps)]
+        assert self.workstation.run("\n".join(commands)).endswith("locked")
+        variables = self.workstation.run("source .venv/bin/activate; source */credentials/operator-ann/env.sh; env")
+        self.workstation.variables |= dict(re.findall(r"^(QUORATE_\w+|PATH)=(.*)", variables, re.MULTILINE))
+        self.workstation.wait_until("quorate status | grep 'last backup: 2'")
+        self.check_ports("etcd")
+
+    def check_ports(self, *services: str) -> None:
+        """Check that only these services are reachable, and that each needs a certificate, as does the admin port."""
+        ports = {"etcd": 2379, "zookeeper": 2181, "consul": 8500, "objects": 8000, "admin": 4181}
+        paths = {"etcd": "version", "consul": "v1/catalog/nodes", "objects": "openapi.json", "admin": "backup"}
+        for node in self.nodes:
+            listening = re.findall(r":(\d+) ", node.run("ss -Hltun not src 127.0.0.1"))
+            assert set(map(int, listening)) == {22, 3181, 4181, *(ports[name] for name in services)}
+            for name in (*services, "admin"):
+                address = f"{node.address}:{ports[name]}"
+                if name == "zookeeper":
+                    plain = f"env -u QUORATE_CA -u QUORATE_CERT -u QUORATE_KEY quorate ls / --url zookeeper://{address}"
+                    anonymous = f"{plain} --ca $QUORATE_CA"
+                else:
+                    plain = f"curl -fsS http://{address}/{paths[name]}"
+                    anonymous = f"curl -fsS --cacert $QUORATE_CA https://{address}/{paths[name]}"
+                self.workstation.wait_until(f"{anonymous} --cert $QUORATE_CERT --key $QUORATE_KEY")
+                self.workstation.run(f"! {anonymous} && ! {plain}")
+            self.workstation.run(f"! curl --cacert $QUORATE_CA https://{node.address}:3181")
+            node.wait_until(f"""grep '"peer","user":"".*{self.workstation.address}' /var/lib/quorate/audit.log""")
+
+    def enable_other_services(self) -> None:
+        for machine in self.machines:
+            shutil.copy(systemd_app.__file__, machine.root / "opt/app.py")
+        for node in self.nodes:
+            file = node.root / "etc/quorate/node.toml"
+            config = file.read_text().replace("[listen]", '[listen]\nobjects = "0.0.0.0:8000"\nconsul = "0.0.0.0:8500"')
+            file.write_text(config + from_guide("deploy", "[objects]"))
+            node.run("systemctl restart quorate")
         self.wait_until_ready()
-        check = from_guide("deploy", "export QUORATE_CA")
-        self.workstation.variables |= dict(re.findall(r"(QUORATE_\w+)=(\S+)", check))
-        self.workstation.run(check)
-        for node in self.nodes:
-            node.run("sed -i '1i join = true' /etc/quorate/node.toml")
-        assert self.workstation.run(from_guide("deploy", "QUORATE_URL")).endswith("hello")
-
-    def install_certificate(self, number: int) -> None:
-        for name in ("ca.pem", f"node-{number}.pem", f"node-{number}.key"):
-            shutil.copy(self.workstation.home / "quorate-certs" / name, self.nodes[number].home)
-        self.nodes[number].run(from_guide("deploy", "install -d").replace("node-0", f"node-{number}"))
+        for service in ("objects", "consul", "zookeeper"):
+            self.workstation.wait_until(f"quorate service enable {service}")
+        self.workstation.run("quorate put greeting hello")
 
     def start_agent(self) -> None:
         host = self.workstation
+        host.run(from_guide("deploy", "venv /opt/quorate"))
         host.run("quorate certs client agent; install -Dt /etc/consul.d quorate-certs/{ca.pem,client-agent.*} -m 600")
         (host.root / "etc/consul.d/tls.hcl").write_text(from_guide("deploy-consul-agents", "internal_rpc"))
         shutil.copy(ROOT / "deploy/quorate-agent.service", host.home)
@@ -107,8 +132,7 @@ class Deployment:
         self.workstation.wait_until(f"curl -f {AGENT_API}/catalog/nodes | grep 10.0.0.4")
 
     def run_as_client(self, command: str) -> str:
-        exports = re.findall(r"^export .*", from_guide("deploy", "QUORATE_URL"), re.MULTILINE)
-        return self.workstation.run("\n".join([*exports, command]))
+        return self.workstation.run(f"source quorate-certs/credentials/client-shop/env.sh\n{command}")
 
     def wait_for_writes(self) -> None:
         count = len(self.acknowledged.read_text().split())
@@ -133,15 +157,67 @@ class Deployment:
 
 @pytest.fixture(scope="module")
 def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
-    for program in ("systemctl", "curl", "dig", "openssl"):
+    for program in ("systemctl", "curl", "dig", "openssl", "ssh", "apt-get"):
         require_program(program)
     with open_sandbox(tmp_path_factory.mktemp("systemd")) as sandbox:
-        deployment = Deployment(boot_machines(sandbox, 4))
-        deployment.install()
-        deployment.start()
+        deployment = Deployment(boot_machines(sandbox, 5))
+        deployment.provide_packages()
+        deployment.follow_guide()
+        deployment.enable_other_services()
         deployment.start_agent()
         deployment.wait_until_serving()
         yield deployment
+
+
+def test_anonymous_client_is_refused_on_every_port(deployment: Deployment) -> None:
+    deployment.check_ports("etcd", "zookeeper", "consul", "objects")
+
+
+def test_application_is_restricted(deployment: Deployment) -> None:
+    for command in ("lock billing/report -- true", "get greeting", "auth add shop --root"):
+        assert "permission denied" in deployment.run_as_client(f"! quorate {command} 2>&1")
+    assert "authentication failed" in deployment.run_as_client("! quorate snapshot save stolen 2>&1")
+
+
+def test_scheduled_backup_is_valid(deployment: Deployment) -> None:
+    inspect = "find /var/lib/quorate-backups -name '*.quorate' -exec quorate snapshot inspect {} ';'"
+    assert any("all checksums are valid" in node.run(inspect) for node in deployment.nodes)
+
+
+def test_installation_does_not_overwrite_an_edited_file(deployment: Deployment) -> None:
+    output = deployment.workstation.run("! ssh 10.0.0.1 sudo 10.0.0.1/install.sh --bootstrap 2>&1")
+    assert "/etc/quorate/node.toml exists and differs" in output
+
+
+def test_hosts_without_data_do_not_form_a_new_cluster(deployment: Deployment) -> None:
+    with deployment.under_load():
+        for node in deployment.nodes:
+            node.run("systemctl stop quorate; mv /var/lib/quorate saved")
+        try:
+            for node in deployment.nodes:
+                node.run("systemctl start quorate")
+            deployment.workstation.wait_until("quorate doctor | grep 'no node has any data'")
+        finally:
+            for node in deployment.nodes:
+                node.run("systemctl stop quorate; rm -r /var/lib/quorate; mv saved /var/lib/quorate")
+            for node in deployment.nodes:
+                node.run("systemctl start quorate")
+
+
+def test_new_host_installs_the_published_package_and_joins(deployment: Deployment) -> None:
+    workstation, host = deployment.workstation, deployment.spare
+    install = "ssh 10.0.0.5 sudo 10.0.0.5/install.sh"
+    workstation.run("quorate certs node 3 10.0.0.5; scp -r quorate-certs/hosts/10.0.0.5 10.0.0.5:")
+    host.run("rm /home/ann/10.0.0.5/*.whl")
+    assert "unpublished" in workstation.run(f"! {install} 2>&1")
+    host.run(f"echo 'quorate-cluster[re2]=={__version__}' >/home/ann/10.0.0.5/requirements.txt")
+    workstation.run(f"{install}; {install}")
+    assert host.show("quorate", "ActiveState") == "inactive"
+    printed = workstation.run("quorate member add 3 10.0.0.5:3181").partition("as FILE:\n\n")[2].partition("\n\n")[0]
+    (host.root / "etc/quorate/node.toml").write_text(printed.replace("DIR", "/var/lib/quorate"))
+    host.run("systemctl enable --now quorate")
+    workstation.wait_until("quorate member promote 3")
+    workstation.wait_until("quorate member remove 3")
 
 
 def test_reload_installs_a_renewed_certificate(deployment: Deployment) -> None:
@@ -149,7 +225,9 @@ def test_reload_installs_a_renewed_certificate(deployment: Deployment) -> None:
     with deployment.under_load():
         pid = node.show("quorate", "MainPID")
         deployment.workstation.run(from_guide("tls", "quorate certs list"))
-        deployment.install_certificate(0)
+        for file in deployment.workstation.home.glob("quorate-certs/node-0.*"):
+            shutil.copy(file, node.home)
+        node.run(from_guide("tls", "/etc/quorate/node.key"))
         node.run("systemctl reload quorate")
         node.wait_until("openssl s_client -connect 10.0.0.1:4181 | openssl x509 | cmp - node-0.pem")
         assert node.show("quorate", "MainPID") == pid
@@ -217,7 +295,7 @@ def test_rolling_upgrade(deployment: Deployment) -> None:
             node.run(stop)
             assert node.show("quorate", "Result") == "success"
             assert not node.run("pgrep --uid quorate", check=False)
-            node.run("\n".join(["export PIP_NO_INDEX=1", *remaining]))
+            node.run("\n".join(remaining))
             deployment.wait_until_ready()
             curl = "curl -f --cacert $QUORATE_CA --cert $QUORATE_CERT --key $QUORATE_KEY"
             assert NEXT_VERSION in deployment.workstation.run(f"{curl} https://{node.address}:4181/status")

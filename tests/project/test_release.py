@@ -134,6 +134,13 @@ class TestPreparedSource:
     def test_page_installs_the_published_version(self, source: Path, page: str, command: str) -> None:
         assert command.replace("VERSION", __version__) in (source / page).read_text()
 
+    def test_deployment_guide_has_at_most_15_simple_commands(self, source: Path) -> None:
+        for root in (ROOT, source):
+            steps = (root / "docs/operations/deploy.md").read_text().partition("Continue with the")[0]
+            commands = re.findall(r"^\$ (.*)", steps, re.MULTILINE)
+            assert len(commands) <= 15 and commands[-1].startswith("quorate lock")
+            assert not re.search(r"[;&|]", "".join(commands))
+
     def test_compose_file_pulls_the_image(self, source: Path) -> None:
         for service in yaml.safe_load((source / "deploy/compose.yaml").read_text())["services"].values():
             assert service["image"] == f"{RELEASE.image}:{__version__}"

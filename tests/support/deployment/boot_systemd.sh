@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Boots systemd in the directory $1, with the host's /usr mounted read-only. It must run as process 1 of new cgroup,
-# mount and PID namespaces inside a sandbox (see sandbox.py), in cgroups that are named after the directory.
+# Boots systemd in the directory $1, with a read-only union of the host's /usr and $1/../packages/usr. It must run as
+# process 1 of new cgroup, mount and PID namespaces inside a sandbox (see sandbox.py), in cgroups that are named after
+# the directory.
 set -euo pipefail
 name=$(basename "$1")
 mount --bind "$1" "$1"
@@ -15,7 +16,7 @@ echo "127.0.0.1 localhost $name" >etc/hosts
 echo "$name" >etc/hostname
 systemd-id128 new >etc/machine-id
 
-mount -o bind,ro /usr usr
+mount -t overlay -o ro,lowerdir=/usr:../packages/usr overlay usr
 # Start none of the distribution's services, some of which configure the kernel.
 for directory in usr/local/bin usr/lib/systemd/system/*.target.wants usr/lib/systemd/system-generators run dev; do
   mount -t tmpfs -o mode=755 tmpfs "$directory"

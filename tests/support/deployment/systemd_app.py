@@ -28,13 +28,15 @@ def main() -> None:
     ):
         if sys.argv[1] == "check":
             counts = {counter.key: counter.count for counter in objects.list(Counter)}
-            lost = [key for key in sys.stdin.read().split() if client.get(key) is None or counts.get(key) != 1]
+            lost = [
+                key for key in sys.stdin.read().split() if client.get(f"shop/{key}") is None or counts.get(key) != 1
+            ]
             assert not lost, lost
             return
         for number in itertools.count():
             key = f"{sys.argv[2]}-{number}"
             with suppress(quorate.QuorateError):
-                client.put(key, "value")
+                client.put(f"shop/{key}", "value")
                 objects.call(Counter.add, key)
                 print(key, flush=True)
             threading.Event().wait(0.1)  # Limits the load, like `e2e.cluster.pause`, which the machines do not have.

@@ -121,11 +121,13 @@ def cluster_(
         )
     if "." in cluster:
         raise CliError(f"{cluster!r} looks like a host: give the cluster's name first, without dots.")
+    if len(hosts) == 2:
+        raise CliError("two nodes tolerate no failure: give the cluster's name first, and then three or five hosts.")
     with _translate_errors(directory):
         check_name("the cluster name", cluster)
         check_name("the operator name", operator)
         check_application_name(client, operator)
-        make_config(tomllib.loads(render_host_config(cluster, 0, members)))
+        make_config(tomllib.loads(render_host_config(cluster, 0, members)), {"join": False})
     wheels = sorted(wheel_directory.glob(WHEEL_PATTERN)) if wheel_directory else []
     if wheel_directory and not wheels:
         raise CliError(f"{wheel_directory} contains no {WHEEL_PATTERN}.")
