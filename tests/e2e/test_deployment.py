@@ -174,3 +174,26 @@ def try_promote(admin_options: tuple[str, ...]) -> str:
     """Try to promote node 3. Return the command's output, or "" if the node has not joined yet."""
     result = quorate("member", "promote", "3", *admin_options)
     return result.stdout if result.returncode == 0 else ""
+
+
+EARLY_USER_CHECKS = """
+<!-- test: run . deploy/../tests/support/doc_cluster.sh -->
+```console
+$ quorate certs cluster production 10.0.0.1
+$ cp -p quorate-certs/hosts/10.0.0.1/* /etc/quorate && QUORATE_JOIN=false systemctl start quorate
+$ source quorate-certs/credentials/client-app/env.sh && quorate auth add mallory --root
+$ source quorate-certs/credentials/operator-admin/env.sh && ! quorate auth enable app
+...authentication is still off: the users ['mallory']...
+$ quorate auth enable app --keep-existing && quorate auth enable app
+```
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.needs("ip", "unshare")
+def test_auth_enable_refuses_users_that_any_client_could_have_created(tmp_path: Path) -> None:
+    require_namespaces()
+    page = tmp_path / "page.md"
+    page.write_text(EARLY_USER_CHECKS, encoding="utf-8")
+    result = run_isolated(page)
+    assert result.returncode == 0, result.stdout

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import click
 from google.protobuf.empty_pb2 import Empty
@@ -23,6 +23,8 @@ from quorate.common.docs_links import docs_help
 from quorate.common.security.ca import CertificateError, check_application_name, describe_certificate
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
+
+M = TypeVar("M", bound=Message)
 
 ROOT: Final = "root"
 TIMEOUT_S: Final = 30.0
@@ -46,8 +48,9 @@ def auth() -> None:
 
 @auth.command()
 @click.argument("applications", metavar="[APPLICATION]...", nargs=-1)
+@click.option("--keep-existing", is_flag=True, help="Trust the users and roles that exist already.")
 @cluster_options
-def enable(cluster: ConnectionConfig, applications: tuple[str, ...]) -> None:
+def enable(cluster: ConnectionConfig, applications: tuple[str, ...], keep_existing: bool) -> None:
     """Enable authentication in the etcd API.
 
     This needs an operator's certificate, whose name gets the root role. Each APPLICATION is added first, as by
@@ -61,6 +64,8 @@ def enable(cluster: ConnectionConfig, applications: tuple[str, ...]) -> None:
             raise CliError("pass an operator's certificate with --cert or QUORATE_CERT: its name gets full access.")
         for name in applications:
             check_application_name(name, operator.name)
+        if not keep_existing:
+            await _refuse_untrusted_users(etcd)
         await _add_user(etcd, ROOT, ROOT)  # etcd's API requires this user.
         await _add_operator(etcd, operator.name)
         for name in applications:
@@ -84,9 +89,28 @@ def add(cluster: ConnectionConfig, name: str, is_root: bool) -> None:
     async def run(etcd: EtcdClient) -> None:
         await (_add_operator if is_root else _add_application)(etcd, name)
         if not (await etcd.call("Auth/AuthStatus", pb.AuthStatusRequest(), pb.AuthStatusResponse)).enabled:
-            click.echo("Warning: every client has full access until you run `quorate auth enable`.", err=True)
+            click.echo(
+                "Warning: every client has full access until you run `quorate auth enable --keep-existing`.", err=True
+            )
 
     _run(cluster, run)
+
+
+async def _refuse_untrusted_users(etcd: EtcdClient) -> None:
+    """Raise `CliError` if users or roles exist while authentication is off, when any client can create them."""
+
+    async def read(method: str, response_type: type[M]) -> M:
+        return await etcd.read(lambda message: etcd.call(f"Auth/{method}", message, response_type), Empty())
+
+    if (await read("AuthStatus", pb.AuthStatusResponse)).enabled:
+        return
+    users = [*(await read("UserList", pb.AuthUserListResponse)).users]
+    roles = [*(await read("RoleList", pb.AuthRoleListResponse)).roles]
+    if users or roles:
+        raise CliError(
+            f"authentication is still off: the users {users} and roles {roles} exist, and any client could have "
+            "created them. Delete them with etcdctl, or pass --keep-existing if they are yours."
+        )
 
 
 async def _add_operator(etcd: EtcdClient, name: str) -> None:
