@@ -337,7 +337,8 @@ def _issue(directory: Path, kind: IdentityKind, name: str, hosts: tuple[str, ...
     if directories and kind == "node":
         directories.add_member(int(name), hosts[0])
     namesake = {"client": "operator", "operator": "client"}.get(kind)
-    if directories and namesake and (directory / f"{namesake}-{name}.pem").exists():
+    is_renewal = (directory / f"{kind}-{name}.pem").exists()
+    if namesake and not is_renewal and (directory / f"{namesake}-{name}.pem").exists():
         raise CliError(f"the {namesake} {name} exists, and both would be the same etcd user: choose another name.")
     with _translate_errors(directory):
         ca = CertificateAuthority.open(directory)

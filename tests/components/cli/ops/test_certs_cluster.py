@@ -119,3 +119,8 @@ def test_only_a_release_installs_from_pypi(tmp_path: Path, monkeypatch: pytest.M
     certs(tmp_path / "certs", "cluster", "p", "a")
     requirements = [file.read_text() for file in tmp_path.rglob("requirements.txt")]
     assert requirements == ([f"quorate-cluster[re2]=={__version__}\n"] if docs_url else [])
+
+
+def test_client_cannot_get_an_operators_name_without_host_directories(root: Path) -> None:
+    shutil.rmtree(root / "hosts")
+    assert "same etcd user" in certs_error(root, "client", "admin")

@@ -63,7 +63,7 @@ def test_revocations_accumulate_and_errors_change_nothing(directory: Path) -> No
     (directory / "crl.pem").unlink()
     assert "check the number" in certs(directory, "revoke", "--serial", "0a:bc")
     certs(directory, "revoke", "ann", "ann")
-    certs(directory, "operator", "bob")
+    certs(directory, "operator", "bob", "--observer")
     certs(directory / "other", "authority", "paris")
     certs(directory / "other", "client", "eve")
     assert "ambiguous" in certs_error(directory, "revoke", "bob")
