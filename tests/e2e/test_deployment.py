@@ -197,3 +197,26 @@ def test_auth_enable_refuses_users_that_any_client_could_have_created(tmp_path: 
     page.write_text(EARLY_USER_CHECKS, encoding="utf-8")
     result = run_isolated(page)
     assert result.returncode == 0, result.stdout
+
+
+INSTALLATION_CHECKS = """
+<!-- test: run . deploy/../tests/support/doc_cluster.sh -->
+```console
+$ quorate certs cluster production 10.0.0.1
+$ scp -r quorate-certs/hosts/10.0.0.1 10.0.0.1:
+$ ssh -t 10.0.0.1 sudo 10.0.0.1/install.sh
+$ ! grep -rl 'PRIVATE KEY' home-10.0.0.1
+$ ssh -t 10.0.0.1 sudo 10.0.0.1/install.sh
+$ cmp quorate-certs/node-0.key /etc/quorate/node.key
+```
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.needs("ip", "unshare")
+def test_installation_leaves_no_copy_of_the_key_and_can_be_repeated(tmp_path: Path) -> None:
+    require_namespaces()
+    page = tmp_path / "page.md"
+    page.write_text(INSTALLATION_CHECKS, encoding="utf-8")
+    result = run_isolated(page)
+    assert result.returncode == 0, result.stdout

@@ -13,7 +13,8 @@ fail() {
 # Call a function with each file's name, directory, mode and owner.
 for_each_file() {
   for file in node.toml ca.pem crl.pem node.pem; do "$1" $file /etc/quorate 644 root; done
-  "$1" node.key /etc/quorate 600 quorate
+  # An earlier run may have moved the key.
+  if [ -e node.key ] || [ ! -e /etc/quorate/node.key ]; then "$1" node.key /etc/quorate 600 quorate; fi
   "$1" quorate.service /etc/systemd/system 644 root
 }
 
@@ -57,6 +58,7 @@ trap 'exit 1' HUP INT PIPE TERM
 [ -e /usr/local/bin/quorate ] || ln -s /opt/quorate/bin/quorate /usr/local/bin/
 id quorate >/dev/null 2>&1 || useradd --system --home-dir /var/lib/quorate --shell /usr/sbin/nologin quorate
 for_each_file install_file
+rm -f node.key # This copy would let its owner act as the node, without sudo.
 systemctl daemon-reload
 
 if [ $# = 0 ]; then
