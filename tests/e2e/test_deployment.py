@@ -184,14 +184,17 @@ $ cp -p quorate-certs/hosts/10.0.0.1/* /etc/quorate && QUORATE_JOIN=false system
 $ source quorate-certs/credentials/client-app/env.sh && quorate auth add mallory --root
 $ source quorate-certs/credentials/operator-admin/env.sh && ! quorate auth enable app
 ...authentication is still off: the users ['mallory']...
+$ restore() { quorate snapshot save $1.quorate && quorate snapshot restore $1.quorate --data $1 --node 0 --peer db:1; }
+$ restore before > output && grep 'Authentication is OFF' output
 $ quorate auth enable app --keep-existing && quorate auth enable app
+$ restore after > output && ! grep 'Authentication is OFF' output
 ```
 """
 
 
 @pytest.mark.processes
 @pytest.mark.needs("ip", "unshare")
-def test_auth_enable_refuses_users_that_any_client_could_have_created(tmp_path: Path) -> None:
+def test_users_and_backups_from_before_auth_enable_are_reported(tmp_path: Path) -> None:
     require_namespaces()
     page = tmp_path / "page.md"
     page.write_text(EARLY_USER_CHECKS, encoding="utf-8")

@@ -36,8 +36,8 @@ Examples:
   quorate auth add billing     add another application
   quorate auth add bob --root  add another operator
 
-The users have no password: the name in a certificate is its user name. The commands are safe to repeat. Use etcdctl
-for other changes to users and roles.
+The users have no password: the name in a certificate is its user name. Use etcdctl for other changes to users and
+roles.
 """ + docs_help("operations/access-control.md")
 
 

@@ -551,7 +551,7 @@ restored cluster {name} to {directory}, with the new id {plan.cluster_id}
 
 {render_table(["node", "role", "peer", "objects quota needed"], rows)}
 
-{describe_bump(source.services(), revision_bump)}\
+{describe_bump(source.services(), revision_bump)}{_describe_missing_auth(source)}\
 Move each directory node-ID and its node-ID.toml to that node's machine, and keep no copy of the directory.
 Check the paths in the file, and start the node with: {start_command(source.services(), settings)}{note}
 
@@ -637,7 +637,21 @@ def run_restore(
     except OSError as error:
         raise CliError(f"cannot restore to {error.filename or data_dir}: {error.strerror or error}") from error
     bump = describe_bump(recovery.services, options.revision_bump)
-    return f"restored {location} to {data_dir}\n\n{bump}{format_next_steps(recovery, data_dir, template)}"
+    auth = _describe_missing_auth(source) if isinstance(source, RecoverySource) else ""
+    return f"restored {location} to {data_dir}\n\n{bump}{auth}{format_next_steps(recovery, data_dir, template)}"
+
+
+def _describe_missing_auth(source: RecoverySource) -> str:
+    """Return a paragraph if etcd's authentication is off, as it is in every cluster's first scheduled backup."""
+    from quorate.services.etcd.store.store import EtcdStore
+
+    stores = [each.store for each in source.stores.values() if each.shard is None]
+    if not any(isinstance(store, EtcdStore) and not store.auth_store.enabled for store in stores):
+        return ""
+    return (
+        "Authentication is OFF in this backup's etcd data, so every client that may connect can use all keys.\n"
+        "If you enabled it after the backup, run `quorate auth enable` again before applications connect.\n\n"
+    )
 
 
 def create_recovery_options(
