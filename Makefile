@@ -41,7 +41,7 @@ help:
 	@echo "make test         run the linters and the tests that need only Python (ARGS='-k lock' passes options to pytest)"
 	@echo "make integration  test the compiled build with real peers and a browser"
 	@echo "make soak         run or resume all long checks, including the next four targets, and record their results"
-	@echo "make deployment   test the systemd units and the Helm chart for real; needs root and make deployment-programs"
+	@echo "make deployment   run the systemd units, the image, Compose and the Helm chart; needs root and make deployment-programs"
 	@echo "make campaigns    simulate every protocol and service under all faults (SEED=1000 SEEDS=300 for other seeds)"
 	@echo "make mutants      inject bugs one at a time and check that the simulator finds each (ARGS='--only NAME')"
 	@echo "make crash        kill -9 nodes under load for two minutes (QUORATE_CRASH_SECONDS=600 for longer)"
@@ -142,10 +142,10 @@ soak-tests: $(VENV)/.stamp-integration compile compile-simulator mysql $(if $(CI
 deployment: $(VENV)/.stamp-dev $(if $(CI),deployment-programs)
 	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -n 0 tests/deployment $(ARGS)
 
-# Docker's packages provide containerd and runc too, and Debian's would remove them.
 .PHONY: deployment-programs
 deployment-programs: peers
-	scripts/install-peers.sh busybox-static openssh-client python3-venv containernetworking-plugins iptables $$(command -v containerd >/dev/null || echo containerd)
+	scripts/install-peers.sh busybox-static openssh-client python3-venv containernetworking-plugins iptables libdevmapper1.02.1 socat
+	scripts/unpack-from-debian.sh containerd docker.io runc
 	scripts/install-from-conda.sh coredns 1 coredns
 
 .PHONY: leader-stability

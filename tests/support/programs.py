@@ -31,13 +31,14 @@ def report_missing(name: str) -> NoReturn:
 
 
 def require_program(name: str | Path) -> str:
-    """Return the path of a program, preferring the version that scripts/install-from-conda.sh installed.
+    """Return the path of a program, preferring the version that the installation scripts put into .venv.
 
     A `Path` names a file that must exist, such as a JAR.
     """
     if isinstance(name, Path):
         return str(name) if name.exists() else report_missing(name.name)
-    directories = [*map(str, sorted((ROOT / ".venv" / "conda").glob("*/bin"))), *os.get_exec_path(), "/usr/sbin"]
+    installed = sorted([*ROOT.glob(".venv/conda/*/bin"), *ROOT.glob(".venv/debian/usr/*bin")])
+    directories = [*map(str, installed), *os.get_exec_path(), "/usr/sbin"]
     return shutil.which(name, path=os.pathsep.join(directories)) or report_missing(name)
 
 
