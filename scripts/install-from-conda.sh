@@ -4,7 +4,7 @@
 #   kubernetes-server 1.34   kube-apiserver and kubeadm, for tests/compat/etcd/test_kubernetes.py
 #   kubernetes-client 1.34   kubectl, for the tests of the Helm chart
 #   kubernetes-helm 4.2      for tests/project/deploy and tests/e2e/test_containers.py
-#   docker-compose 5.5       validates deploy/compose.yaml in the same tests
+#   docker-compose 5.5       for the same tests, and tests/deployment/test_docker.py
 #   vault 2.0                for tests/compat/zookeeper/test_vault.py and tests/compat/consul
 #   consul 1.7               the reference server and the CLI, for tests/compat/consul
 #   traefik 3.7              for tests/compat/consul/test_consumers.py
