@@ -75,13 +75,13 @@ class TestCompose:
             docker.shell(f"{COMPOSE} up --wait")
             yield
         finally:
-            docker.shell(f"{COMPOSE} logs > ~/compose.log; {COMPOSE} down --volumes")
+            docker.shell(f"{COMPOSE} logs >> ~/compose.log; {COMPOSE} down --volumes")
 
     def test_nodes_are_healthy_and_share_one_image(self, docker: Docker) -> None:
         containers = [docker.inspect(name) for name in SERVICES]
         assert [container["State"]["Health"]["Status"] for container in containers] == ["healthy"] * 3
         assert len({container["Image"] for container in containers}) == 1
-        assert "cluster development (3 nodes" in docker.shell(from_guide("kubernetes", f"{COMPOSE} exec"))
+        docker.wait_until_succeeds(from_guide("kubernetes", f"{COMPOSE} exec") + " | grep 'development (3 nodes'")
 
     def test_nodes_are_unprivileged_and_compiled(self, docker: Docker) -> None:
         for container in SERVICES:
@@ -93,8 +93,9 @@ class TestCompose:
             etcd, zookeeper, admin = addresses = [f"127.0.0.1:{port + number}" for port in (2379, 2181, 4181)]
             assert sorted(re.findall(r"-> (.*)", docker.shell(f"docker port {container}"))) == sorted(addresses)
             assert docker.shell(f"quorate get greeting --url {etcd}").strip() == "hello"
-            assert "Mode: " in docker.shell(f"printf srvr | socat -,ignoreeof TCP:{zookeeper}")
-            docker.shell(f"curl --fail http://{admin}/readyz")
+            # Both requests fail during an election, which a busy machine can cause at any time.
+            docker.wait_until_succeeds(f"printf srvr | socat -,ignoreeof TCP:{zookeeper} | grep Mode:")
+            docker.wait_until_succeeds(f"curl --fail http://{admin}/readyz")
 
     def test_node_without_a_quorum_is_unhealthy(self, docker: Docker) -> None:
         docker.shell(f"{COMPOSE} stop quorate-1 quorate-2")
@@ -112,7 +113,7 @@ class TestCompose:
         docker.shell(f"quorate put before-down kept; {COMPOSE} stop")
         for container in SERVICES:
             check_stopped_cleanly(docker, container)
-        docker.shell(f"{COMPOSE} down; {COMPOSE} up --wait")
+        docker.shell(f"{COMPOSE} logs >> ~/compose.log; {COMPOSE} down; {COMPOSE} up --wait")
         assert docker.shell("quorate get before-down").strip() == "kept"
 
 
