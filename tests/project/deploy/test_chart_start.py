@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from quorate.node.security.tls_reloader import MIN_SECRET_BYTES
+from quorate.storage.datadir.metadata import Identity
+from quorate.storage.disk.posix import PosixDisk
 from tests.support.helm import CHART
 
 
@@ -40,6 +43,14 @@ class Volume:
         if result.returncode:
             raise RefusedError(result.stderr)
         return dict(line.split("=", 1) for line in result.stdout.splitlines())
+
+    def run_node(self, generation: int, *, is_member: bool = True) -> Path:
+        """Leave the files of a node that has run in the generation, and return the one that stands for its data."""
+        directory = Path(self.start(generation)["QUORATE_DATA"])
+        with closing(PosixDisk(directory)) as disk:
+            Identity.create(disk, "production", 1, "a" * 32, "raft", cluster_id="b" * 32 if is_member else "")
+        (directory / "data").write_text(f"written in {generation}")
+        return directory / "data"
 
 
 @pytest.fixture
@@ -98,3 +109,15 @@ def test_peer_secret_depends_on_the_generation_and_the_configured_secret(volume:
     starts = [volume.start(1), volume.start(2), volume.start(2, QUORATE_SECRET_FILE=str(configured))]
     secrets = {Path(variables["QUORATE_SECRET_FILE"]).read_text().strip() for variables in starts}
     assert len(secrets) == 3 and min(map(len, secrets)) >= MIN_SECRET_BYTES
+
+
+def test_second_recovery_copies_the_latest_data(volume: Volume) -> None:
+    volume.run_node(0)
+    volume.run_node(1)
+    volume.run_node(2, is_member=False)
+    with pytest.raises(RefusedError, match="no data of generation 2"):
+        volume.start(3, "copy")
+    volume.start(3, "copy", CHART_ABANDONED_GENERATIONS="[2]")
+    assert (volume.path / "generation-3" / "data").read_text() == "written in 1"
+    with pytest.raises(RefusedError, match="already exists"):
+        volume.start(3, "copy")

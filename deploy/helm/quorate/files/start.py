@@ -1,4 +1,4 @@
-"""Checks a volume against the chart's `generation`: `start.py node [OPTION...]` and `start.py maintenance`.
+"""Checks a volume against the chart's `generation`: `start.py node [OPTION...] | maintenance | copy`.
 
 Manifests can be applied in any order, so only the volume can tell whether they are out of date. It contains:
 
@@ -11,6 +11,7 @@ Manifests can be applied in any order, so only the volume can tell whether they 
 import json
 import os
 import re
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -18,6 +19,7 @@ from pathlib import Path
 DATA = Path(os.environ["QUORATE_DATA"])
 VOLUME = DATA.parent
 GENERATION = int(DATA.name.removeprefix("generation-"))
+LISTED_AS_ABANDONED = set(json.loads(os.environ["CHART_ABANDONED_GENERATIONS"]))
 JOIN_ONLY = "join-only"
 
 
@@ -32,6 +34,15 @@ def unused_generation() -> int:
     return max({GENERATION, *generations()}) + 1
 
 
+def has_data(generation: int) -> bool:
+    """Return whether this node has been a member in the generation. A node that waits to join has a directory too."""
+    try:
+        identity = (VOLUME / f"generation-{generation}" / "identity.json").read_bytes()
+    except FileNotFoundError:
+        return False
+    return not re.search(rb'"cluster_id":\s*""', identity)  # The node itself reports a corrupt file.
+
+
 def mark(name: str) -> None:
     """Create an empty file on the volume, durably."""
     (VOLUME / name).touch()
@@ -41,7 +52,7 @@ def mark(name: str) -> None:
 
 
 def check_generation_is_current() -> None:
-    for generation in json.loads(os.environ["CHART_ABANDONED_GENERATIONS"]):
+    for generation in LISTED_AS_ABANDONED:
         mark(f"generation-{generation}.abandoned")
     abandoned = generations(".abandoned")
     newest = max(generations() - abandoned, default=0)
@@ -113,11 +124,27 @@ def start_maintenance() -> None:
     os.execvp("sleep", ["sleep", "infinity"])
 
 
+def copy_previous_generation() -> None:
+    """Copy the data that this node last ran with into the new generation, for `quorate recover`."""
+    previous = max(generations(".started") - generations(".abandoned") - LISTED_AS_ABANDONED, default=0)
+    if DATA.exists():
+        raise SystemExit(f"{DATA} already exists. To start over, set `generation: {unused_generation()}`.")
+    if not has_data(previous):
+        raise SystemExit(
+            f"this node has no data of generation {previous}. Set `maintenance.node` to a survivor, or restore a "
+            "backup. If that generation was a failed restore, add it to `abandonedGenerations`."
+        )
+    shutil.copytree(VOLUME / f"generation-{previous}", DATA)
+    print(f"copied generation {previous} to {DATA}", file=sys.stderr)
+
+
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["node", *options]:
             start_node(options)
         case ["maintenance"]:
             start_maintenance()
+        case ["copy"]:
+            copy_previous_generation()
         case _:
             raise SystemExit(__doc__)

@@ -30,6 +30,7 @@ spec:
           envFrom: {{ include "quorate.envFrom" $context }}
           env:
             - {name: QUORATE_DATA, value: {{ include "quorate.dataDirectory" . }}}
+            - {name: CHART_ABANDONED_GENERATIONS, value: {{ toJson .Values.abandonedGenerations | quote }}}
             - {name: NODE, value: {{ quote $node }}}
             - {name: PEER, value: "{{ include "quorate.host" (list . $node) }}:3181"}
             {{- with .Values.backup.s3.endpoint }}
