@@ -62,7 +62,7 @@ def volume(tmp_path: Path) -> Volume:
 
 
 def test_older_generation_starts_only_after_all_newer_ones_are_abandoned(volume: Volume) -> None:
-    volume.start(2)
+    volume.run_node(2)
     volume.start(9)
     (volume.path / "generation-10").mkdir()  # Restored, but never started.
     with pytest.raises(RefusedError, match="has seen generation 10"):
@@ -121,3 +121,14 @@ def test_second_recovery_copies_the_latest_data(volume: Volume) -> None:
     assert (volume.path / "generation-3" / "data").read_text() == "written in 1"
     with pytest.raises(RefusedError, match="already exists"):
         volume.start(3, "copy")
+
+
+def test_abandoning_the_only_copy_can_be_undone(volume: Volume) -> None:
+    volume.run_node(1)
+    volume.start(0, CHART_ABANDONED_GENERATIONS="[1]")
+    volume.run_node(0, is_member=False)
+    with pytest.raises(RefusedError, match="1 was abandoned"):
+        volume.start(1, CHART_ABANDONED_GENERATIONS="[1]")
+    volume.start(1)
+    with pytest.raises(RefusedError, match="has seen generation 1"):
+        volume.start(0)

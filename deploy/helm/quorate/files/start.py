@@ -56,7 +56,11 @@ def check_generation_is_current() -> None:
         mark(f"generation-{generation}.abandoned")
     abandoned = generations(".abandoned")
     newest = max(generations() - abandoned, default=0)
-    if GENERATION in abandoned:
+    was_only_copy = newest < GENERATION and not any(map(has_data, generations() - abandoned))
+    if GENERATION in abandoned - LISTED_AS_ABANDONED and was_only_copy:
+        # The old data was lost or deleted, so the return to it has failed.
+        (VOLUME / f"{DATA.name}.abandoned").unlink()
+    elif GENERATION in abandoned:
         raise SystemExit(
             f"refusing to start: generation {GENERATION} was abandoned. Set `generation: {newest}` in the chart's "
             f"values, or restore a backup into generation {unused_generation()}."
