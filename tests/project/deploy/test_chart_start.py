@@ -132,3 +132,15 @@ def test_abandoning_the_only_copy_can_be_undone(volume: Volume) -> None:
     volume.start(1)
     with pytest.raises(RefusedError, match="has seen generation 1"):
         volume.start(0)
+
+
+def test_failed_copy_can_be_repeated(volume: Volume) -> None:
+    unreadable = volume.run_node(0).with_name("unreadable")
+    unreadable.symlink_to("missing")
+    with pytest.raises(RefusedError):
+        volume.start(1, "copy")
+    assert not (volume.path / "generation-1").exists()
+    unreadable.unlink()
+    (volume.path / "partial-copy").mkdir()  # As after a killed pod.
+    volume.start(1, "copy")
+    assert (volume.path / "generation-1" / "data").exists()

@@ -6,6 +6,7 @@ Manifests can be applied in any order, so only the volume can tell whether they 
     generation-N.started    A node has started in the generation, even if it has only waited to join.
     generation-N.abandoned  The operator has given the generation up.
     join-only               A node has started with `bootstrap: false`.
+    partial-copy/           The output of `copy` until it is complete.
 """
 
 import json
@@ -138,7 +139,14 @@ def copy_previous_generation() -> None:
             f"this node has no data of generation {previous}. Set `maintenance.node` to a survivor, or restore a "
             "backup. If that generation was a failed restore, add it to `abandonedGenerations`."
         )
-    shutil.copytree(VOLUME / f"generation-{previous}", DATA)
+    partial = VOLUME / "partial-copy"
+    shutil.rmtree(partial, ignore_errors=True)
+    try:
+        shutil.copytree(VOLUME / f"generation-{previous}", partial)
+    except OSError as error:
+        shutil.rmtree(partial, ignore_errors=True)
+        raise SystemExit(f"cannot copy: {error}. If the volume is full, enlarge its claim, and try again.") from error
+    partial.rename(DATA)
     print(f"copied generation {previous} to {DATA}", file=sys.stderr)
 
 
