@@ -144,3 +144,9 @@ def test_failed_copy_can_be_repeated(volume: Volume) -> None:
     (volume.path / "partial-copy").mkdir()  # As after a killed pod.
     volume.start(1, "copy")
     assert (volume.path / "generation-1" / "data").exists()
+
+
+def test_rollback_to_the_maintenance_revision_says_how_to_resume(volume: Volume) -> None:
+    volume.run_node(1)
+    with pytest.raises(RefusedError, match=r"`maintenance\.enabled` to false"):
+        volume.start(1, "maintenance")

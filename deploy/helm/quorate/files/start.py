@@ -124,7 +124,8 @@ def start_maintenance() -> None:
     if max({0, *generations(".started"), *generations(".abandoned")}) >= GENERATION:
         raise SystemExit(
             "refusing to start maintenance: a restore needs a generation in which no node has run. "
-            f"Set `generation: {unused_generation()}` in the chart's values."
+            f"Set `generation: {unused_generation()}` in the chart's values. If a rollback has enabled maintenance "
+            "again, only set `maintenance.enabled` to false instead."
         )
     os.execvp("sleep", ["sleep", "infinity"])
 
