@@ -14,7 +14,7 @@ import yaml
 
 from quorate.node.config.config import config_to_dict
 from quorate.node.config.variables import resolve_config
-from tests.support.helm import ALL_FEATURES, CHART, find, helm, pod_variables, render
+from tests.support.helm import ALL_FEATURES, CHART, HelmError, find, helm, pod_variables, render
 from tests.support.paths import ROOT
 
 
@@ -54,6 +54,16 @@ def test_conditional_dependencies_share_no_resource_or_pod(
         pods = [each["spec"]["template"]["metadata"]["labels"] for each in other if "template" in each.get("spec", {})]
         assert pods and selectors(own)
         assert not [selector for selector in selectors(own) for labels in pods if selector.items() <= labels.items()]
+
+
+def test_alias_cannot_take_the_name_of_another_clusters_service(tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts" / "quorate")
+    dependencies = [{"name": "quorate", "version": "*", "alias": name} for name in ("quorate", "quorate-objects")]
+    parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
+    (tmp_path / "Chart.yaml").write_text(json.dumps(parent))
+    with pytest.raises(HelmError, match="rename it, or set fullnameOverride"):
+        helm("template", "shop", tmp_path, values={})
+    helm("template", "shop", tmp_path, values={"quorate-objects": {"fullnameOverride": "carts"}})
 
 
 @pytest.mark.parametrize(("stateful_set", "node"), [("quorate", 1), ("quorate-data", 101)])

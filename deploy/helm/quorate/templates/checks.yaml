@@ -8,6 +8,9 @@
 {{- if not .Values.enabled }}
 {{- fail (printf "enabled: false takes effect only in a dependency with `condition: %s.enabled`" .Chart.Name) }}
 {{- end }}
+{{- if and (regexMatch "-(objects|data|nodes|agent)$" .Chart.Name) (not .Values.fullnameOverride) }}
+{{- fail (printf "the alias %s ends like this chart's resource names, so it could replace a resource of another alias: rename it, or set fullnameOverride" .Chart.Name) }}
+{{- end }}
 {{- with .Values.objects }}
 {{- if and .code (not (isAbs .code)) (not (hasKey .files .code)) }}
 {{- fail "objects.code must be a key of objects.files, or an absolute path" }}
