@@ -136,7 +136,7 @@ class TestPreparedSource:
 
     def test_deployment_guide_has_at_most_15_simple_commands(self, source: Path) -> None:
         for root in (ROOT, source):
-            steps = (root / "docs/operations/deploy.md").read_text().partition("Continue with the")[0]
+            steps = (root / "docs/operations/deploy.md").read_text().partition("[production checklist]")[0]
             commands = re.findall(r"^\$ (.*)", steps, re.MULTILINE)
             assert len(commands) <= 15 and commands[-1].startswith("quorate lock")
             assert not re.search(r"[;&|]", "".join(commands))
