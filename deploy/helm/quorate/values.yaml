@@ -19,8 +19,8 @@ bootstrap: true
 # Raise this for each restore or recovery. Each generation has its own directory on the volumes, the Services route only
 # to the current one, and a volume that has seen a newer generation refuses an older one.
 generation: 0
-# The generations that you have given up, in order to return to an older one. Their data stays on the volumes, but it is
-# refused until you unlist the generation and delete /var/lib/quorate/generation-N.abandoned in each pod.
+# The generations that you have given up, in order to return to an older one. Their data stays on the volumes. Unlisting
+# a generation lets it start again only on the volumes that have no other data.
 abandonedGenerations: []
 # The IDs of nodes that you have removed with `quorate member remove`. `helm upgrade` refuses to lower core.replicas, or
 # to disable the data nodes, unless the affected nodes are listed here. Other tools stop the pods, which can cost the quorum.

@@ -95,6 +95,7 @@ def separate_peers() -> None:
     with tempfile.NamedTemporaryFile(prefix="peer-secret-", delete=False) as file:
         file.write(b"%b shared by the peers in generation %d" % (secret, GENERATION))
     os.environ["QUORATE_SECRET_FILE"] = file.name
+    print(f"generation {GENERATION}: peers of other generations are logged with a wrong `secret_file`", file=sys.stderr)
 
 
 def limit_bootstrap() -> None:

@@ -55,6 +55,7 @@ def test_keys_are_private_and_each_directory_has_only_its_own(root: Path) -> Non
         ("p a b A", "listed twice"),
         ("p a b:3181", "without a port"),
         ("p a ../b", "one host name"),
+        ("p 10.0.0.01", "one host name or IP address"),
         ("p a ..", "invalid host name"),
         ("p 0.0.0.0", "can connect to"),
         ("p a localhost", "loopback"),

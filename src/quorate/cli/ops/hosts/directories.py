@@ -15,7 +15,7 @@ import shlex
 import tomllib
 from collections.abc import Mapping, Sequence
 from importlib import resources
-from ipaddress import IPv6Address
+from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import Final
 
@@ -48,6 +48,8 @@ def peer_address(host: str) -> Address:
     """Return the peer address of the node on `host`. Raises `CliError` unless other nodes could connect to it."""
     try:
         address = parse_address(str(Address(str(IPv6Address(host)) if ":" in host else host.lower(), PEER_PORT)))
+        if host.replace(".", "").isdecimal():
+            IPv4Address(host)  # Resolvers accept 10.0.0.01 and 10.1, but no certificate matches them.
     except ValueError:
         raise CliError(f"host {host!r}: expected one host name or IP address, without a port or user") from None
     if reason := unreachable_reason(address):
