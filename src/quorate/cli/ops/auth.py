@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -57,20 +57,14 @@ def enable(cluster: ConnectionConfig, applications: tuple[str, ...], keep_existi
     `quorate auth add`. Clients without a user lose their access.
     """
 
-    async def run(etcd: EtcdClient) -> None:
+    async def run(editor: AuthEditor) -> None:
         cert = cluster.options.get("cert")
         operator = describe_certificate(Path(cert)).identity if cert else None
         if operator is None or operator.kind != "operator":
             raise CliError("pass an operator's certificate with --cert or QUORATE_CERT: its name gets full access.")
         for name in applications:
             check_application_name(name, operator.name)
-        if not keep_existing:
-            await _refuse_untrusted_users(etcd)
-        await _add_user(etcd, ROOT, ROOT)  # etcd's API requires this user.
-        await _add_operator(etcd, operator.name)
-        for name in applications:
-            await _add_application(etcd, name)
-        await _change(etcd, "AuthEnable", pb.AuthEnableRequest())
+        await editor.enable(operator.name, applications, keep_existing=keep_existing)
         click.echo("authentication is enabled")
 
     _run(cluster, run)
@@ -86,9 +80,9 @@ def add(cluster: ConnectionConfig, name: str, is_root: bool) -> None:
     The user may use the keys, locks, elections, queues and other recipes whose names start with NAME/.
     """
 
-    async def run(etcd: EtcdClient) -> None:
-        await (_add_operator if is_root else _add_application)(etcd, name)
-        if not (await etcd.call("Auth/AuthStatus", pb.AuthStatusRequest(), pb.AuthStatusResponse)).enabled:
+    async def run(editor: AuthEditor) -> None:
+        await (editor.add_operator if is_root else editor.add_application)(name)
+        if not (await editor.status()).enabled:
             click.echo(
                 "Warning: every client has full access until you run `quorate auth enable --keep-existing`.", err=True
             )
@@ -96,68 +90,89 @@ def add(cluster: ConnectionConfig, name: str, is_root: bool) -> None:
     _run(cluster, run)
 
 
-async def _refuse_untrusted_users(etcd: EtcdClient) -> None:
-    """Raise `CliError` if users or roles exist while authentication is off, when any client can create them."""
+class AuthEditor:
+    """Adds users and roles. Each step is idempotent, so that an interrupted command can be repeated."""
 
-    async def read(method: str, response_type: type[M]) -> M:
-        return await etcd.read(lambda message: etcd.call(f"Auth/{method}", message, response_type), Empty())
+    def __init__(self, etcd: EtcdClient) -> None:
+        self._etcd = etcd
+        self._changes: set[tuple[str, bytes]] = set()
+        """The distinct requests that succeeded. Each has raised the auth revision by one, if no user existed before."""
 
-    if (await read("AuthStatus", pb.AuthStatusResponse)).enabled:
-        return
-    users = [*(await read("UserList", pb.AuthUserListResponse)).users]
-    roles = [*(await read("RoleList", pb.AuthRoleListResponse)).roles]
-    if users or roles:
-        raise CliError(
-            f"authentication is still off: the users {users} and roles {roles} exist, and any client could have "
-            "created them. Delete them with etcdctl, or pass --keep-existing if they are yours."
-        )
+    async def status(self) -> pb.AuthStatusResponse:
+        return await self._call("AuthStatus", Empty(), pb.AuthStatusResponse)
 
+    async def enable(self, operator: str, applications: Sequence[str], *, keep_existing: bool) -> None:
+        """Add the users and enable authentication. Until then, any client can make itself root, so check for that."""
+        before = await self.status()
+        is_trusted = keep_existing or before.enabled
+        if not is_trusted:
+            await self._refuse_existing_users()
+        await self._add_user(ROOT, ROOT)  # etcd's API requires this user.
+        await self.add_operator(operator)
+        for name in dict.fromkeys(applications):
+            await self.add_application(name)
+        await self._call("AuthEnable", Empty(), Empty)
+        if not is_trusted and (await self.status()).authRevision != before.authRevision + len(self._changes):
+            raise CliError(
+                "another client may have changed users or roles during this command, and gained full access. Stop "
+                "all clients. With etcdctl, disable authentication and delete all users and roles. Then try again."
+            )
 
-async def _add_operator(etcd: EtcdClient, name: str) -> None:
-    await _add_user(etcd, name, ROOT)
-    click.echo(f"{name} has full access")
+    async def add_operator(self, name: str) -> None:
+        await self._add_user(name, ROOT)
+        click.echo(f"{name} has full access")
 
+    async def add_application(self, name: str) -> None:
+        check_application_name(name)
+        await self._change("UserAdd", _user_without_password(name))
+        if ROOT in (await self._call("UserGet", pb.AuthUserGetRequest(name=name), pb.AuthUserGetResponse)).roles:
+            raise CliError(f"the user {name} already has full access: give the application another name.")
+        await self._add_user(name, name)
+        own_prefixes = [
+            f"{name}/".encode(),
+            *(recipe_key(kind, f"{name}/") for kind in RECIPE_KINDS),
+            recipe_key("elections", f"celery-beat:{name}/"),
+            SESSIONS_PREFIX + session_id_prefix(name),
+        ]
+        # A worker checks whether the sessions of a queue's other workers have ended, and those may have another user.
+        grants = {SESSIONS_PREFIX: pb.Permission.READ, **dict.fromkeys(own_prefixes, pb.Permission.READWRITE)}
+        for prefix, access in grants.items():
+            permission = pb.Permission(permType=access, key=prefix, range_end=prefix_range_end(prefix))
+            await self._change("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name=name, perm=permission))
+        click.echo(f"{name} may use the keys, locks and other recipes whose names start with {name}/")
 
-async def _add_application(etcd: EtcdClient, name: str) -> None:
-    check_application_name(name)
-    await _change(etcd, "UserAdd", _user_without_password(name))
-    if ROOT in (await etcd.call("Auth/UserGet", pb.AuthUserGetRequest(name=name), pb.AuthUserGetResponse)).roles:
-        raise CliError(f"the user {name} already has full access: give the application another name.")
-    await _add_user(etcd, name, name)
-    own_prefixes = [
-        f"{name}/".encode(),
-        *(recipe_key(kind, f"{name}/") for kind in RECIPE_KINDS),
-        recipe_key("elections", f"celery-beat:{name}/"),
-        SESSIONS_PREFIX + session_id_prefix(name),
-    ]
-    # A worker checks whether the sessions of a queue's other workers have ended, and those may have another user.
-    grants = {SESSIONS_PREFIX: pb.Permission.READ, **dict.fromkeys(own_prefixes, pb.Permission.READWRITE)}
-    for prefix, access in grants.items():
-        permission = pb.Permission(permType=access, key=prefix, range_end=prefix_range_end(prefix))
-        await _change(etcd, "RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name=name, perm=permission))
-    click.echo(f"{name} may use the keys, locks and other recipes whose names start with {name}/")
+    async def _refuse_existing_users(self) -> None:
+        users = [*(await self._call("UserList", Empty(), pb.AuthUserListResponse)).users]
+        roles = [*(await self._call("RoleList", Empty(), pb.AuthRoleListResponse)).roles]
+        if users or roles:
+            raise CliError(
+                f"authentication is still off: the users {users} and roles {roles} exist, and any client could have "
+                "created them. Delete them with etcdctl, or pass --keep-existing if they are yours."
+            )
 
+    async def _add_user(self, name: str, role: str) -> None:
+        await self._change("UserAdd", _user_without_password(name))
+        await self._change("RoleAdd", pb.AuthRoleAddRequest(name=role))
+        await self._change("UserGrantRole", pb.AuthUserGrantRoleRequest(user=name, role=role))
 
-async def _add_user(etcd: EtcdClient, name: str, role: str) -> None:
-    await _change(etcd, "UserAdd", _user_without_password(name))
-    await _change(etcd, "RoleAdd", pb.AuthRoleAddRequest(name=role))
-    await _change(etcd, "UserGrantRole", pb.AuthUserGrantRoleRequest(user=name, role=role))
+    async def _change(self, method: str, request: Message) -> None:
+        try:
+            await self._call(method, request, Empty)
+            self._changes.add((method, request.SerializeToString()))
+        except EtcdClientError as error:
+            if error.error not in (EtcdError.USER_EXISTS, EtcdError.ROLE_EXISTS):
+                raise
+
+    async def _call(self, method: str, request: Message, response_type: type[M]) -> M:
+        """Send an idempotent request, which can be retried like a read."""
+        return await self._etcd.read(lambda each: self._etcd.call(f"Auth/{method}", each, response_type), request)
 
 
 def _user_without_password(name: str) -> pb.AuthUserAddRequest:
     return pb.AuthUserAddRequest(name=name, options=pb.UserAddOptions(no_password=True))
 
 
-async def _change(etcd: EtcdClient, method: str, request: Message) -> None:
-    """Make a change unless it has been made before. It is idempotent, and can therefore be retried like a read."""
-    try:
-        await etcd.read(lambda message: etcd.call(f"Auth/{method}", message, Empty), request)
-    except EtcdClientError as error:
-        if error.error not in (EtcdError.USER_EXISTS, EtcdError.ROLE_EXISTS):
-            raise
-
-
-def _run(cluster: ConnectionConfig, operation: Callable[[EtcdClient], Awaitable[None]]) -> None:
+def _run(cluster: ConnectionConfig, operation: Callable[[AuthEditor], Awaitable[None]]) -> None:
     try:
         settings = make_settings(cluster.url, cluster.options)
     except (ValueError, OSError) as error:
@@ -166,7 +181,7 @@ def _run(cluster: ConnectionConfig, operation: Callable[[EtcdClient], Awaitable[
     async def connect_and_run() -> None:
         credentials = settings.tls, settings.user, settings.password
         async with EtcdClient(settings.endpoints, settings.random, TIMEOUT_S, *credentials) as etcd:
-            await operation(etcd)
+            await operation(AuthEditor(etcd))
 
     try:
         asyncio.run(connect_and_run())
