@@ -186,7 +186,9 @@ $ source quorate-certs/credentials/operator-admin/env.sh && ! quorate auth enabl
 ...authentication is still off: the users ['mallory']...
 $ restore() { quorate snapshot save $1.quorate && quorate snapshot restore $1.quorate --data $1 --node 0 --peer db:1; }
 $ restore before > output && grep 'Authentication is OFF' output
-$ quorate auth enable app --keep-existing && quorate auth enable app
+$ quorate auth enable app --keep-existing && quorate auth enable app --keep-existing
+$ ! quorate auth enable app
+...authentication was already on: the users ['admin', 'app', 'mallory', 'root']...
 $ restore after > output && ! grep 'Authentication is OFF' output
 ```
 """

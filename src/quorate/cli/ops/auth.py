@@ -104,15 +104,14 @@ class AuthEditor:
     async def enable(self, operator: str, applications: Sequence[str], *, keep_existing: bool) -> None:
         """Add the users and enable authentication. Until then, any client can make itself root, so check for that."""
         before = await self.status()
-        is_trusted = keep_existing or before.enabled
-        if not is_trusted:
-            await self._refuse_existing_users()
+        if not keep_existing:  # Also if authentication is on, because any client could have enabled it.
+            await self._refuse_existing_users("was already on" if before.enabled else "is still off")
         await self._add_user(ROOT, ROOT)  # etcd's API requires this user.
         await self.add_operator(operator)
         for name in dict.fromkeys(applications):
             await self.add_application(name)
         await self._call("AuthEnable", Empty(), Empty)
-        if not is_trusted and (await self.status()).authRevision != before.authRevision + len(self._changes):
+        if not keep_existing and (await self.status()).authRevision != before.authRevision + len(self._changes):
             raise CliError(
                 "another client may have changed users or roles during this command, and gained full access. Stop "
                 "all clients. With etcdctl, disable authentication and delete all users and roles. Then try again."
@@ -141,12 +140,12 @@ class AuthEditor:
             await self._change("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name=name, perm=permission))
         click.echo(f"{name} may use the keys, locks and other recipes whose names start with {name}/")
 
-    async def _refuse_existing_users(self) -> None:
+    async def _refuse_existing_users(self, state: str) -> None:
         users = [*(await self._call("UserList", Empty(), pb.AuthUserListResponse)).users]
         roles = [*(await self._call("RoleList", Empty(), pb.AuthRoleListResponse)).roles]
         if users or roles:
             raise CliError(
-                f"authentication is still off: the users {users} and roles {roles} exist, and any client could have "
+                f"authentication {state}: the users {users} and roles {roles} exist, and any client could have "
                 "created them. Delete them with etcdctl, or pass --keep-existing if they are yours."
             )
 
