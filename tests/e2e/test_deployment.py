@@ -204,6 +204,27 @@ def test_users_and_backups_from_before_auth_enable_are_reported(tmp_path: Path) 
     assert result.returncode == 0, result.stdout
 
 
+LOCKOUT_CHECKS = """
+<!-- test: run . deploy/../tests/support/doc_cluster.sh -->
+```console
+$ quorate certs cluster production 10.0.0.1 && sed -i /client_ca/d quorate-certs/hosts/10.0.0.1/node.toml
+$ cp -p quorate-certs/hosts/10.0.0.1/* /etc/quorate && QUORATE_JOIN=false systemctl start quorate
+$ source quorate-certs/credentials/operator-admin/env.sh && ! quorate auth enable app 2> output
+$ quorate put greeting hello && grep tls.client_ca output
+```
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.needs("ip", "unshare")
+def test_auth_enable_locks_nobody_out_if_the_node_ignores_client_certificates(tmp_path: Path) -> None:
+    require_namespaces()
+    page = tmp_path / "page.md"
+    page.write_text(LOCKOUT_CHECKS, encoding="utf-8")
+    result = run_isolated(page)
+    assert result.returncode == 0, result.stdout
+
+
 INSTALLATION_CHECKS = """
 <!-- test: run . deploy/../tests/support/doc_cluster.sh -->
 ```console

@@ -104,6 +104,11 @@ class AuthEditor:
     async def enable(self, operator: str, applications: Sequence[str], *, keep_existing: bool) -> None:
         """Add the users and enable authentication. Until then, any client can make itself root, so check for that."""
         before = await self.status()
+        if await self._etcd.current_user(asyncio.get_running_loop().time() + TIMEOUT_S) != operator:
+            raise CliError(
+                f"the cluster does not identify you as {operator}, so authentication could lock out every client. "
+                "Set tls.client_ca on all nodes, and do not pass --user."
+            )
         if not keep_existing:  # Also if authentication is on, because any client could have enabled it.
             await self._refuse_existing_users("was already on" if before.enabled else "is still off")
         await self._add_user(ROOT, ROOT)  # etcd's API requires this user.
