@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from quorate.lab.server import Laboratory
+from quorate.lab.laboratory import Laboratory
 from quorate.player.frames import Frame, MessageView, NodeView
 
 MAX_STEPS = 2_000

@@ -1,201 +1,34 @@
-"""The HTTP server of `quorate lab`, which turns a link into the frames that the page draws.
+"""The HTTP server of `quorate lab`.
 
-    GET  /-/catalog    the protocols, their rules and the scenarios (`Catalog`)
+    GET  /, /-/NAME    the files of `page`
     POST /-/view       a `ViewRequest`, to which the response is a `View`, or 400 with a line of text
     GET  /docs, /src   the lessons and source files below these paths (see `reading`)
 
-Every request carries the whole link, so the server keeps only a cache. A link is that of `interactive.link`, or names
-a demo, as in `scenario=raft&broken=1&at=12`. It can only select from fixed lists, and never contains code.
+The server keeps only a cache, because every request carries the whole link (see `laboratory`).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Mapping, Sequence
-from concurrent.futures import CancelledError, ThreadPoolExecutor
-from dataclasses import replace
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
-from importlib.resources import files
 from typing import Final
 
-import msgspec
-
-from quorate.lab.demos.api import DEMO_NAMES, Outcome, load_demo
-from quorate.lab.interactive.actions import STEP, InvalidLink, parse_actions
+from quorate.lab.interactive.actions import InvalidLink
 from quorate.lab.interactive.link import (
     MAX_LINK_LENGTH,
-    Link,
-    Settings,
-    check_choice,
-    parse_link,
-    read_number,
-    split_fields,
 )
-from quorate.lab.interactive.run import Rule
-from quorate.lab.interactive.session import Session
-from quorate.lab.interactive.systems import PROTOCOLS
-from quorate.lab.reading import ReadingLinks, read_page, reading_links
+from quorate.lab.laboratory import Laboratory, ViewRequest
+from quorate.lab.page import page_files
+from quorate.lab.reading import read_page
 from quorate.net.http1.messages import BadRequestError, HandlerResult, Request, Response, text_response
 from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http1.strict_input import parse_body, read_json_object, read_query
-from quorate.player.frames import Frame, TranscriptLine, digest_of
-from quorate.player.page import PLAYER_DIR
-from quorate.player.text import Text, to_json
-from quorate.services.web import RESPONSE_HEADERS, load_page
+from quorate.services.web import CONTENT_TYPES, RESPONSE_HEADERS
 
-LAB_DIR: Final = files("quorate.lab") / "static"
 HOST: Final = "127.0.0.1"
-CACHED_SESSIONS: Final = 4
-
-
-class ProtocolInfo(msgspec.Struct, frozen=True):
-    """A protocol in the page's menu. See `LabProtocol`."""
-
-    name: str
-    title: Text | str
-    fault_model: Text
-    rules: Sequence[Rule]
-    write_hint: Text | str
-    counts_votes: bool
-
-
-class Catalog(msgspec.Struct, frozen=True):
-    """The contents of the page's menus."""
-
-    protocols: Sequence[ProtocolInfo]
-    scenarios: Mapping[str, Text]
-    """The summary of each demo, by name."""
-    reading: Mapping[str, ReadingLinks]
-    """The links of each protocol and demo, by name."""
-
-
-class ViewRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Asks for the view of a link, optionally after more actions."""
-
-    link: str
-    action: str = ""
-    """`step` replays the next action after a rewind. Anything else replaces the actions that were rewound."""
-    transcript_from: int = 0
-    """The page already has the transcript before this position."""
-
-
-class View(msgspec.Struct, frozen=True):
-    """Everything that the page shows for one link."""
-
-    link: str
-    frames: Sequence[Frame]
-    """One frame, or two in a comparison."""
-    at: int
-    length: int
-    """The highest value of `at`."""
-    can_step: bool
-    digest: str
-    settings: Settings | None = None
-    """None for a scenario that is only a recording, and so accepts no action but `step`."""
-    timers_held: bool = False
-    scenario: str = ""
-    broken: bool = False
-    conclusion: Text | str = ""
-    """Set at the end of a scenario."""
-    transcript: Sequence[TranscriptLine] = ()
-
-
-class Laboratory:
-    """Computes views. A step continues a cached session, and a rewind replays the actions from the start."""
-
-    def __init__(self) -> None:
-        self._sessions: deque[Session] = deque(maxlen=CACHED_SESSIONS)
-        self._outcomes: dict[tuple[str, bool], Outcome] = {}
-        self._is_closed = False
-
-    def close(self) -> None:
-        """Make a replay in another thread raise `CancelledError`, because the longest ones take seconds."""
-        self._is_closed = True
-
-    def view(self, link: str, action: str = "") -> View:
-        """Return the view for the fields of a `ViewRequest`. Raises `InvalidLink`."""
-        fields = split_fields(link)
-        return self._view_scenario(fields, action) if "scenario" in fields else self._view(parse_link(fields), action)
-
-    def _view(self, link: Link, action: str) -> View:
-        added = parse_actions(action, link.settings.nodes)
-        if added == (STEP,) and link.at < len(link.actions):
-            link = replace(link, at=link.at + 1)
-        elif added:
-            link = Link(link.settings, link.actions[: link.at] + added, link.at + len(added))
-            parse_link(split_fields(str(link)))  # Never hand out a link that would be refused.
-        session = self._session_at(link)
-        link = replace(link, at=len(session.actions))  # It is lower if a violation came first.
-        length = link.at if session.has_violation else len(link.actions)
-        can_step = not session.has_violation and (link.at < length or not session.is_idle)
-        frames, timers_held = [run.frame() for run in session.runs], session.runs[0].timers_held
-        return View(
-            str(link),
-            frames,
-            link.at,
-            length,
-            can_step,
-            session.digest(),
-            link.settings,
-            timers_held,
-            transcript=[*session.transcript],
-        )
-
-    def _session_at(self, link: Link) -> Session:
-        actions = [*link.actions[: link.at]]
-        candidates = [
-            session
-            for session in self._sessions
-            if session.settings == link.settings and session.actions == actions[: len(session.actions)]
-        ]
-        if candidates:
-            self._sessions.remove(session := max(candidates, key=lambda session: len(session.actions)))
-        else:
-            session = Session(link.settings)
-        for action in actions[len(session.actions) :]:
-            if self._is_closed:
-                raise CancelledError
-            session.apply(action)
-        self._sessions.append(session)
-        return session
-
-    def _view_scenario(self, fields: Mapping[str, str], action: str) -> View:
-        for field in fields:
-            check_choice("field", field, ("scenario", "broken", "at"))
-        name, broken = fields["scenario"], bool(read_number(fields, "broken", 0, 0, 1))
-        check_choice("scenario", name, DEMO_NAMES)
-        if (outcome := self._outcomes.get((name, broken))) is None:
-            outcome = self._outcomes[name, broken] = load_demo(name).run(broken)
-        length = len(outcome.frames) - 1
-        at = min(read_number(fields, "at", 0, 0, length) + (action == "step"), length)
-        link = outcome.link_at(at)
-        if action not in ("", "step"):
-            if link is None:
-                raise InvalidLink(f"the scenario {name} is a recording: pick a protocol to control a run")
-            # A script holds the timers. Without them, the reader's crash of a leader would cause no election.
-            if self._session_at(link).runs[0].timers_held and action not in ("hold-timers", "release-timers"):
-                action = f"release-timers,{action}"
-            return self._view(link, action)
-        session = None if link is None else self._session_at(link)
-        return View(
-            f"scenario={name}{'&broken=1' if broken else ''}&at={at}",
-            [outcome.frames[at]],
-            at,
-            length,
-            can_step=at < length,
-            digest=digest_of(outcome.frames[: at + 1]) if session is None else session.digest(),
-            settings=None if session is None else session.settings,
-            timers_held=session is not None and session.runs[0].timers_held,
-            scenario=name,
-            broken=broken,
-            conclusion=outcome.conclusion if at == length else "",
-            transcript=[
-                TranscriptLine(index, frame.time_ms, frame.sentence, frame.caption)
-                for index, frame in enumerate(outcome.frames[: at + 1])
-            ],
-        )
 
 
 class LabServer:
@@ -206,13 +39,10 @@ class LabServer:
         self._laboratory = Laboratory()
         # Some demos run the simulator, which needs a thread without an event loop, and one run at a time.
         self._thread = ThreadPoolExecutor(1)
-        protocols = [
-            ProtocolInfo(each.name, each.title, each.fault_model, each.rules, each.write_hint, each.counts_votes)
-            for each in PROTOCOLS.values()
-        ]
-        reading = {name: reading_links(name) for name in (*PROTOCOLS, *DEMO_NAMES)}
-        catalog = Catalog(protocols, {name: load_demo(name).summary for name in DEMO_NAMES}, reading)
-        self._pages = {**load_page(LAB_DIR, PLAYER_DIR), "/-/catalog": _json_response(catalog)}
+        self._pages = {
+            f"/{path}".removesuffix("index.html"): _response(path.rpartition(".")[2], content)
+            for path, content in page_files().items()
+        }
         options = HttpOptions(max_connections=64, max_body_bytes=4 * MAX_LINK_LENGTH, keep_alive_s=60)
         self._server = HttpServer(self._handle, options)
 
@@ -248,12 +78,10 @@ class LabServer:
 
     def _respond(self, request: ViewRequest) -> Response:
         try:
-            view = self._laboratory.view(request.link, request.action)
+            return _response("json", self._laboratory.respond(request))
         except InvalidLink as error:
             return text_response(f"{error}\n", HTTPStatus.BAD_REQUEST)
-        new_lines = [line for line in view.transcript if line.at >= request.transcript_from]
-        return _json_response(msgspec.structs.replace(view, transcript=new_lines))
 
 
-def _json_response(value: object) -> Response:
-    return Response(HTTPStatus.OK, "application/json", to_json(value), RESPONSE_HEADERS)
+def _response(extension: str, content: bytes) -> Response:
+    return Response(HTTPStatus.OK, CONTENT_TYPES[extension], content, RESPONSE_HEADERS)

@@ -18,7 +18,8 @@ import click
 from quorate.lab.interactive.actions import InvalidLink
 from quorate.lab.interactive.link import Link, parse_link, split_fields
 from quorate.lab.interactive.session import Session
-from quorate.lab.server import Laboratory, LabServer
+from quorate.lab.laboratory import Laboratory
+from quorate.lab.server import LabServer
 from quorate.player.frames import Frame
 from quorate.services.settings import HOST_NAME_PATTERN
 

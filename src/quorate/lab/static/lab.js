@@ -89,7 +89,7 @@ function renderHeader() {
     make(
       "a",
       { className: "brand", href: "#" },
-      make("img", { src: "/-/icon.svg", alt: "" }),
+      make("img", { src: "-/icon.svg", alt: "" }),
       make("b", {}, "Quorate"),
       make("h1", {}, t("laboratory")),
     ),

@@ -1,4 +1,4 @@
-// Turns the reader's commands into requests to lab/server.py, and keeps the address bar equal to the run's link.
+// Turns the reader's commands into requests to lab/laboratory.py, and keeps the address bar equal to the run's link.
 //
 // Commands wait in a queue, and each builds its request from the response to the previous one. Fast clicks therefore
 // have the same effect as slow ones.
@@ -119,8 +119,8 @@ async function execute({ kind, isNewEntry, request }) {
   const kept = body.action && !before.scenario ? before.transcript : [];
   body.transcript_from = kept.length > 0 ? before.at + 1 : 0;
   try {
-    state.catalog ??= await call("/-/catalog");
-    state.view = await call("/-/view", {
+    state.catalog ??= await call("-/catalog.json");
+    state.view = await call("-/view", {
       method: "POST",
       headers: { "content-type": "application/json" },
       body: JSON.stringify(body),

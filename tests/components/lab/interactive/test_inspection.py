@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from quorate.lab.interactive.systems import PROTOCOLS
-from quorate.lab.server import Laboratory
+from quorate.lab.laboratory import Laboratory
 from quorate.player.frames import Frame
 
 

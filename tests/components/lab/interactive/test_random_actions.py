@@ -13,7 +13,7 @@ from quorate.lab.interactive.link import Link, Settings
 from quorate.lab.interactive.run import Rule
 from quorate.lab.interactive.session import Session
 from quorate.lab.interactive.systems import PROTOCOLS
-from quorate.lab.server import Laboratory
+from quorate.lab.laboratory import Laboratory
 from tests.support.marks import soak
 
 RULES = [(name, rule) for name, protocol in PROTOCOLS.items() for rule in protocol.rules]

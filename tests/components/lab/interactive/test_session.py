@@ -8,7 +8,7 @@ import pytest
 
 from quorate.lab.demos.api import load_demo
 from quorate.lab.interactive.actions import InvalidLink
-from quorate.lab.server import Laboratory
+from quorate.lab.laboratory import Laboratory
 from quorate.player.text import Text
 
 

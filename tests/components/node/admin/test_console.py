@@ -9,10 +9,11 @@ from collections.abc import AsyncGenerator, Mapping
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, cast
+from urllib.parse import urljoin
 
 import pytest
 
-from quorate.lab.server import LAB_DIR
+from quorate.lab.page import LAB_DIR
 from quorate.net.http1.messages import BadRequestError, Request, Response, StreamingResponse
 from quorate.node.config.config import make_config
 from quorate.node.monitoring import event_log
@@ -269,7 +270,7 @@ def test_pages_have_no_inline_scripts_or_external_resources(name: str) -> None:
     page = files["/"].body.decode()
     assert not re.search(r"<script(?![^>]* src=)|<style| style=| on\w+=", page)
     for source in re.findall(r'(?:src|href)="([^"]+)"', page):
-        assert source in files or source == "/openapi.json"
+        assert urljoin("/", source) in files or source == "/openapi.json"
     for path, response in files.items():
         if path.endswith(".js"):
             assert not re.search(

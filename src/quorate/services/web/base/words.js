@@ -11,7 +11,7 @@ let lastChoice = language;
 export async function loadLanguage(requested) {
   const choice = requested in LANGUAGES ? requested : "en";
   lastChoice = choice;
-  const catalog = await (await fetch(`/-/words.${choice}.json`)).json();
+  const catalog = await (await fetch(new URL(`words.${choice}.json`, import.meta.url))).json();
   if (choice !== lastChoice) return;
   messages = catalog;
   language = choice;
