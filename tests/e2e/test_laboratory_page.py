@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
-from playwright.sync_api import Page, Route, ViewportSize
+from playwright.sync_api import Page, Route, ViewportSize, expect
 
 from quorate.cli.lab.lab import lab
-from quorate.lab.demos.api import DEMO_NAMES, load_demo
+from quorate.lab.demos.api import DEMO_NAMES, DEMO_TITLES, load_demo
 from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.player.frames import Frame, MessageView, NodeView, Recording, StateView, ViolationView
 from quorate.player.page import render_page
@@ -116,7 +116,8 @@ def test_every_scenario_plays_to_its_end_and_its_broken_run_shows_a_violation(pa
     page.set_viewport_size({**LAPTOP, "height": 100})
     page.evaluate("() => { QuoratePlayer.Controls.prototype.durationMs = () => 0 }")
     for name in DEMO_NAMES:
-        page.select_option("#scenario", name)
+        page.select_option("#scenario", label=str(DEMO_TITLES[name]))
+        expect(page.locator(".run h2")).to_have_text(str(DEMO_TITLES[name]))
         settle(page)
         page.dispatch_event(".qp-do-play", "click")
         page.wait_for_function("() => !!document.querySelector('.qp-conclusion, #error p')")

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.lab.demos.api import DEMO_NAMES, load_demo
+from quorate.lab.demos.api import DEMO_NAMES, DEMO_TITLES, load_demo
 from quorate.lab.interactive.run import Rule
 from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.reading import ReadingLinks, reading_links
@@ -36,6 +36,8 @@ class Catalog(msgspec.Struct, frozen=True):
     protocols: Sequence[ProtocolInfo]
     scenarios: Mapping[str, Text]
     """The summary of each demo, by name."""
+    titles: Mapping[str, Text]
+    """The title of each demo, by name."""
     reading: Mapping[str, ReadingLinks]
     """The links of each protocol and demo, by name."""
 
@@ -51,6 +53,6 @@ def page_files(links_of: Callable[[str], ReadingLinks] = reading_links) -> Mappi
         for each in PROTOCOLS.values()
     ]
     reading = {name: links_of(name) for name in (*PROTOCOLS, *DEMO_NAMES)}
-    catalog = Catalog(protocols, {name: load_demo(name).summary for name in DEMO_NAMES}, reading)
+    catalog = Catalog(protocols, {name: load_demo(name).summary for name in DEMO_NAMES}, dict(DEMO_TITLES), reading)
     assets = {path[1:] or "index.html": response.body for path, response in load_page(LAB_DIR, PLAYER_DIR).items()}
     return {**assets, "-/catalog.json": to_json(catalog)}

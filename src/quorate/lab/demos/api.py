@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib.util
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from types import MappingProxyType
 from typing import Final
 
 from quorate.lab.interactive.link import Link
@@ -19,29 +20,32 @@ from quorate.player.text import Text
 from quorate.simulation.tracing.diagram_svg import render_svg
 from quorate.simulation.tracing.trace import TraceEvent
 
-DEMO_NAMES: Final = (
-    "consistency-models",
-    "cap",
-    "replication",
-    "quorums",
-    "logical-clocks",
-    "paxos",
-    "duelling-proposers",
-    "raft",
-    "split-vote",
-    "figure-8",
-    "zab",
-    "two-phase-commit",
-    "coordinator-crash",
-    "sagas",
-    "state-machines",
-    "failure-detection",
-    "floodset",
-    "leases",
-    "sharding",
-    "crdts",
-    "choosing",
+DEMO_TITLES: Final = MappingProxyType(
+    {
+        "consistency-models": Text("Consistency models"),
+        "cap": Text("The CAP theorem"),
+        "replication": Text("Synchronous replication"),
+        "quorums": Text("Quorums and split brain"),
+        "logical-clocks": Text("Logical clocks"),
+        "paxos": Text("Paxos keeps a chosen value"),
+        "duelling-proposers": Text("Duelling proposers"),
+        "raft": Text("Raft's election restriction"),
+        "split-vote": Text("A split vote"),
+        "figure-8": Text("Figure 8 of the Raft paper"),
+        "zab": Text("Synchronization in ZAB"),
+        "two-phase-commit": Text("Two-phase commit of an order"),
+        "coordinator-crash": Text("The coordinator crashes"),
+        "sagas": Text("Sagas and compensation"),
+        "state-machines": Text("Replicated state machines"),
+        "failure-detection": Text("Failure detection"),
+        "floodset": Text("FloodSet agrees in rounds"),
+        "leases": Text("Leases and fencing tokens"),
+        "sharding": Text("Moving data between shards"),
+        "crdts": Text("CRDTs during a partition"),
+        "choosing": Text("Choosing a read level"),
+    }
 )
+DEMO_NAMES: Final = tuple(DEMO_TITLES)
 """The demos in course order. Each is named after its page in `docs/concepts/`."""
 
 

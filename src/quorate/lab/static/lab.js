@@ -212,7 +212,7 @@ function renderRuns(view, durationMs) {
     const title = make(
       "h2",
       {},
-      say(protocol?.title ?? view.scenario),
+      say(state.catalog.titles[view.scenario] ?? protocol.title),
       isBroken && make("span", { className: "bad" }, t("unsafe")),
     );
     update(runs[run].heading, title, readingLinks(view, protocol), frame.statistics && statistics(frame.statistics));

@@ -64,10 +64,7 @@ function startRun(changed = {}) {
 
 export function renderSettings({ settings, scenario }) {
   const protocols = state.catalog.protocols.map((each) => [each.name, say(each.title)]);
-  const scenarios = Object.entries(state.catalog.scenarios).map(([name, summary]) => [
-    name,
-    `${name}: ${say(summary)}`,
-  ]);
+  const scenarios = Object.entries(state.catalog.titles).map(([name, title]) => [name, say(title)]);
   const field = (id, control) =>
     make("div", { className: `field ${id}` }, make("label", { htmlFor: id }, t(`setting.${id}`)), control);
   const menu = (id, options, choose = (value) => startRun({ [id]: value })) =>
