@@ -15,6 +15,7 @@ from quorate.player.text import Text, to_json
 
 EntryState: TypeAlias = Literal["volatile", "durable", "committed"]
 MessageKind: TypeAlias = Literal["request", "response", "rejection", "heartbeat"]
+ReadState: TypeAlias = Literal["waiting", "answered", "stale", "failed"]
 
 
 class EntryView(msgspec.Struct, frozen=True):
@@ -93,6 +94,19 @@ class MessageView(msgspec.Struct, frozen=True):
     """None in a recording of a trace, which keeps only the labels."""
 
 
+class ReadView(msgspec.Struct, frozen=True):
+    """A client's read, which is `stale` if it missed a write that was acknowledged before it began."""
+
+    number: int
+    node: int
+    level: str
+    state: ReadState
+    value: str | None
+    """The result, which is empty before the first write. None if the read is waiting or has failed."""
+    title: Text
+    status: Text
+
+
 class ViolationView(msgspec.Struct, frozen=True):
     """A violated guarantee."""
 
@@ -127,6 +141,8 @@ class Frame(msgspec.Struct, frozen=True):
     statistics: Statistics | None = None
     caption: Text | str = ""
     """What a scenario is showing in this part of the run."""
+    reads: Sequence[ReadView] = ()
+    """The pending reads and the latest finished ones, in the order in which they began."""
 
 
 class TranscriptLine(msgspec.Struct, frozen=True):

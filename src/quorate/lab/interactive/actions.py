@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 MAX_ACTIONS: Final = 10_000
+READ_LEVELS: Final = ("strong", "session", "eventual")
 
 _NODE: Final = ":[1-9]"
 _MESSAGE: Final = ":[0-9]{1,7}(:[12])?"
@@ -16,6 +17,7 @@ SYNTAX: Final = MappingProxyType(
     {
         "step": ("step[:COUNT]", "(:[1-9][0-9]{0,8})?"),
         "write": ("write[:NODE][:VALUE]", f"({_NODE})?(:[A-Za-z][A-Za-z0-9=_-]{{0,11}})?"),
+        "read": (f"read:NODE:{'|'.join(READ_LEVELS)}", f"{_NODE}:({'|'.join(READ_LEVELS)})"),
         **{name: (f"{name}:NODE", _NODE) for name in ("crash", "restart", "timeout")},
         "partition": ("partition:NODE[:NODE...]", f"({_NODE}){{1,6}}"),
         **{name: (name, "") for name in ("heal", "hold-timers", "release-timers")},

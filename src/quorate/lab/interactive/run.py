@@ -27,6 +27,7 @@ from quorate.player.frames import (
     MessageKind,
     MessageView,
     NodeView,
+    ReadView,
     StateView,
     Statistics,
     ViolationView,
@@ -89,6 +90,10 @@ class System(ABC):
     def write(self, node: int | None, write: Write) -> Text:
         """Submit a client's write to a running node, or to the one that a client would choose."""
 
+    def read(self, node: int, level: str, number: int) -> Text:
+        """Submit the client's read with this number to a running or crashed node."""
+        return Text("This protocol has no read levels. To read, choose Raft, Multi-Paxos or ZAB.")
+
     @abstractmethod
     def receive(self, node: int, sender: int, message: Any) -> Text: ...
 
@@ -102,6 +107,9 @@ class System(ABC):
     @abstractmethod
     def view(self, node: int) -> StateView:
         """Describe a running or crashed node, without changing anything."""
+
+    def view_reads(self) -> Sequence[ReadView]:
+        return ()
 
     def view_content(self, message: Any) -> ContentView:
         return view_content(message)
@@ -135,6 +143,8 @@ class LabProtocol:
     """Tells the reader which values have a special effect."""
     counts_votes: bool = True
     """Whether the page reserves room for `StateView.tallies`."""
+    serves_reads: bool = False
+    """Whether the page offers the action `read`."""
 
 
 @dataclass(slots=True)
@@ -177,6 +187,8 @@ class Run:
         self._disk_writes: deque[tuple[int, int, Callable[[], Text]]] = deque()
         """Tuples of (completion time, node, callback)."""
         self._write_count = 0
+        self._read_count = 0
+        self._added_sentences: list[Text] = []
         self._commit_times_ms: dict[Write, int] = {}
         self._heartbeat_count = 0
         self._active_node: int | None = None
@@ -217,6 +229,10 @@ class Run:
     def note(self, node: int | None, kind: str, text: str) -> None:
         """Add an event to the space-time diagram. `kind` is a `TraceEvent.kind`."""
         self.trace.note(FAULTS_PLACE if node is None else self.system.name(node), self.now_ms / 1000, kind, text)
+
+    def add_sentence(self, sentence: Text) -> None:
+        """Explain a further consequence of this step, after the step's own sentence."""
+        self._added_sentences.append(sentence)
 
     def on_committed(self, write: Write) -> None:
         """Record that a write could now be acknowledged. Only the first call counts."""
@@ -312,7 +328,8 @@ class Run:
 
     def apply(self, action: Action, is_other_congested: bool = False) -> None:
         """Carry out an action. Both runs of a comparison refuse to add messages if either is congested."""
-        if action.name in ("write", "timeout", "duplicate", "restart") and (self.is_congested or is_other_congested):
+        adds_messages = action.name in ("write", "read", "timeout", "duplicate", "restart")
+        if adds_messages and (self.is_congested or is_other_congested):
             self._record_step(lambda: Text("Too many messages are in flight. Let some of them arrive first."))
         else:
             self._record_step(partial(self._perform, action))
@@ -329,6 +346,9 @@ class Run:
             self.sentence = perform()
         except Violation as violation:
             self.violation = self.violation or violation
+        for sentence in self._added_sentences:
+            self.sentence = Text("{step} {consequence}", step=self.sentence, consequence=sentence)
+        self._added_sentences.clear()
         if self.violation is not None:
             self.sentence = Text("{step} A checker stops the run here.", step=self.sentence)
             self.note(self._active_node, "violation", self.violation.check)
@@ -342,6 +362,8 @@ class Run:
                 return Text("Node {node} is down.", node=node)
             case "write", nodes:
                 return self._write(nodes[0] if nodes else None, action.value)
+            case "read", [node]:
+                return self._read(node, action.value)
             case "crash", [node]:
                 return self._crash(node)
             case "restart", [node]:
@@ -367,6 +389,12 @@ class Run:
         self._active_node = node
         self.sentence = Text("The client submits the write {value}.", value=value)
         return self.system.write(node, Write(self._write_count, value, self.now_ms))
+
+    def _read(self, node: int, level: str) -> Text:
+        self._read_count += 1
+        self._active_node = node
+        self.sentence = Text("The client reads from node {node}.", node=node)
+        return self.system.read(node, level, self._read_count)
 
     def _crash(self, node: int) -> Text:
         self._active_node = node
@@ -435,6 +463,7 @@ class Run:
             violation,
             Statistics(len(self.sent), self._heartbeat_count, self._write_count, len(times_ms), mean_ms),
             caption,
+            self.system.view_reads(),
         )
 
     def _view_node(self, node: int) -> NodeView:

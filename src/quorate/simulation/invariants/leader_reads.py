@@ -70,13 +70,13 @@ class LeaderReadChecker:
         elif type(event) is Receive:
             message = event.message
             if isinstance(message, ROUND_ACKS):
-                term = _term_of(message)
+                term = term_of(message)
                 self._counts.stale_term_responses += term < self._term
                 if term == self._term and message.round > self._acked_rounds.get(event.sender, 0):
                     self._acked_rounds[event.sender] = message.round
             elif isinstance(message, READ_REQUESTS):
                 key = (message.read_nonce, message.read_id)
-                sender = (event.sender, event.incarnation) if _term_of(message) == self._term else None
+                sender = (event.sender, event.incarnation) if term_of(message) == self._term else None
                 self._requests.setdefault(key, _Request(self._round, status().commit_index, sender))
         for send in effects.messages:
             message = send.message
@@ -117,7 +117,8 @@ class LeaderReadChecker:
             )
 
 
-def _term_of(message: Message) -> int:
+def term_of(message: Message) -> int:
+    """Return the term, ballot or epoch in which a message was sent."""
     if isinstance(message, raft.RaftMessage):
         return message.term
     if isinstance(message, paxos.PaxosMessage):

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from quorate.lab.demos.api import load_demo
-from quorate.lab.interactive.actions import STEP, SYNTAX, Action
+from quorate.lab.interactive.actions import READ_LEVELS, STEP, SYNTAX, Action
 from quorate.lab.interactive.link import Link, Settings
 from quorate.lab.interactive.run import Rule
 from quorate.lab.interactive.session import Session
@@ -21,7 +21,11 @@ RULES = [(name, rule) for name, protocol in PROTOCOLS.items() for rule in protoc
 
 def random_session(settings: Settings, excluded: Collection[str] = ()) -> Session:
     random, session = Random(settings.seed), Session(settings)
-    names = [name for name in [*SYNTAX, "write", "write", "restart", "timeout", "heal"] if name not in excluded]
+    names = [
+        name
+        for name in [*SYNTAX, "write", "write", "read", "read", "restart", "timeout", "heal"]
+        if name not in excluded
+    ]
     fault_rate, run = random.choice([0.1, 0.2, 0.5]), session.runs[0]
     for _ in range(200):
         action = Action(random.choice(names)) if session.is_idle or random.random() < fault_rate else STEP
@@ -32,9 +36,9 @@ def random_session(settings: Settings, excluded: Collection[str] = ()) -> Sessio
             numbers = [random.choice(sorted(run.crashed) or run.nodes)]
         elif action.name == "partition":
             numbers = random.sample(run.nodes, random.randint(1, 3))
-        elif action.name in ("crash", "timeout") or (action.name == "write" and random.random() < 0.5):
+        elif action.name in ("crash", "timeout", "read") or (action.name == "write" and random.random() < 0.5):
             numbers = [random.choice(run.nodes)]
-        session.apply(Action(action.name, tuple(numbers)))
+        session.apply(Action(action.name, tuple(numbers), random.choice(READ_LEVELS) if action.name == "read" else ""))
         if random.random() < 0.03:
             session.digest()  # This draws the state in both languages.
     return session

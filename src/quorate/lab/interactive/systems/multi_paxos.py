@@ -202,5 +202,5 @@ def _explain_accept(step: ReplicaStep, accept: Accept) -> Text | None:
 
 
 MULTI_PAXOS: Final = LabProtocol(
-    "multi-paxos", "Multi-Paxos", FAULT_MODEL, MultiPaxosLog, (INTERSECTING_QUORUMS,), EXPLANATIONS
+    "multi-paxos", "Multi-Paxos", FAULT_MODEL, MultiPaxosLog, (INTERSECTING_QUORUMS,), EXPLANATIONS, serves_reads=True
 )

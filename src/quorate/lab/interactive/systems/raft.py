@@ -11,7 +11,7 @@ import msgspec
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus import raft
 from quorate.consensus.api.records import RecoveredState
-from quorate.consensus.api.replica import Event, Message, ReplicaConfig, Role
+from quorate.consensus.api.replica import Event, Message, Receive, ReplicaConfig, Role
 from quorate.consensus.raft.hard_state import decode_hard_state
 from quorate.consensus.raft.leader import Leader
 from quorate.consensus.raft.messages import (
@@ -25,6 +25,7 @@ from quorate.consensus.raft.messages import (
 )
 from quorate.consensus.raft.replica import RaftReplica
 from quorate.lab.interactive.run import LabProtocol, Rule
+from quorate.lab.interactive.systems.reads import READ_INDEX, SESSION_TOKEN
 from quorate.lab.interactive.systems.replica_step import ReplicaStep, describe_pre_vote, label_entries
 from quorate.lab.interactive.systems.replicated_log import (
     DETERMINISTIC_COMMANDS,
@@ -120,7 +121,8 @@ class RaftLog(ReplicatedLog):
 
     def describe_sent(self, message: Message, cause: Event, step: ReplicaStep) -> tuple[Text | str, MessageKind]:
         label, kind = super().describe_sent(message, cause, step)
-        if isinstance(message, AppendEntriesResponse) and kind == "response" and not step.saved:
+        has_entries = isinstance(cause, Receive) and isinstance(cause.message, AppendEntries) and cause.message.entries
+        if isinstance(message, AppendEntriesResponse) and has_entries and not step.saved:
             # The response to a repeated entry confirms only that entry, even if the follower has later ones.
             return Text("already received"), kind
         return label, kind
@@ -245,6 +247,15 @@ RAFT: Final = LabProtocol(
     "Raft",
     FAULT_MODEL,
     RaftLog,
-    (VOTE_ONCE, UP_TO_DATE_LOG, COMMIT_OWN_TERM, SYNCHRONOUS_REPLICATION, DETERMINISTIC_COMMANDS),
+    (
+        VOTE_ONCE,
+        UP_TO_DATE_LOG,
+        COMMIT_OWN_TERM,
+        SYNCHRONOUS_REPLICATION,
+        DETERMINISTIC_COMMANDS,
+        READ_INDEX,
+        SESSION_TOKEN,
+    ),
     EXPLANATIONS,
+    serves_reads=True,
 )

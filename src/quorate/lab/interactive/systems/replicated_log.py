@@ -10,7 +10,7 @@ visible. A run with a rule switched off therefore uses only `HarmInvariants`.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from types import MappingProxyType
@@ -26,6 +26,8 @@ from quorate.consensus.api.replica import (
     Message,
     Persisted,
     Propose,
+    ReadIndex,
+    ReadIndexConfirmed,
     Receive,
     Replica,
     ReplicaConfig,
@@ -34,13 +36,16 @@ from quorate.consensus.api.replica import (
     Status,
     Tick,
 )
+from quorate.consensus.common.base_leader import BaseLeader
 from quorate.lab.interactive.run import Rule, Run, System, Write
 from quorate.lab.interactive.systems.inspection import election_tallies, replication_progress, role_of
+from quorate.lab.interactive.systems.reads import ClientReads, describe_read_message, explain_read_message
 from quorate.lab.interactive.systems.replica_step import Command, ReplicaStep, label_entry
-from quorate.player.frames import EntryState, EntryView, MessageKind, StateView, TallyView
+from quorate.player.frames import EntryState, EntryView, MessageKind, ReadView, StateView, TallyView
 from quorate.player.text import Text
 from quorate.simulation.invariants.common import GroupInvariants, NodeView
 from quorate.simulation.invariants.durable_log import LogModel
+from quorate.simulation.invariants.leader_reads import ROUND_MESSAGES, term_of
 from quorate.simulation.invariants.registry import CLOCK_SLACK_S, ProtocolInvariants, create_checkers
 from quorate.simulation.invariants.state_hash import StateHashChecker, checksum_of
 from quorate.simulation.runtime.violation import Violation
@@ -88,6 +93,13 @@ EXPLANATIONS: Final[Mapping[str, Text]] = MappingProxyType(
             "Two nodes have applied the same log, but hold different values. Each compared the command's deadline "
             "with its own clock, and only one was in time."
         ),
+        "linearizable read": Text(
+            "A strong read missed a write that was acknowledged before the read began. A single copy of the data "
+            "could not do that, so the history is not linearizable."
+        ),
+        "session read": Text(
+            "A session read went back in time: it returned an older state than the client had already written or read."
+        ),
         "replica assertion": Text(
             "A node has reached a state that is impossible while all rules are on. A real server would stop here to "
             "protect its data."
@@ -97,9 +109,12 @@ EXPLANATIONS: Final[Mapping[str, Text]] = MappingProxyType(
 
 
 class HarmInvariants(GroupInvariants):
-    """The common invariants, without the two that fail before an entry has been lost or applied wrongly."""
+    """The common invariants, without those that fail before an entry has been lost, misapplied or missed by a read."""
 
     def _check_entry(self, node: int, entry: Entry, prev_term: int) -> None:
+        pass
+
+    def _check_confirmed_reads(self, view: NodeView, reads: Sequence[ReadIndexConfirmed]) -> None:
         pass
 
     def _check_leader_completeness(self, view: NodeView, term: int) -> None:
@@ -151,6 +166,9 @@ class ReplicatedLog(System):
         self._proposed: dict[tuple[int, bytes], Write] = {}
         """The write behind each entry, by index and payload. Multi-Paxos can change an entry's term."""
         self._acknowledged_early: list[Entry] = []
+        self._reads = ClientReads(run, self.rules_off)
+        self._read_rounds: set[tuple[int, int]] = set()
+        """The term and number of each heartbeat round that a leader began in order to confirm reads."""
 
     # --- the parts that depend on the protocol -----------------------------------------------
 
@@ -173,10 +191,24 @@ class ReplicatedLog(System):
         A reply to a heartbeat can confirm a lower index than an earlier reply. Its label omits the index, which would
         look like lost data.
         """
+        if self._is_read_heartbeat(message):
+            return Text("still the leader?"), "request"
+        if description := describe_read_message(message):
+            return description
         label, kind = self.describe_message(message)
-        if kind == "response" and isinstance(cause, Receive) and self.describe_message(cause.message)[1] == "heartbeat":
-            return Text("heartbeat reply"), "heartbeat"
+        if kind == "response" and isinstance(cause, Receive):
+            if self._is_read_heartbeat(cause.message):
+                return Text("still the leader"), kind
+            if self._is_heartbeat(cause.message):
+                return Text("heartbeat reply"), "heartbeat"
         return label, kind
+
+    def _is_heartbeat(self, message: Message) -> bool:
+        return isinstance(message, ROUND_MESSAGES) and self.describe_message(message)[1] == "heartbeat"
+
+    def _is_read_heartbeat(self, message: Message) -> bool:
+        is_read_round = isinstance(message, ROUND_MESSAGES) and (term_of(message), message.round) in self._read_rounds
+        return is_read_round and self._is_heartbeat(message)
 
     def describe_role(self, status: Status) -> Text:
         if status.role is Role.CANDIDATE:
@@ -209,17 +241,21 @@ class ReplicatedLog(System):
     def crash(self, node: int) -> None:
         """Keep the process until the restart, so that `view` can still mark the entries that it had committed."""
         self.processes[node].log = self._disks[node]
+        self._reads.on_crash(node)
 
     def deadline_ms(self, node: int) -> int:
         return self.processes[node].replica.deadline_ms()
 
     def tick(self, node: int) -> Text:
         step = self._step(node, Tick())
+        if step.after.role is Role.FOLLOWER and step.after.leader is not None and not step.sent(Message):
+            return Text("Node {node} checks whether a read has waited too long for its read index.", node=node)
         return step.explain_leader_timeout() if step.before.role is Role.LEADER else self.explain_timeout(step)
 
     def receive(self, node: int, sender: int, message: Message) -> Text:
         step = self._step(node, Receive(sender, message))
-        sentence = self.explain_message(step, sender, message)
+        explain = explain_read_message if describe_read_message(message) else self.explain_message
+        sentence = explain(step, sender, message)
         if step.before.role is Role.LEADER and step.after.role is not Role.LEADER:
             sentence = Text(
                 "Node {node} learns from node {sender} that its leadership is outdated, and steps down.",
@@ -298,6 +334,15 @@ class ReplicatedLog(System):
             value=value,
         )
 
+    def read(self, node: int, level: str, number: int) -> Text:
+        if node in self.run.crashed:
+            return self._reads.refuse(number, node, level)
+        process = self.processes[node]
+        sentence = self._reads.begin(number, node, level, len(process.applied), process.value)
+        if self._reads.is_pending(number):
+            self._step(node, ReadIndex(number))
+        return sentence
+
     def _propose(self, leader: int, write: Write) -> None:
         if write in self._pending_terms:
             self._pending_terms[write] = self.processes[leader].status.term
@@ -323,6 +368,7 @@ class ReplicatedLog(System):
 
     def _acknowledge(self, node: int, entry: Entry) -> None:
         self.acknowledged_by.setdefault(label_entry(entry), node)
+        self._reads.on_acknowledged(entry)
         self.run.note(node, "note", "OK to the client")
         # With a rule switched off, an entry may have moved to another index.
         if (write := self._proposed.get((entry.index, entry.payload))) is not None:
@@ -335,6 +381,7 @@ class ReplicatedLog(System):
         """Pass an event to a replica. The effects are checked last, so that the frame of a violation shows them."""
         process, run = self.processes[node], self.run
         role = role_of(process.replica)
+        old_round = role.rounds.current if isinstance(role, BaseLeader) else 0
         try:
             effects = process.replica.step(event, run.clock_ms(node))
         except AssertionError as error:
@@ -357,6 +404,9 @@ class ReplicatedLog(System):
             run.persist(node, partial(self._on_durable, event, step))
         for entry in effects.committed:
             self._apply(node, entry)
+        if isinstance(role, BaseLeader) and role.rounds.current > old_round and not isinstance(event, Tick):
+            self._read_rounds.add((before.term, role.rounds.current))
+        self._reads.on_step(event, step, len(process.applied), process.value)
         self._send(step, effects.messages, event)
         run.check(self.check_step, node, event, effects)
         return step
@@ -411,6 +461,9 @@ class ReplicatedLog(System):
         return StateView(
             name, term, detail, log, "none" if status.role is Role.FOLLOWER else "candidate", election_tallies(role)
         )
+
+    def view_reads(self) -> list[ReadView]:
+        return self._reads.views()
 
     def _view_entry(self, node: int, entry: Entry) -> EntryView:
         applied, term = self.processes[node].applied, self.protocol.describe_term(entry.term).split()[1]

@@ -258,4 +258,4 @@ def _explain_epoch_acknowledgement(step: ReplicaStep, sender: int) -> Text | Non
     return None
 
 
-ZAB: Final = LabProtocol("zab", "ZAB", FAULT_MODEL, ZabLog, (DISCARD_LEFTOVERS,), EXPLANATIONS)
+ZAB: Final = LabProtocol("zab", "ZAB", FAULT_MODEL, ZabLog, (DISCARD_LEFTOVERS,), EXPLANATIONS, serves_reads=True)
