@@ -1,45 +1,43 @@
-"""A linearizable read sees the latest write, even on a follower that lags behind.
+"""A follower that lags behind gives different answers to eventual, session and strong reads.
 
-Ann changes a price at the leader. The link to node 2 is slow, so the write commits without that node. Bob then reads
-the price from node 2. The broken run uses an eventual read. Both histories go through the linearizability checker.
+Ann changes a price at the leader. The entry for node 3 is delayed, so the write commits without that node, which then
+gets a read of each level. In the broken run, nodes ignore the session token, and Ann does not see her own write.
 """
 
 from __future__ import annotations
 
-from typing import Final
-
 from quorate.lab.demos.api import Outcome
-from quorate.lab.demos.support.cluster import scripted_cluster
+from quorate.lab.demos.support.log_script import LogScript
+from quorate.lab.interactive.systems.reads import SESSION_TOKEN
 from quorate.player.text import Text
-from quorate.simulation.harness.cluster import node_host
-from quorate.simulation.tracing.trace import FAULTS_PLACE
-
-SLOW_LINK_S: Final = 0.05
 
 
 def run(broken: bool) -> Outcome:
-    with scripted_cluster() as cluster:
-        ann, bob = cluster.client("ann", node=0), cluster.client("bob", node=2)
-        cluster.put(ann, "price", "10")
-        cluster.start_diagram(Text("Ann changes the price from 10 to 20."))
+    script = LogScript("raft", 3, SESSION_TOKEN, broken)
+    script.elect(1)
+    script.do("write:price=10")
+    script.settle()
 
-        cluster.simulation.network.link(node_host(0), node_host(2)).delay_s = (SLOW_LINK_S, SLOW_LINK_S)
-        delay_ms = round(SLOW_LINK_S * 1000)
-        explanation = Text("The link from node-0 to node-2 slows down to {time} ms.", time=delay_ms)
-        cluster.trace.explain(FAULTS_PLACE, "fault", f"messages from node-0 to node-2 take {delay_ms} ms", explanation)
-        cluster.put(ann, "price", "20")
-        cluster.wait(0.01)
-        cluster.trace.caption = Text("Ann's write has completed. Bob now reads from the node that lags behind.")
-        price = cluster.get(bob, "price", strong=not broken)
+    script.begin(Text("Ann changes the price from 10 to 20."))
+    script.do("write:1:price=20")
+    [late] = [each for each in script.run.in_flight.values() if each.receiver == 3]
+    script.do(f"delay:{late.id}")
+    script.settle(until=lambda: "price=20" in script.applied(2))
+    script.caption = Text("The write is acknowledged, but node 3 lags behind. Bob makes an eventual read there.")
+    script.do("read:3:eventual")
+    script.caption = Text("Ann makes a session read at node 3. Her token is the index of her write.")
+    script.do("read:3:session")
+    script.settle()
+    script.caption = Text("Node 3 has caught up, so the next session read needs no message.")
+    script.do("read:3:session")
+    script.caption = Text("Bob makes a strong read. Node 3 cannot know that it is up to date, so it asks anyway.")
+    script.do("read:3:strong")
+    script.settle()
 
-        verdict = cluster.check_history("bob")
-        cluster.wait(0.1)
-        return cluster.trace.outcome(
-            Text(
-                "Ann's write of 20 was acknowledged before Bob's read began. Bob read {price} after {time:.0f} "
-                "ms. The checker finds that the history is {verdict}.",
-                price=price,
-                time=cluster.last_latency_ms,
-                verdict=verdict,
-            )
+    if script.run.violation:
+        lesson = Text("Node 3 ignored the session token, so Ann did not see her own write.")
+    else:
+        lesson = Text(
+            "An eventual read never waits, a session read waits if the node lags, and a strong read always does."
         )
+    return script.outcome(script.report_reads(lesson))

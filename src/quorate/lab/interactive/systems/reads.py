@@ -23,7 +23,7 @@ from quorate.simulation.runtime.violation import Violation
 
 MAX_PENDING_READS: Final = 5
 """Keeps a frame and its sentence short. A read that needs no other node is always served."""
-FINISHED_READS_SHOWN: Final = 3
+FINISHED_READS_SHOWN: Final = 4
 
 READ_INDEX: Final = Rule("read-index", Text("Confirm a strong read with a quorum"), "cap")
 SESSION_TOKEN: Final = Rule("session-token", Text("Check the client's token in a session read"), "consistency-models")
@@ -175,7 +175,7 @@ class ClientReads:
             self._finished.append(read.view("answered", Text("returned {value} (index {index})", **facts), value))
             return
         facts |= {"latest": label_entry(write), "latest_index": write.index}
-        status = Text("stale: returned {value} (index {index}), and missed {latest} (index {latest_index})", **facts)
+        status = Text("was stale: it returned {value} (index {index}), not {latest} (index {latest_index})", **facts)
         self._finished.append(read.view("stale", status, value))
         run.add_sentence(Text("That is stale: {latest} was already acknowledged at index {latest_index}.", **facts))
         run.check(_check_stale_read, read, index, write)
