@@ -286,7 +286,7 @@ async def record_laboratory(directory: Path) -> None:
         await page.goto(f"{url}#{LAB_LINK}")
         await page.add_style_tag(
             content="#runs { padding: 6px 12px 12px; } "
-            "#side > *, .reading, .qp-message[inert] { display: none !important; }"
+            "#panels, .reading, .qp-message[inert] { display: none !important; }"
         )
         # Stop the animation clock, so that the pictures do not depend on the speed of this machine.
         await (await page.context.new_cdp_session(page)).send("Animation.setPlaybackRate", {"playbackRate": 0})

@@ -68,12 +68,14 @@ def window(url: str, errors: list[object]) -> Iterator[Page]:
 
 @pytest.fixture
 def page(window: Page, url: str, errors: list[object]) -> Iterator[Page]:
-    """Load the laboratory afresh."""
+    """Load the full controls afresh, and rewind, after which no action starts playback."""
     errors.clear()
     window.set_viewport_size(LAPTOP)
     window.emulate_media(reduced_motion="reduce")
-    window.goto(url)
+    window.goto("about:blank")
+    window.goto(f"{url}#protocol=raft")
     settle(window)
+    press(window, "Home")
     yield window
     window.unroute_all()
     window.evaluate("localStorage.clear()")
@@ -266,7 +268,9 @@ def test_errors_are_explained_and_the_reader_can_continue(page: Page) -> None:
         assert explanation in page.inner_text("#error")
         assert page.is_hidden("main")
         click(page, "Start over")
-        assert page.is_visible("main")
+        assert page.is_visible("#story")
+    paste(page, "protocol=raft")
+    press(page, "Home")
     page.route("**/-/view", lambda route: route.abort("connectionrefused"), times=1)
     click(page, "Crash node 1")
     assert "server does not respond" in page.inner_text("#error")
@@ -363,40 +367,6 @@ def test_transcript_follows_a_rewind_and_survives_a_reload(page: Page) -> None:
     page.reload()
     settle(page)
     assert lines.all_inner_texts() == sentences
-
-
-def test_tour_follows_the_reader_and_stays_closed(page: Page) -> None:
-    click(page, "Submit a write")
-    assert "Press Play" in page.inner_text("#tour")
-    click(page, "Next")
-    press(page, "ArrowRight", "m", "Enter")
-    page.get_by_role("heading", name="Guided tour 4 / 5").wait_for()
-    press(page, "Escape")
-    click(page, "Close the tour")
-    page.reload()
-    settle(page)
-    assert page.is_hidden("#tour")
-    click(page, "Guided tour")
-    assert "1 / 5" in page.inner_text("#tour")
-
-
-def test_tour_can_be_completed_after_an_earlier_run(page: Page) -> None:
-    paste(page, "actions=write,step:150,crash:1")
-    click(page, "Guided tour")
-    press(page, "ArrowRight")
-    assert "1 / 5" in page.inner_text("#tour")
-    press(page, "w")
-    assert "2 / 5" in page.inner_text("#tour")
-    paste(page, "nodes=3")
-    assert "1 / 5" in page.inner_text("#tour")
-    press(page, "w")
-    paste(page, "nodes=3&actions=write,step:60,write")
-    press(page, "m", "Enter")
-    page.get_by_role("heading", name="Guided tour 4 / 5").wait_for()
-    press(page, "Escape")
-    click(page, "Crash node 1")
-    click(page, "Done")
-    assert page.is_hidden("#tour")
 
 
 def test_wide_message_menu_leaves_room_for_the_scrollbar(page: Page) -> None:

@@ -1,7 +1,7 @@
 """Turns a link into the frames that the laboratory's page draws.
 
 Every request carries the whole link, so `Laboratory` keeps only a cache. A link is that of `interactive.link`, or names
-a demo, as in `scenario=raft&broken=1&at=12`. It can only select from fixed lists, and never contains code.
+a story or a demo, as in `scenario=raft&broken=1&at=12`. It can only select from fixed lists, and never contains code.
 
 `server` runs this module for `quorate lab`. The documentation site runs it in the browser, where msgspec is the only
 library that it can import.
@@ -28,6 +28,7 @@ from quorate.lab.interactive.link import (
     split_fields,
 )
 from quorate.lab.interactive.session import Session
+from quorate.lab.stories import resolve_story
 from quorate.player.frames import Frame, TranscriptLine, digest_of
 from quorate.player.text import Text, to_json
 
@@ -85,7 +86,7 @@ class Laboratory:
 
     def view(self, link: str, action: str = "") -> View:
         """Return the view for the fields of a `ViewRequest`. Raises `InvalidLink`."""
-        fields = split_fields(link)
+        fields = resolve_story(split_fields(link))
         return self._view_scenario(fields, action) if "scenario" in fields else self._view(parse_link(fields), action)
 
     def _view(self, link: Link, action: str) -> View:

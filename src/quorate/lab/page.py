@@ -12,6 +12,7 @@ from quorate.lab.demos.api import DEMO_NAMES, DEMO_TITLES, load_demo
 from quorate.lab.interactive.run import Rule
 from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.reading import ReadingLinks, reading_links
+from quorate.lab.stories import STORIES, load_story
 from quorate.player.page import PLAYER_DIR
 from quorate.player.text import Text, to_json
 from quorate.services.web import load_page
@@ -55,4 +56,5 @@ def page_files(links_of: Callable[[str], ReadingLinks] = reading_links) -> Mappi
     reading = {name: links_of(name) for name in (*PROTOCOLS, *DEMO_NAMES)}
     catalog = Catalog(protocols, {name: load_demo(name).summary for name in DEMO_NAMES}, dict(DEMO_TITLES), reading)
     assets = {path[1:] or "index.html": response.body for path, response in load_page(LAB_DIR, PLAYER_DIR).items()}
-    return {**assets, "-/catalog.json": to_json(catalog)}
+    stories = {f"-/story.{name}.json": to_json(load_story(name)) for name in STORIES}
+    return {**assets, **stories, "-/catalog.json": to_json(catalog)}

@@ -20,6 +20,7 @@ from quorate.lab.interactive.link import Link, parse_link, split_fields
 from quorate.lab.interactive.session import Session
 from quorate.lab.laboratory import Laboratory
 from quorate.lab.server import LabServer
+from quorate.lab.stories import resolve_story
 from quorate.player.frames import Frame
 from quorate.services.settings import HOST_NAME_PATTERN
 
@@ -27,7 +28,8 @@ DEFAULT_PORT = 7420
 
 EPILOG = """\b
 Examples:
-  quorate lab                            open the laboratory
+  quorate lab                            open the laboratory with the Raft story
+  quorate lab story=paxos                open another story: paxos, zab or two-phase-commit
   quorate lab figure-8                   open a scenario; `quorate demo` lists them
   quorate lab 'protocol=zab&nodes=3'     open a link, or a URL that was shared with you
   quorate lab --replay 'seed=7&actions=step:60,write,crash:1,step:40'
@@ -77,7 +79,7 @@ def lab(link: str, port: int, allowed_hosts: tuple[str, ...], no_browser: bool, 
 
 def _replay(link: str) -> int:
     """Print each step up to the link's position, or to the end if it has none. Return the exit code."""
-    fields = split_fields(link)
+    fields = resolve_story(split_fields(link))
     frames, digest = _replay_scenario(fields) if "scenario" in fields else _replay_actions(parse_link(fields))
     violations = [frame.violation for frame in frames if frame.violation is not None]
     for violation in violations:

@@ -1,4 +1,4 @@
-// The laboratory's entry point: draws the server's view with the player, and handles the keyboard.
+// The laboratory's entry point: opens a story or the full controls, draws the latter, and handles their keyboard.
 
 import { $, make, update } from "./base.js";
 import {
@@ -13,8 +13,21 @@ import {
   write,
 } from "./panels.js";
 import { applyPreferences, preferenceControls } from "./preferences.js";
-import { act, back, hasViolation, isBusy, open, pause, seek, start, state, step, togglePlay } from "./session.js";
-import { advanceTour, restartTour } from "./tour.js";
+import {
+  act,
+  back,
+  close,
+  hasViolation,
+  isBusy,
+  open,
+  pause,
+  seek,
+  start,
+  state,
+  step,
+  togglePlay,
+} from "./session.js";
+import { findMilestone, loadStories, openStory, renderStory, storyLink } from "./story.js";
 import { duration, language, number, t } from "./words.js";
 
 const COPY_NOTICE_MS = 2500;
@@ -97,20 +110,24 @@ function renderHeader() {
     make(
       "div",
       { className: "tools" },
-      button(t(copyLabel), copyLink, { id: "copy", disabled: !state.view, "aria-live": "polite" }),
-      make(
-        "button",
-        {
-          type: "button",
-          className: "icon help",
-          popovertarget: "shortcuts",
-          title: t("shortcuts"),
-          "aria-label": t("shortcuts"),
-        },
-        "?",
-      ),
+      state.view && [
+        make("a", { id: "to-stories", href: `#${storyLink()}` }, t("stories")),
+        button(t(copyLabel), copyLink, { id: "copy", "aria-live": "polite" }),
+        make(
+          "button",
+          {
+            type: "button",
+            className: "icon help",
+            popovertarget: "shortcuts",
+            title: t("shortcuts"),
+            "aria-label": t("shortcuts"),
+          },
+          "?",
+        ),
+      ],
       preferenceControls(() => {
         renderHeader();
+        renderStory();
         render();
       }),
     ),
@@ -143,7 +160,7 @@ function errorNotice({ status, text, retry }) {
       status === 0 ? t("start-server") : text,
     ),
     (kind === "stopped" || kind === "server") && button(t("retry"), retry),
-    button(t("start-over"), () => open(""), { className: "main" }),
+    button(t("start-over"), () => navigate(""), { className: "main" }),
   );
 }
 
@@ -231,6 +248,7 @@ function render(durationMs = 0) {
   if (hasChanged("header", Boolean(view))) renderHeader();
   update($("error"), error && errorNotice(error));
   Object.assign($("main"), { hidden: !view, ariaBusy: isBusy() });
+  if (view || error) $("story").hidden = true; // A story stays usable while the full controls load.
   if (!view) return;
   const settings = JSON.stringify([view.settings, view.scenario, view.broken]);
   if (!isBusy() && hasChanged("settings", settings, language, error)) renderSettings(view);
@@ -241,15 +259,27 @@ function render(durationMs = 0) {
   update(
     $("footer"),
     make("span", { className: `hint ${hint(view)}` }, t(`hint.${hint(view)}`)),
-    !view.scenario && button(t("tour"), restartTour, { className: "plain" }),
     make("span", { title: t("digest.title") }, t("digest"), " ", make("code", { id: "digest" }, view.digest)),
   );
   renderRuns(view, durationMs);
   transcript.show(view.transcript, language);
-  advanceTour();
 }
 
-await applyPreferences();
+function route(link) {
+  $("menu").hidePopover();
+  const milestone = findMilestone(link);
+  if (!milestone) return open(link, { isNewEntry: false });
+  close();
+  openStory(milestone);
+}
+
+/** Open a link at once, so that a second click sees the result. A page that embeds this one keeps its history short. */
+function navigate(link) {
+  history[window === top ? "pushState" : "replaceState"](null, "", `#${link}`);
+  route(link);
+}
+
+await Promise.all([applyPreferences(), loadStories(navigate)]);
 $("controls").append(controls.element);
 $("transcript").append(transcript.element);
 controls.listen(window, {
@@ -257,6 +287,6 @@ controls.listen(window, {
   isReady: () => Boolean(state.view),
   onShortcut: () => $("menu").hidePopover(),
 });
-addEventListener("hashchange", () => $("menu").hidePopover());
-$("menu").addEventListener("toggle", () => $("menu").matches(":popover-open") && advanceTour());
+addEventListener("hashchange", ({ newURL }) => route(new URL(newURL).hash.slice(1)));
 start({ render, durationMs: (before, after) => controls.durationMs(before, after) });
+route(location.hash.slice(1));

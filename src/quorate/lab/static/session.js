@@ -19,15 +19,28 @@ let page;
 let playTimer = null;
 let addressTimer = null;
 let recentAddressChanges = 0;
+/**
+ * Whether an action starts playback, because a new reader expects to see its effect: "always" after a story, otherwise
+ * for a "leaderless-write", and "never" once the reader has paused, stepped or rewound.
+ */
+let autoplay = "leaderless-write";
 
 export const isBusy = () => queue.length > 0;
 export const hasViolation = (view) => view.frames.some((frame) => frame.violation);
 
-/** Open the link in the address bar. The page provides `render(durationMs)` and `durationMs(before, after)`. */
+/** The page provides `render(durationMs)` and `durationMs(before, after)`. */
 export function start(callbacks) {
   page = callbacks;
-  addEventListener("hashchange", ({ newURL }) => open(new URL(newURL).hash.slice(1), { isNewEntry: false }));
-  open(location.hash.slice(1), { isNewEntry: false });
+}
+
+/** Leave the run for a story, and ignore the response to a request that is in flight. */
+export function close() {
+  cancelAddressChange();
+  queue.splice(1);
+  if (isBusy()) queue[0].isCancelled = true;
+  Object.assign(state, { view: null, error: null });
+  pause();
+  autoplay = "always";
 }
 
 /** Show another run. The browser's Back button returns to the current one. */
@@ -45,6 +58,9 @@ export function change(fieldsOf) {
 
 /** Apply an action, which is a string or a function of the view. */
 export function act(action) {
+  const hasLeader = state.view?.frames[0].nodes.some((node) => node.state.emphasis === "leader");
+  const isLeaderlessWrite = typeof action === "string" && action.startsWith("write") && !hasLeader;
+  state.isPlaying ||= autoplay === "always" || (autoplay === "leaderless-write" && isLeaderlessWrite);
   enqueue({
     kind: "act",
     request: (view) =>
@@ -53,24 +69,29 @@ export function act(action) {
   });
 }
 
+function stopPlaying() {
+  state.isPlaying = false;
+  autoplay = "never";
+}
+
 export function step({ keepsPlaying = false } = {}) {
-  state.isPlaying &&= keepsPlaying;
+  if (!keepsPlaying) stopPlaying();
   enqueue({ kind: "step", request: (view) => view.can_step && { link: view.link, action: "step" } });
 }
 
 export function back() {
-  state.isPlaying = false;
+  stopPlaying();
   enqueue({ kind: "back", request: (view) => view.at > 0 && requestAt(view, view.at - 1) });
 }
 
 export function seek(at) {
-  state.isPlaying = false;
+  stopPlaying();
   if (queue.length > 1 && queue.at(-1).kind === "seek") queue.pop(); // only the slider's last position matters
   enqueue({ kind: "seek", request: (view) => requestAt(view, Math.min(at, view.length)) });
 }
 
 export function pause() {
-  state.isPlaying = false;
+  stopPlaying();
   clearTimeout(playTimer);
   page.render();
 }
@@ -120,12 +141,15 @@ async function execute({ kind, isNewEntry, request }) {
   body.transcript_from = kept.length > 0 ? before.at + 1 : 0;
   try {
     state.catalog ??= await call("-/catalog.json");
-    state.view = await call("-/view", {
+    const view = await call("-/view", {
       method: "POST",
       headers: { "content-type": "application/json" },
       body: JSON.stringify(body),
     });
+    if (queue[0].isCancelled) return 0;
+    state.view = view;
   } catch ({ status = 0, message }) {
+    if (queue[0].isCancelled) return 0;
     // The waiting commands assumed that this one would succeed, unless they open another run.
     while (queue.length > 1 && queue[1].kind !== "open") queue.splice(1, 1);
     Object.assign(state, {

@@ -17,6 +17,7 @@ globalThis.QuoratePlayer = (() => {
     granted: { en: "granted", zh: "同意" },
     heartbeat: { en: "heartbeat", zh: "心跳" },
     lamport: { en: "clock = Lamport clock", zh: "时钟 = Lamport 逻辑时钟" },
+    logEmpty: { en: "no data yet", zh: "暂无数据" },
     logs: { en: "State and log", zh: "状态与日志" },
     match: { en: "match index", zh: "匹配索引 match" },
     needed: { en: "needs", zh: "需要" },
@@ -167,6 +168,19 @@ globalThis.QuoratePlayer = (() => {
     });
   }
 
+  /** Like `arrange`, for the three large nodes of a story, whose labels include their logs. */
+  function arrangeTriangle(width, height) {
+    const margin = Math.max(79, Math.min(width, height) * 0.28);
+    const spread = Math.min(width * 0.25, height * 0.42);
+    const rise = Math.min(height / 2 - margin, spread);
+    return [0, 1, -1].map((column) => ({
+      x: width / 2 + column * spread,
+      y: height / 2 + (column ? rise : -rise),
+      side: column ? "below" : "above",
+      room: 2 * spread,
+    }));
+  }
+
   /** Return the position of a message. Each direction has its own lane, and a broadcast starts spread out. */
   function pointOnLink(from, to, progress, lane) {
     const length = Math.hypot(to.x - from.x, to.y - from.y);
@@ -199,10 +213,14 @@ globalThis.QuoratePlayer = (() => {
     #longestTimeoutMs = 1;
     #options;
     #frame;
+    #callout;
     #language;
     #size;
 
-    /** `onNode` and `onMessage` receive a clicked item and its element. The other options leave out unused parts. */
+    /**
+     * `onNode` and `onMessage` receive a clicked item and its element. `isSimple` draws only three nodes with their
+     * logs, for a story. The other options leave out unused parts.
+     */
     constructor(options) {
       this.#options = { hasLogs: true, hasDetails: true, hasTimers: true, ...options };
       const hasTable = this.#options.hasLogs || this.#options.hasDetails;
@@ -210,9 +228,9 @@ globalThis.QuoratePlayer = (() => {
         "div",
         `qp-stage ${hasTable ? "qp-with-table" : ""} ${options.hasCounts ? "qp-with-counts" : ""}`,
         this.#network,
-        this.#story,
+        !options.isSimple && this.#story,
         hasTable && make("div", "qp-tables", this.#logs, this.#counts),
-        this.#legend,
+        !options.isSimple && this.#legend,
       );
       new ResizeObserver(() => {
         if (this.#frame && this.#size !== String([this.#network.clientWidth, this.#network.clientHeight]))
@@ -221,8 +239,9 @@ globalThis.QuoratePlayer = (() => {
     }
 
     /** Draw a frame. `durationMs` is the time until the next frame, or 0 to draw without movement. */
-    show(frame, { language, durationMs = 0, conclusion = "", isPlaying = false }) {
+    show(frame, { language, durationMs = 0, conclusion = "", isPlaying = false, callout = null }) {
       this.#frame = frame;
+      this.#callout = callout;
       this.#language = language;
       this.#options.hasLogs ||= frame.nodes.some((node) => node.state.log.length > 0);
       this.#options.hasTerms ||= frame.nodes.some((node) => termColor(node.state.term));
@@ -389,7 +408,8 @@ globalThis.QuoratePlayer = (() => {
       const size = [this.#network.clientWidth, this.#network.clientHeight];
       this.#size = String(size);
       this.#network.style.setProperty("--qp-move", `${moveMs}ms`);
-      const places = new Map(arrange(nodes, ...size).map((place, index) => [nodes[index].id, place]));
+      const points = this.#options.isSimple ? arrangeTriangle(size[0], size[1]) : arrange(nodes, ...size);
+      const places = new Map(points.map((place, index) => [nodes[index].id, place]));
       this.#longestTimeoutMs = Math.max(this.#longestTimeoutMs, ...nodes.map((node) => node.timeout_ms ?? 0));
       for (const [id, element] of this.#nodes) {
         if (places.has(id)) continue;
@@ -411,9 +431,12 @@ globalThis.QuoratePlayer = (() => {
       const line = (a, b) => {
         const [from, to] = [places.get(a.id), places.get(b.id)];
         const state = a.side !== b.side ? "qp-cut" : busy.has(`${a.id} ${b.id}`) ? "qp-busy" : "qp-idle";
-        return draw("line", { x1: from.x, y1: from.y, x2: to.x, y2: to.y, class: state });
+        const link = draw("line", { x1: from.x, y1: from.y, x2: to.x, y2: to.y, class: state });
+        if (!this.#options.isSimple || a.side === b.side) return [link];
+        const cross = `M${(from.x + to.x) / 2 - 7} ${(from.y + to.y) / 2 - 7}l14 14m0-14-14 14`;
+        return [link, draw("path", { d: cross, class: "qp-break" })];
       };
-      this.#links.replaceChildren(...nodes.flatMap((a, index) => nodes.slice(index + 1).map((b) => line(a, b))));
+      this.#links.replaceChildren(...nodes.flatMap((a, index) => nodes.slice(index + 1).flatMap((b) => line(a, b))));
     }
 
     #drawNode(node, place) {
@@ -460,13 +483,26 @@ globalThis.QuoratePlayer = (() => {
       setText(score, tally && tally.granted.length < tally.needed ? `${tally.granted.length}/${tally.needed}` : "");
       label.title = disc.title;
       if (onNode) disc.onclick = () => onNode(node, disc);
+      if (this.#options.isSimple) this.#simplifyNode(node, element, heading);
+    }
+
+    /** Label a node with its log instead of its clock, and add the callout if it points to this node. */
+    #simplifyNode(node, element, heading) {
+      const entry = ({ label, state }) =>
+        Object.assign(make("span", `qp-entry qp-${state}`, label), { title: this.#say(WORDS[state]) });
+      const log = make("div", "qp-log", node.state.log.map(entry));
+      log.dataset.empty = this.#say(WORDS.logEmpty);
+      element.querySelector(".qp-label").replaceChildren(make("div", "", heading.join(" · ")), log);
+      const callout = element.querySelector(".qp-callout") ?? element.appendChild(make("div", "qp-callout"));
+      setText(callout, this.#callout?.node === node.id ? this.#say(this.#callout.text) : "");
+      callout.dataset.tone = this.#callout?.tone ?? "";
     }
 
     #drawMessages(places, moveMs) {
       const { onMessage, onNode } = this.#options;
       const previous = this.#messages;
       const area = this.#network.getBoundingClientRect();
-      const nodeBoxes = [...this.#network.querySelectorAll(".qp-disc, .qp-label")]
+      const nodeBoxes = [...this.#network.querySelectorAll(".qp-disc, .qp-label, .qp-callout")]
         .map((element) => element.getBoundingClientRect())
         .map(({ x, y, width, height }) => ({ x: x - area.x, y: y - area.y, width, height }));
       const taken = [...nodeBoxes];
@@ -475,7 +511,9 @@ globalThis.QuoratePlayer = (() => {
       this.#messages = new Map();
       for (const message of this.#frame.messages) {
         const [from, to] = [places.get(message.sender), places.get(message.receiver)];
-        const lanes = [0, -1, 1, -2, 2, -3].map((lane) => pointOnLink(from, to, message.progress, lane));
+        // A story keeps messages away from its large nodes and their callouts.
+        const progress = this.#options.isSimple ? 0.35 + message.progress / 2 : message.progress;
+        const lanes = [0, -1, 1, -2, 2, -3].map((lane) => pointOnLink(from, to, progress, lane));
         const avoiding = (boxes) => lanes.find((each) => !boxes.some((box) => overlaps(box, boxAround(each, 10))));
         const point = avoiding(taken) ?? avoiding(nodeBoxes) ?? lanes[0];
         taken.push(boxAround(point, 14));
