@@ -15,6 +15,7 @@ from quorate.cli.common.cluster_status import ClusterView, query_cluster, query_
 from quorate.cli.common.credentials import Credentials, certificate_options, token_option
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError
+from quorate.common.security.ip_addresses import is_loopback
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address, parse_address
 
@@ -97,14 +98,16 @@ def format_command(command: str, endpoints: Endpoints) -> str:
     return f"quorate {command}{options}{endpoints.credentials.cli_flags}"
 
 
-def to_command_error(error: AdminRequestError) -> CliError:
+def to_command_error(error: AdminRequestError, endpoints: Endpoints) -> CliError:
     """Convert a failure of `query_cluster` or `query_first_endpoint` into an error for the user."""
     if isinstance(error, AccessDeniedError):
         return CliError(str(error))
     if RENEWAL_ADVICE in str(error):
         return CliError(f"no node could be queried ({error})")
+    is_local = all(is_loopback(each.host) or str(each) in default_endpoints() for each in endpoints.addresses)
+    hint = " (`quorate up`)" if is_local else ""
     return CliError(
-        f"no node responded ({error}). Check that the cluster is running (`quorate up`), or pass an admin address "
+        f"no node responded ({error}). Check that the cluster is running{hint}, or pass an admin address "
         f"with --endpoint or {ENDPOINTS_ENV_VAR}."
     )
 
@@ -114,7 +117,7 @@ async def find_node(endpoints: Endpoints) -> tuple[Address, NodeStatus]:
     try:
         return await query_first_endpoint(endpoints, prefers_leader=True)
     except AdminRequestError as error:
-        raise to_command_error(error) from error
+        raise to_command_error(error, endpoints) from error
 
 
 def fetch_cluster_view(endpoints: Endpoints) -> ClusterView:
@@ -122,4 +125,4 @@ def fetch_cluster_view(endpoints: Endpoints) -> ClusterView:
     try:
         return asyncio.run(query_cluster(endpoints))
     except AdminRequestError as error:
-        raise to_command_error(error) from error
+        raise to_command_error(error, endpoints) from error

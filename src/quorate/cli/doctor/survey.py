@@ -72,7 +72,7 @@ async def survey_cluster(endpoints: Endpoints, *, with_shards: bool = False) -> 
                 view = await refresh_view(view, endpoints.credentials)
     except AdminRequestError as error:
         unresponsive = await _find_unresponsive(endpoints.addresses, endpoints.credentials)
-        return Survey(ClusterView(()), error=to_command_error(error).message, unresponsive=unresponsive)
+        return Survey(ClusterView(()), error=to_command_error(error, endpoints).message, unresponsive=unresponsive)
     if not view.statuses():
         return Survey(view, error="the nodes stopped responding")
     responding = {node.node: node for node in view.nodes if node.response is not None}

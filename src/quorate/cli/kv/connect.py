@@ -29,6 +29,7 @@ from quorate.common.platforms import IS_POSIX
 if TYPE_CHECKING:
     import ssl
     from contextlib import AbstractAsyncContextManager
+    from pathlib import Path
 
     from quorate.client.recipes.wait_queue import Contender
     from quorate.client.shared.config import ClientOptions
@@ -97,6 +98,8 @@ class ConnectionConfig:
     url: str | None
     """`None` selects the default address of `quorate up` on this machine."""
     options: ClientOptions
+    local_dir: Path | None = None
+    """The directory of the local cluster from which `url` was read, if the user gave no address."""
 
     def open(self, *, recipes: bool) -> AbstractAsyncContextManager[KeyValueClient]:
         """Create a client, to be used as an async context manager.
@@ -137,6 +140,8 @@ class ConnectionConfig:
 
     def unreachable_error(self) -> ClusterUnreachableError:
         """Return the error to raise if no server can be reached, with advice that fits these options."""
+        from quorate.common.security.ip_addresses import is_loopback
+
         if self.url is None:
             return ClusterUnreachableError(
                 "no cluster is running on this machine. Start one with `quorate up`, or pass the address of your "
@@ -149,6 +154,14 @@ class ConnectionConfig:
             if uses_tls
             else "If it uses TLS, pass its CA with --ca and your certificate with --cert and --key."
         )
+        if self.local_dir == DEFAULT_DATA_DIR and not uses_tls:
+            return ClusterUnreachableError(
+                f"cannot connect to the cluster in ./{self.local_dir} ({address}). Start it with `quorate up`, or pass "
+                f"the address of another cluster with --url HOST:PORT or {URL_ENV_VAR}."
+            )
+        hosts = (each.rpartition("//")[2].rsplit(":", 1)[0].strip("[] ") for each in address.split(","))
+        if all(map(is_loopback, hosts)):
+            hint += " To start a cluster on this machine, run `quorate up`."
         return ClusterUnreachableError(
             f"cannot connect to a cluster at {address}. Check that it is running and that this is its client address. "
             f"{hint}"
@@ -188,8 +201,11 @@ def cluster_options(command: Command) -> Command:
         if user is not None:
             options["user"], colon, password = user.partition(":")
             options["password"] = password if colon else click.prompt("Password", hide_input=True, err=True)
-        url = url or ",".join(local_endpoints("etcd", local_cluster_dir()))
-        command(cluster=ConnectionConfig(url or None, options), **kwargs)
+        local_dir = None
+        if not url:
+            local_dir = local_cluster_dir()
+            url = ",".join(local_endpoints("etcd", local_dir))
+        command(cluster=ConnectionConfig(url or None, options, local_dir), **kwargs)
 
     return with_cluster
 
