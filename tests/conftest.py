@@ -24,6 +24,10 @@ settings.register_profile("quorate", max_examples=30, deadline=None, suppress_he
 settings.register_profile("soak", settings.get_profile("quorate"), max_examples=200)
 settings.load_profile("quorate")
 
+# The tests and the documentation expect English output, whatever the developer's locale is.
+os.environ.pop("LANGUAGE", None)
+os.environ.update({name: "C.UTF-8" for name in ("LC_ALL", "LC_MESSAGES", "LANG") if "zh" in os.environ.get(name, "")})
+
 if "QUORATE_COMPILED" in os.environ and (build_state := use_compiled()) is not BuildState.CURRENT:
     # `make integration` sets this variable so that tests run the same compiled modules as nodes. Without it, tests run
     # the Python source.

@@ -258,7 +258,7 @@ def run_page(page: Page, directory: Path) -> None:
     if page.path not in WHEEL_PAGES:  # Their readers may have no clone.
         for name in ("deploy", "examples"):
             (directory / name).symlink_to(ROOT / name)
-    os.environ.update(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}", PYTHONUNBUFFERED="1")
+    os.environ.update(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}", PYTHONUNBUFFERED="1", LANGUAGE="en")
     os.environ["RETRY_TIMEOUT_S"] = f"{scaled(60):.0f}"
     # On a busy machine, a login can take longer than the default of 2 s.
     os.environ["ETCDCTL_DIAL_TIMEOUT"] = f"{scaled(20):.0f}s"

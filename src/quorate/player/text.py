@@ -9,8 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cache
 from importlib.resources import files
+from typing import Literal, TypeAlias
 
 import msgspec
+
+Language: TypeAlias = Literal["en", "zh"]
 
 
 class Text:
@@ -31,6 +34,11 @@ class Text:
             name: each.in_chinese() if isinstance(each, Text) else each for name, each in self.arguments.items()
         }
         return chinese_templates().get(self.template, self.template).format_map(arguments)
+
+
+def translate(text: Text | str, language: Language) -> str:
+    """Return a text in `language`. A plain string is the same in every language."""
+    return text.in_chinese() if language == "zh" and isinstance(text, Text) else str(text)
 
 
 @cache

@@ -9,7 +9,7 @@ from quorate.lab.demos.api import DEMO_NAMES, load_demo
 from quorate.player.text import chinese_templates
 from tests.support.paths import ROOT
 
-PACKAGES = ("lab", "player", "simulation")
+PACKAGES = ("cli/lab", "lab", "player", "simulation")
 
 
 def test_every_text_has_a_translation() -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from xml.etree import ElementTree
 
 import pytest
 
 from quorate.lab.demos.api import DEMO_NAMES, load_demo
-from quorate.player.text import to_json
+from quorate.player.text import Text, chinese_templates, to_json
 from tests.support.paths import DOCS
 
 MAX_EVENTS = 60
@@ -29,6 +30,20 @@ def test_demo_is_deterministic_and_has_anomaly_only_if_broken(name: str, broken:
     assert earlier
     assert not any(frame.violation for frame in earlier)
     assert (last.violation is not None) == broken
+    numbers = [int(match[1]) for node in last.nodes if (match := re.search(r"-(\d+)$", node.name))]
+    assert numbers == list(range(1, len(numbers) + 1))
+    assert not re.search(
+        r"(?i)(node|节点)[- ]0", to_json([outcome.frames, outcome.conclusion]).decode() + outcome.svg()
+    )
+    translated = {
+        str(each) for each in outcome.labels if isinstance(each, Text) and each.template in chinese_templates()
+    }
+    phrases = {
+        event.text
+        for event in outcome.events
+        if event.kind == "violation" or (event.message is None and " " in event.text)
+    }
+    assert phrases - translated == set()
     again = demo.run(broken)
     assert (again.events, again.link) == (outcome.events, outcome.link)
     assert to_json([again.frames, again.conclusion]) == to_json([outcome.frames, outcome.conclusion])

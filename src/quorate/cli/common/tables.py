@@ -74,16 +74,24 @@ def _split_columns(widths: Sequence[int], max_width: int) -> Iterator[list[int]]
 
 def _render_plain(headers: Sequence[str], rows: Sequence[Sequence[str]], right_aligned: frozenset[str]) -> str:
     """Format a table for a pipe or a file, with exactly one line per row."""
-    widths = [max(len(row[column]) for row in [headers, *rows]) for column in range(len(headers))]
+    widths = [max(_cell_width(row[column]) for row in [headers, *rows]) for column in range(len(headers))]
 
     def format_row(cells: Sequence[str]) -> str:
         padded = (
-            cell.rjust(width) if header in right_aligned else cell.ljust(width)
+            (cell.rjust if header in right_aligned else cell.ljust)(width + len(cell) - _cell_width(cell))
             for header, cell, width in zip(headers, cells, widths, strict=True)
         )
         return (" " * COLUMN_GAP).join(padded).rstrip()
 
     return "\n".join(format_row(cells) for cells in [headers, *rows])
+
+
+def _cell_width(cell: str) -> int:
+    if cell.isascii():
+        return len(cell)
+    from rich.cells import cell_len
+
+    return cell_len(cell)
 
 
 def format_bytes(size: int) -> str:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import shutil
 import sys
-import textwrap
 from difflib import get_close_matches
+from functools import partial
 from pathlib import Path
 
 import click
 
 from quorate.cli.common.tables import render_table
-from quorate.cli.common.terminal import supports_unicode
-from quorate.lab.demos.api import DEMO_NAMES, load_demo
+from quorate.cli.common.terminal import language_for, supports_unicode
+from quorate.lab.demos.api import DEMO_NAMES, DEMO_TITLES, load_demo
+from quorate.player.text import Text, translate
+from quorate.simulation.tracing.diagram import wrap
 from quorate.simulation.tracing.diagram_text import render_demo_text
 
 DEFAULT_WIDTH = 120
@@ -45,26 +47,36 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
 
     A demo needs no cluster and always gives the same result, with the same digest as in `quorate lab`. The exit code
     is 0, also with --broken.
+
+    The output is in Chinese if the locale is, as with LANG=zh_CN.UTF-8.
     """
+    language = language_for(sys.stdout)
+    say = partial(translate, language=language)
     if name is None:
         if broken or svg is not None:
             raise click.UsageError("--broken and --svg need the NAME of a demo. Run 'quorate demo' to list the demos.")
-        click.echo(render_table(("demo", "description"), [(name, str(load_demo(name).summary)) for name in DEMO_NAMES]))
+        headers = (Text("demo"), Text("title"), Text("description"))
+        rows = [(each, say(title), say(load_demo(each).summary)) for each, title in DEMO_TITLES.items()]
+        click.echo(render_table([*map(say, headers)], rows))
         return
     if name not in DEMO_NAMES:
         raise click.UsageError(f"No such demo '{name}'. {_suggest(name)}")
     outcome = load_demo(name).run(broken)
     width = shutil.get_terminal_size((DEFAULT_WIDTH, 24)).columns
     ascii_only = not supports_unicode(sys.stdout)
-    click.echo(render_demo_text(outcome.events, width, show_clocks=outcome.show_clocks, ascii_only=ascii_only))
+    events = outcome.events_in(language)
+    diagram = render_demo_text(events, width, show_clocks=outcome.show_clocks, ascii_only=ascii_only, language=language)
+    title = Text("{title} (broken)", title=DEMO_TITLES[name]) if broken else DEMO_TITLES[name]
+    click.echo(f"{diagram}\n\n{say(title)}")
+    for line in say(outcome.conclusion).splitlines():
+        click.echo("\n".join(wrap(line, min(width, MAX_PROSE_WIDTH))))
+    command = f"quorate lab {name}{' --broken' if broken else ''}"
     click.echo()
-    for line in str(outcome.conclusion).splitlines():
-        click.echo(textwrap.fill(line, min(width, MAX_PROSE_WIDTH), break_on_hyphens=False))
-    link = f"'scenario={name}&broken=1'" if broken else name
-    click.echo(f"\nDigest: {outcome.digest()}\nStep through this run in the browser: quorate lab {link}")
+    click.echo(say(Text("Digest: {digest}", digest=outcome.digest())))
+    click.echo(say(Text("Step through this run in the browser: {command}", command=command)))
     if svg is not None:
-        svg.write_text(outcome.svg(), encoding="utf-8")
-        click.echo(f"Saved the diagram to {svg}.", err=True)
+        svg.write_text(outcome.svg(language), encoding="utf-8")
+        click.echo(say(Text("Saved the diagram to {file}.", file=svg)), err=True)
 
 
 def _suggest(name: str) -> str:

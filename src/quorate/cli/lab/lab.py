@@ -11,12 +11,14 @@ import sys
 import threading
 import webbrowser
 from collections.abc import Mapping, Sequence
+from difflib import get_close_matches
 from urllib.parse import urlencode
 
 import click
 
+from quorate.lab.demos.api import DEMO_NAMES
 from quorate.lab.interactive.actions import InvalidLink
-from quorate.lab.interactive.link import Link, parse_link, split_fields
+from quorate.lab.interactive.link import PROTOCOLS, Link, parse_link, split_fields
 from quorate.lab.interactive.session import Session
 from quorate.lab.laboratory import Laboratory
 from quorate.lab.server import LabServer
@@ -31,6 +33,8 @@ Examples:
   quorate lab                            open the laboratory with the Raft story
   quorate lab story=paxos                open another story: paxos, zab or two-phase-commit
   quorate lab figure-8                   open a scenario; `quorate demo` lists them
+  quorate lab paxos --broken             open a scenario without its safety rule
+  quorate lab multi-paxos                open a protocol
   quorate lab 'protocol=zab&nodes=3'     open a link, or a URL that was shared with you
   quorate lab --replay 'seed=7&actions=step:60,write,crash:1,step:40'
 """
@@ -38,6 +42,7 @@ Examples:
 
 @click.command(epilog=EPILOG)
 @click.argument("link", default="")
+@click.option("--broken", is_flag=True, help="Open the scenario without the mechanism, to show the anomaly.")
 @click.option(
     "--port", type=click.IntRange(0, 65535), default=DEFAULT_PORT, show_default=True, help="0 picks a free port."
 )
@@ -50,11 +55,12 @@ Examples:
 )
 @click.option("--no-browser", is_flag=True, help="Only print the URL.")
 @click.option("--replay", is_flag=True, help="Print the steps and the digest of LINK instead of serving the page.")
-def lab(link: str, port: int, allowed_hosts: tuple[str, ...], no_browser: bool, replay: bool) -> None:
+def lab(link: str, broken: bool, port: int, allowed_hosts: tuple[str, ...], no_browser: bool, replay: bool) -> None:
     """Watch and break Paxos, Raft, ZAB and more in the browser.
 
     The laboratory runs the real protocol code one step at a time, and needs no cluster. It listens only on loopback.
-    LINK is the name of a scenario, or a URL from the laboratory's address bar.
+    LINK is the name of a scenario or a protocol, or a URL from the laboratory's address bar. A name that is both, such
+    as raft, opens the scenario.
 
     With --replay, the exit code is 1 if the run ends in a violation.
     """
@@ -64,9 +70,7 @@ def lab(link: str, port: int, allowed_hosts: tuple[str, ...], no_browser: bool, 
             raise click.BadParameter(problem, param_hint="--allowed-host")
     if replay and not link:
         raise click.UsageError("--replay needs a LINK. Copy it from the laboratory's address bar.")
-    link = link.partition("#")[2] if "#" in link or "://" in link else link
-    if link and "=" not in link:
-        link = f"scenario={link}"
+    link = _resolve_link(link, broken)
     try:
         if replay:
             sys.exit(_replay(link))
@@ -75,6 +79,25 @@ def lab(link: str, port: int, allowed_hosts: tuple[str, ...], no_browser: bool, 
         raise click.UsageError(str(error)) from error
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(_serve(port, allowed_hosts, link, not no_browser and _has_display()))
+
+
+def _resolve_link(argument: str, broken: bool) -> str:
+    """Return the link for a name or a URL. A broken protocol is the scenario of its first safety rule."""
+    name = argument.partition("#")[2] if "#" in argument or "://" in argument else argument
+    if not name or "=" in name:
+        if broken:
+            raise click.UsageError("--broken needs the name of a scenario or a protocol: quorate lab paxos --broken")
+        return name
+    if name in DEMO_NAMES:
+        return f"scenario={name}{'&broken=1' if broken else ''}"
+    if name in PROTOCOLS:
+        return f"scenario={PROTOCOLS[name].rules[0].scenario}&broken=1" if broken else f"protocol={name}"
+    matches = get_close_matches(name.lower(), [*DEMO_NAMES, *PROTOCOLS], 1)
+    suggestion = f" Did you mean '{matches[0]}'?" if matches else ""
+    raise click.UsageError(
+        f"unknown scenario or protocol {name!r}.{suggestion}\n"
+        f"The protocols are {', '.join(PROTOCOLS)}. Run 'quorate demo' to list the scenarios."
+    )
 
 
 def _replay(link: str) -> int:

@@ -16,7 +16,7 @@ from typing import Final
 from quorate.lab.interactive.link import Link
 from quorate.lab.interactive.session import Session
 from quorate.player.frames import Frame, digest_of
-from quorate.player.text import Text
+from quorate.player.text import Language, Text, translate
 from quorate.simulation.tracing.diagram_svg import render_svg
 from quorate.simulation.tracing.trace import TraceEvent
 
@@ -65,6 +65,13 @@ class Outcome:
     """The steps that the player shows."""
     link: Link | None = None
     """The run in the laboratory, at the first of `frames`. None if a reader can only watch it."""
+    labels: Sequence[Text | str] = ()
+    """The labels of `events` with their translations. An event holds only the English version."""
+
+    def events_in(self, language: Language) -> list[TraceEvent]:
+        """Return the events with their labels in `language`."""
+        labels = {str(label): translate(label, language) for label in self.labels if isinstance(label, Text)}
+        return [replace(event, text=labels.get(event.text, event.text)) for event in self.events]
 
     def link_at(self, frame_index: int) -> Link | None:
         return None if self.link is None else replace(self.link, at=self.link.at + frame_index)
@@ -78,9 +85,9 @@ class Outcome:
             session.apply(action)
         return session.digest()
 
-    def svg(self) -> str:
+    def svg(self, language: Language = "en") -> str:
         """Return the diagram as a standalone SVG image."""
-        return render_svg(self.events, show_clocks=self.show_clocks)
+        return render_svg(self.events_in(language), show_clocks=self.show_clocks, language=language)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from typing import Final
 
 from quorate.lab.comparison.profiles import CONTINENTS
 from quorate.lab.demos.api import Outcome
-from quorate.lab.demos.support.cluster import scripted_cluster
+from quorate.lab.demos.support.cluster import node_name, scripted_cluster
 from quorate.player.text import Text
 
 BUDGET_MS: Final = 100
@@ -22,8 +22,13 @@ def run(broken: bool) -> Outcome:
         cluster.start_diagram(Text("Ann turns on a feature flag in Europe."))
         sites = {"Europe": Text("Europe"), "America": Text("America"), "Asia": Text("Asia")}
         for node, site in enumerate(CONTINENTS.sites):
-            name = f"node-{node}"
-            cluster.trace.explain(name, "note", f"in {site}", Text("{node} is in {site}.", node=name, site=sites[site]))
+            name = node_name(node)
+            cluster.trace.explain(
+                name,
+                "note",
+                Text("in {site}", site=sites[site]),
+                Text("{node} is in {site}.", node=name, site=sites[site]),
+            )
 
         cluster.put(ann, "flag", "on")
         write_ms = cluster.last_latency_ms
@@ -34,7 +39,7 @@ def run(broken: bool) -> Outcome:
 
         if is_slow := read_ms > BUDGET_MS:
             explanation = Text("The read has missed its latency budget, because it waited for other continents.")
-            cluster.trace.explain("bob", "violation", f"slower than {BUDGET_MS} ms", explanation)
+            cluster.trace.explain("bob", "violation", Text("slower than {time} ms", time=BUDGET_MS), explanation)
         return cluster.trace.outcome(
             Text(
                 "Ann's write in Europe took {write_ms:.0f} ms. Bob's {read} in Asia returned {flag!r} after "

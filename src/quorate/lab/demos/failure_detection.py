@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from quorate.consensus.raft.replica import RaftReplica
 from quorate.lab.demos.api import Outcome
-from quorate.lab.demos.support.cluster import ScriptedCluster, Traffic, scripted_cluster
+from quorate.lab.demos.support.cluster import ScriptedCluster, Traffic, node_name, scripted_cluster
 from quorate.player.text import Text
 
 PARTITION_S: Final = 3.0
@@ -45,14 +45,14 @@ def run(broken: bool) -> Outcome:
         while _term(cluster, 0) != _term(cluster, leader):
             cluster.wait(0.01)
 
-        name, effect = f"node-{leader}", Text("rejoined as a follower")
+        name, effect = node_name(leader), Text("rejoined as a follower")
         if cluster.testbed.leader_term(leader) != term:
             effect = Text("forced the healthy {node} to step down", node=name)
             explanation = Text(
                 "Without pre-vote, the isolated node kept raising its term. That term has now deposed a healthy"
                 " leader, so writes stop until the next election."
             )
-            cluster.trace.explain(name, "violation", "a healthy leader was deposed", explanation)
+            cluster.trace.explain(name, "violation", Text("a healthy leader was deposed"), explanation)
         cluster.shown = Traffic.NONE
         cluster.wait(0.02)  # Let the messages in flight arrive.
         return cluster.trace.outcome(

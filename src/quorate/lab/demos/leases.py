@@ -109,7 +109,7 @@ def run(broken: bool) -> Outcome:
 
     def note_expiry(lease_id: int, epoch: int) -> bytes:
         writers.holder = ""
-        trace.explain("quorate", "note", "lease expires", Text("Ann has not renewed her lease, so it expires."))
+        trace.explain("quorate", "note", Text("lease expires"), Text("Ann has not renewed her lease, so it expires."))
         return expire(lease_id, epoch)
 
     with scripted_cluster() as cluster, patch.object(commands, "expire", note_expiry):
@@ -122,12 +122,14 @@ def run(broken: bool) -> Outcome:
         simulation.step_while(lambda: "ann" not in writers.tokens)
         writers.paused = "ann"
         explanation = Text("Just before her write, Ann's process pauses for {time:g} s.", time=PAUSE_S)
-        trace.explain("ann", "note", f"pauses for {PAUSE_S:g} s", explanation)
+        trace.explain("ann", "note", Text("pauses for {time:g} s", time=PAUSE_S), explanation)
         ann.pause()
 
         def resume() -> None:
             writers.paused = ""
-            trace.explain("ann", "note", "resumes", Text("Ann resumes, and believes that she still holds the lock."))
+            trace.explain(
+                "ann", "note", Text("resumes"), Text("Ann resumes, and believes that she still holds the lock.")
+            )
             ann.resume()
 
         simulation.after(PAUSE_S, resume)
@@ -136,7 +138,7 @@ def run(broken: bool) -> Outcome:
 
         if storage.value != "bob":
             explanation = Text("Ann has overwritten Bob's data, although she had already lost the lock to him.")
-            trace.explain("storage", "violation", "Bob's data is lost", explanation)
+            trace.explain("storage", "violation", Text("Bob's data is lost"), explanation)
         return trace.outcome(
             Text(
                 "Ann held the lock with token {ann} and paused. Bob acquired it with token {bob}. The storage "

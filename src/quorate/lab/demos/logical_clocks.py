@@ -1,6 +1,6 @@
 """Lamport clocks order an edit after the version that it replaces, even if a wall clock is wrong.
 
-Three replicas keep the write with the highest timestamp. Node 0 writes a draft. Node 1, whose wall clock is slow,
+Three replicas keep the write with the highest timestamp. Node 1 writes a draft. Node 2, whose wall clock is slow,
 receives the draft and replaces it with the final text. The broken run uses wall clocks as timestamps. The trace's
 vector clocks then reveal whether the surviving write happened before a write that was discarded.
 """
@@ -19,7 +19,7 @@ from quorate.player.text import Text
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
 
-CLOCK_OFFSETS_MS: Final = MappingProxyType({"node-0": 0, "node-1": -300, "node-2": 0})
+CLOCK_OFFSETS_MS: Final = MappingProxyType({"node-1": 0, "node-2": -300, "node-3": 0})
 DELAY_S: Final = 0.01
 
 
@@ -57,7 +57,7 @@ class LastWriterWins:
             clock=Text("wall") if self._use_wall_clocks else Text("Lamport"),
             effect=self._store(node, write),
         )
-        self.writes[write] = self.trace.explain(node, "note", f"writes {text}", explanation)
+        self.writes[write] = self.trace.explain(node, "note", Text("writes {value}", value=text), explanation)
         for peer in CLOCK_OFFSETS_MS:
             if peer != node:
                 message = self.trace.post(node, peer, MessageText(text))
@@ -84,22 +84,29 @@ def run(broken: bool) -> Outcome:
     replicas = LastWriterWins(use_wall_clocks=broken)
     simulation, trace = replicas.simulation, replicas.trace
     trace.caption = Text("Each replica keeps the write with the highest timestamp.")
-    offset_ms = CLOCK_OFFSETS_MS["node-1"]
-    explanation = Text("The wall clock of node-1 is {time} ms behind.", time=-offset_ms)
-    trace.explain(FAULTS_PLACE, "fault", f"the wall clock of node-1 is off by {offset_ms} ms", explanation)
-    simulation.at(1.0, replicas.write, "node-0", "draft")
-    simulation.at(1.1, replicas.write, "node-1", "final")
+    offset_ms = CLOCK_OFFSETS_MS["node-2"]
+    explanation = Text("The wall clock of node-2 is {time} ms behind.", time=-offset_ms)
+    trace.explain(
+        FAULTS_PLACE, "fault", Text("the wall clock of node-2 is off by {time} ms", time=offset_ms), explanation
+    )
+    simulation.at(1.0, replicas.write, "node-1", "draft")
+    simulation.at(1.1, replicas.write, "node-2", "final")
     simulation.run_until(1.2)
     for node in CLOCK_OFFSETS_MS:
         value = replicas.stored[node].value
-        trace.explain(node, "note", f"keeps {value}", Text("{node} ends with {value!r}.", node=node, value=value))
+        trace.explain(
+            node,
+            "note",
+            Text("keeps {value}", value=value),
+            Text("{node} ends with {value!r}.", node=node, value=value),
+        )
 
     draft, final = events = replicas.writes
     assert trace.order(events[draft], events[final]) is CausalOrder.BEFORE
-    winner = replicas.stored["node-1"]
+    winner = replicas.stored["node-2"]
     if any(trace.order(events[winner], event) is CausalOrder.BEFORE for event in events.values()):
         explanation = Text("The final text is lost, because a slow clock ordered it before the draft that it replaced.")
-        trace.explain("node-1", "violation", "the later edit is lost", explanation)
+        trace.explain("node-2", "violation", Text("the later edit is lost"), explanation)
     conclusion = Text(
         "By the vector clocks, the draft happened before the final text. Their {clock} timestamps are "
         "{draft} and {final}, so the replicas keep {value!r}.",

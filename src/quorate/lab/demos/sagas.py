@@ -96,12 +96,12 @@ class Shop:
         task.on_result(self.order, is_charged)
         if not self.order.reserved:
             explanation = Text("The saga compensates: it releases the apple and declines the order.")
-            self.trace.explain("order", "commit", "declined, apple released", explanation)
+            self.trace.explain("order", "commit", Text("declined, apple released"), explanation)
 
     def _on_timeout(self, task: ScheduledTask) -> None:
         if task is self._pending and task.on_error is not None:
             explanation = Text("The request times out. The shop cannot know whether Ann has paid.")
-            self.trace.explain("order", "note", "timeout, outcome unknown", explanation)
+            self.trace.explain("order", "note", Text("timeout, outcome unknown"), explanation)
             task.on_error(self.order)
             self.run_next_task()
 
@@ -127,13 +127,13 @@ def run(broken: bool) -> Outcome:
     trace.caption = Text("Ann orders an apple. She must either get it or keep her money.")
     order.place()
     explanation = Text("One commit reserves the apple and schedules the charge.")
-    trace.explain("order", "commit", "paying, apple reserved", explanation)
+    trace.explain("order", "commit", Text("paying, apple reserved"), explanation)
     shop.run_next_task()
     shop.simulation.run_until(CHARGE_DELAY_S + DELAY_S)
 
     if shop.is_charged() != (order.status == "paid"):
         explanation = Text("Ann has paid for a declined order, because the lookup did not stop the delayed charge.")
-        trace.explain("provider", "violation", "Ann paid for a declined order", explanation)
+        trace.explain("provider", "violation", Text("Ann paid for a declined order"), explanation)
     return trace.outcome(
         Text(
             "The charge arrived after its timeout. The order is {status}, and Ann's card was {payment}.",

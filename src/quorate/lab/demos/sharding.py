@@ -40,7 +40,7 @@ class Shards:
     """Two shards, of which the first starts with all slots."""
 
     def __init__(self) -> None:
-        self._stores = {f"shard-{shard}": ObjectsStore(shard) for shard in range(2)}
+        self._stores = {f"shard-{shard + 1}": ObjectsStore(shard) for shard in range(2)}
         self._now_ms = 0
         self.trace = NarratedTrace(lambda: self._now_ms / 1000, self._observe)
 
@@ -70,22 +70,24 @@ class Shards:
 
     def move_slot(self, *, with_results: bool) -> None:
         move = SlotMove(1, 0, 1, SLOT, SLOT + 1)
-        index = SlotIndex(self._stores["shard-0"], [move])
+        index = SlotIndex(self._stores["shard-1"], [move])
         list(index.build())
-        self._apply("shard-0", Release(move))
-        explanation = Text("shard-0 freezes the slot. For a moment, no shard owns it.")
-        self.trace.explain("shard-0", "commit", f"release slot {SLOT}", explanation)
+        self._apply("shard-1", Release(move))
+        explanation = Text("shard-1 freezes the slot. For a moment, no shard owns it.")
+        self.trace.explain("shard-1", "commit", Text("release slot {slot}", slot=SLOT), explanation)
 
         label = Text("account and result") if with_results else Text("account only")
-        transfer = self._send("shard-0", "shard-1", MessageText(label))
+        transfer = self._send("shard-1", "shard-2", MessageText(label))
         for part in index.parts(move):
-            self._apply("shard-1", part if with_results else msgspec.structs.replace(part, results=[], stored_ms={}))
+            self._apply("shard-2", part if with_results else msgspec.structs.replace(part, results=[], stored_ms={}))
         self.trace.deliver(transfer, Text("It adopts the contents, and now owns the slot."))
-        self.trace.deliver(self._send("shard-1", "shard-0", MessageText(Text("slot adopted"), "response")))
+        self.trace.deliver(self._send("shard-2", "shard-1", MessageText(Text("slot adopted"), "response")))
 
-        while self._stores["shard-0"].ownership.released:
-            self._apply("shard-0", index.next_purge(move))
-        self.trace.explain("shard-0", "commit", f"purge slot {SLOT}", Text("shard-0 deletes its frozen copy."))
+        while self._stores["shard-1"].ownership.released:
+            self._apply("shard-1", index.next_purge(move))
+        self.trace.explain(
+            "shard-1", "commit", Text("purge slot {slot}", slot=SLOT), Text("shard-1 deletes its frozen copy.")
+        )
         index.close()
 
     def _send(self, sender: str, receiver: str, text: MessageText) -> int:
@@ -117,17 +119,17 @@ def run(broken: bool) -> Outcome:
     shards = Shards()
     trace = shards.trace
     trace.caption = Text("Ann makes a deposit, but the response is lost.")
-    shards.deposit("shard-0", loses_response=True)
+    shards.deposit("shard-1", loses_response=True)
     trace.caption = Text("Resharding moves slot {slot}, which holds Ann's account.", slot=SLOT)
     shards.move_slot(with_results=not broken)
     trace.caption = Text("Ann retries with the same request id.")
-    shards.deposit("shard-0")
     shards.deposit("shard-1")
+    shards.deposit("shard-2")
 
-    balance = shards.balance("shard-1")
+    balance = shards.balance("shard-2")
     if balance != AMOUNT:
         explanation = Text("The deposit has run twice, because its stored result did not move with the account.")
-        trace.explain("shard-1", "violation", "the deposit ran twice", explanation)
+        trace.explain("shard-2", "violation", Text("the deposit ran twice"), explanation)
     return trace.outcome(
         Text(
             "Ann deposited {amount}, and retried after her account had moved. Her balance is {balance}.",

@@ -172,6 +172,8 @@ class Run:
         self.nodes: Final = tuple(range(1, size + 1))
         self.rules_off: Final = frozenset(rules_off)
         self.random: Final = Random(seed)
+        self.notes: list[Text | str] = []
+        """The labels of the local events, which the trace keeps only in English."""
         self.trace: Final = Trace()
         self.now_ms = 0
         self.sent: Final[list[Envelope]] = []
@@ -226,9 +228,11 @@ class Run:
         """Start a disk write. Writes complete in order, each in a step of its own, unless the node crashes first."""
         self._disk_writes.append((self.now_ms + DISK_DELAY_MS, node, on_durable))
 
-    def note(self, node: int | None, kind: str, text: str) -> None:
+    def note(self, node: int | None, kind: str, text: Text | str) -> None:
         """Add an event to the space-time diagram. `kind` is a `TraceEvent.kind`."""
-        self.trace.note(FAULTS_PLACE if node is None else self.system.name(node), self.now_ms / 1000, kind, text)
+        place = FAULTS_PLACE if node is None else self.system.name(node)
+        self.notes.append(text)
+        self.trace.note(place, self.now_ms / 1000, kind, str(text))
 
     def add_sentence(self, sentence: Text) -> None:
         """Explain a further consequence of this step, after the step's own sentence."""
@@ -351,7 +355,7 @@ class Run:
         self._added_sentences.clear()
         if self.violation is not None:
             self.sentence = Text("{step} A checker stops the run here.", step=self.sentence)
-            self.note(self._active_node, "violation", self.violation.check)
+            self.note(self._active_node, "violation", Text(self.violation.check))
         self._history.update(f"{self.now_ms} {len(self.sent)} {self.sentence}\n".encode())
 
     def _perform(self, action: Action) -> Text:
@@ -421,7 +425,7 @@ class Run:
         if self._isolated:
             left, right = (f"{{{', '.join(map(str, side))}}}" for side in (isolated, others))
             sentence = Text("The network splits into {left} and {right}.", left=left, right=right)
-        self.note(None, "fault", str(sentence))
+        self.note(None, "fault", sentence)
         return sentence
 
     def _interfere(self, name: str, message_id: int) -> Text:

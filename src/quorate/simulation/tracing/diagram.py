@@ -10,8 +10,24 @@ import re
 import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Final
 
+from quorate.player.text import Language, Text, translate
 from quorate.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
+
+_KIND_NAMES: Final = MappingProxyType(
+    {
+        "fault": Text("fault"),
+        "crash": Text("crash"),
+        "start": Text("start"),
+        "role": Text("role"),
+        "commit": Text("commit"),
+        "violation": Text("VIOLATION"),
+    }
+)
+_LINE_BREAK: Final = re.compile("(?= )|(?<=[一-鿿，。；：、？）])(?![，。；：、？）”])")
+"""A line may end before a space, or after a Chinese character unless punctuation follows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,16 +115,22 @@ def _downtimes(rows: Sequence[TraceEvent], places: Iterable[str]) -> list[tuple[
     return downtimes
 
 
-def describe(event: TraceEvent, is_received: bool = True) -> str:
+def describe(event: TraceEvent, is_received: bool = True, language: Language = "en") -> str:
     """Return a one-line description of an event for a diagram."""
-    text = f": {event.text}" if event.text else ""
-    if event.kind == "send":
-        return f"#{event.message} to {event.peer}{'' if is_received else ', never received'}{text}"
-    if event.kind == "receive":
-        return f"#{event.message}{f' from {event.peer}' if event.peer else ''}{text}"
     if event.kind == "note":
         return event.text
-    return violation_line(event.text) if event.kind == "violation" else f"{event.kind}{text}"
+    name: Text | str = _KIND_NAMES.get(event.kind, event.kind)
+    if event.kind == "send" and is_received:
+        name = Text("#{number} to {peer}", number=event.message, peer=event.peer)
+    elif event.kind == "send":
+        name = Text("#{number} to {peer}, never received", number=event.message, peer=event.peer)
+    elif event.kind == "receive" and event.peer:
+        name = Text("#{number} from {peer}", number=event.message, peer=event.peer)
+    elif event.kind == "receive":
+        name = f"#{event.message}"
+    # The first line of a violation alone says little.
+    text = " ".join(event.text.splitlines()) if event.kind == "violation" else event.text
+    return translate(Text("{name}: {text}", name=name, text=text) if text else name, language)
 
 
 def format_times_ms(events: Sequence[TraceEvent]) -> list[str]:
@@ -120,11 +142,6 @@ def format_times_ms(events: Sequence[TraceEvent]) -> list[str]:
 def format_vector(event: TraceEvent, places: Iterable[str]) -> str:
     """Return an event's vector clock as in a textbook, such as `[2,0,1]`, with one entry for each of `places`."""
     return f"[{','.join(str(event.vector[place]) for place in places)}]"
-
-
-def violation_line(text: str) -> str:
-    """Join the lines of a violation's text, because the first line alone says little."""
-    return "VIOLATION" + (f": {' '.join(text.splitlines())}" if text else "")
 
 
 def printable(text: str) -> str:
@@ -141,6 +158,19 @@ def printable(text: str) -> str:
 def display_width(text: str) -> int:
     """Return the number of terminal columns that `text` occupies."""
     return sum(2 if unicodedata.east_asian_width(character) in "WF" else 1 for character in text)
+
+
+def wrap(text: str, max_width: int) -> list[str]:
+    """Break `text` into lines of at most `max_width` columns. A longer word gets a line of its own.
+
+    Unlike `textwrap`, this counts wide characters twice, and breaks Chinese sentences, which have no spaces.
+    """
+    lines = [""]
+    for word in _LINE_BREAK.split(text):
+        if lines[-1] and display_width(lines[-1] + word) > max_width:
+            lines.append("")
+        lines[-1] = (lines[-1] + word).lstrip()
+    return lines
 
 
 def truncate(text: str, max_width: int, ellipsis: str = "…") -> str:

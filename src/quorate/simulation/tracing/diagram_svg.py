@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from quorate.player.text import Language, Text, translate
 from quorate.simulation.tracing.diagram import (
     Arrow,
     DiagramLayout,
@@ -102,9 +103,9 @@ _CHARACTER_WIDTHS_PX: Final = (
 """Approximate widths in 13 px Arial. A viewer does not wrap SVG text, so the renderer must measure it."""
 
 
-def render_svg(events: Iterable[TraceEvent], *, show_clocks: bool = False) -> str:
+def render_svg(events: Iterable[TraceEvent], *, show_clocks: bool = False, language: Language = "en") -> str:
     """Return the diagram as a standalone image, optionally with the Lamport and vector clocks of each event."""
-    return "\n".join(SvgDiagram(lay_out(events), show_clocks=show_clocks).lines()) + "\n"
+    return "\n".join(SvgDiagram(lay_out(events), show_clocks=show_clocks, language=language).lines()) + "\n"
 
 
 def escape(text: str) -> str:
@@ -179,11 +180,13 @@ class SvgDiagram:
         layout: DiagramLayout,
         *,
         show_clocks: bool = False,
+        language: Language = "en",
         highlighted: int | None = None,
         dimmed: frozenset[int] = frozenset(),
     ) -> None:
         self._layout = layout
         self._show_clocks = show_clocks
+        self._language = language
         self._highlighted = highlighted
         self._dimmed = dimmed
         self._times = format_times_ms(layout.events)
@@ -256,7 +259,7 @@ class SvgDiagram:
         elif event.kind == "receive":
             text = f"from {event.peer or '?'}: {event.text}" if index in self._early_rows else ""
         else:
-            text = describe(event)
+            text = describe(event, language=self._language)
         x = self._x[event.place]
         room = max(x - self._left, self._right - x) - LABEL_GAP_PX - 2 * LABEL_PADDING_PX
         lines = _wrap(printable(text), min(room, MAX_LABEL_PX))
@@ -336,16 +339,18 @@ class SvgDiagram:
 
     def _caption(self) -> str:
         """Explain the symbols that this diagram uses."""
-        sentences = ["Time runs downward, not to scale."]
+        sentences = [Text("Time runs downward, not to scale.")]
         if self._lost_rows:
-            sentences.append("A dashed arrow was not received.")
+            sentences.append(Text("A dashed arrow was not received."))
         if self._early_rows:
-            sentences.append("A dotted arrow was sent before the first row.")
+            sentences.append(Text("A dotted arrow was sent before the first row."))
         if self._layout.downtimes:
-            sentences.append("A column is dotted while its process is down.")
+            sentences.append(Text("A column is dotted while its process is down."))
         if self._show_clocks:
-            sentences.append(f"L is the Lamport clock. The vector clock is [{', '.join(self._layout.places)}].")
-        return " ".join(sentences)
+            sentences.append(
+                Text("L is the Lamport clock. The vector clock is [{places}].", places=", ".join(self._layout.places))
+            )
+        return " ".join(translate(sentence, self._language) for sentence in sentences)
 
     def _time_axis(self) -> Iterator[str]:
         """Print the time wherever it changes."""
@@ -396,7 +401,7 @@ class SvgDiagram:
     def _event(self, index: int, event: TraceEvent) -> Iterator[str]:
         row = self._rows[index]
         facts = (
-            describe(event, is_received=index not in self._lost_rows),
+            describe(event, is_received=index not in self._lost_rows, language=self._language),
             f"event {event.number} at {event.place}, {event.time_s:.6f} s",
             f"lamport {event.lamport}, vector {event.vector}",
         )

@@ -12,9 +12,10 @@ twice. A send and its receive have the same # number.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
+from quorate.player.text import Language, Text, translate
 from quorate.simulation.tracing.diagram import (
     Arrow,
     DiagramLayout,
@@ -25,7 +26,7 @@ from quorate.simulation.tracing.diagram import (
     lay_out,
     printable,
     truncate,
-    violation_line,
+    wrap,
 )
 from quorate.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
 
@@ -95,30 +96,40 @@ def render_text(
     return "\n".join(_TextRenderer(layout, stamps, width, ascii_only, wrap=False).lines(late_violation))
 
 
-def render_demo_text(events: Iterable[TraceEvent], width: int, *, show_clocks: bool, ascii_only: bool) -> str:
+def render_demo_text(
+    events: Iterable[TraceEvent], width: int, *, show_clocks: bool, ascii_only: bool, language: Language = "en"
+) -> str:
     """Like `render_text`, but for a short diagram: times are in milliseconds, and long texts are wrapped."""
     layout = lay_out(events)
     stamps = {"ms": format_times_ms(layout.events)}
     if show_clocks:
         stamps["lamport"] = [str(event.lamport) for event in layout.events]
-        stamps["vector"] = [format_vector(event, layout.places) for event in layout.events]
-    return "\n".join(_TextRenderer(layout, stamps, width, ascii_only, wrap=True).lines(None))
+        stamps[translate(Text("vector"), language)] = [format_vector(event, layout.places) for event in layout.events]
+    return "\n".join(_TextRenderer(layout, stamps, width, ascii_only, wrap=True, language=language).lines(None))
 
 
 class _TextRenderer:
     """Draws a simulated run's space-time diagram as terminal text. It escapes all text before measuring its width."""
 
     def __init__(
-        self, layout: DiagramLayout, stamps: Mapping[str, Sequence[str]], width: int, ascii_only: bool, *, wrap: bool
+        self,
+        layout: DiagramLayout,
+        stamps: Mapping[str, Sequence[str]],
+        width: int,
+        ascii_only: bool,
+        *,
+        wrap: bool,
+        language: Language = "en",
     ) -> None:
         """`stamps` maps the header of each column on the left to its value in each row."""
         self._layout = layout
         self._glyphs = ASCII if ascii_only else BOX
-        self._ascii_only = ascii_only
+        self._escapes_non_ascii = ascii_only and language == "en"
+        self._language = language
         self._wraps_text = wrap
         self._names = [self._escape(place) for place in layout.places]
         self._stamps = stamps
-        self._stamp_widths = [max(map(len, [header, *values])) for header, values in stamps.items()]
+        self._stamp_widths = [max(map(display_width, [header, *values])) for header, values in stamps.items()]
         # Each stamp column adds a gap of two cells.
         available_cells = width - sum(self._stamp_widths) - 2 * len(stamps) - LEFT_MARGIN_CELLS
         widest = max(map(display_width, self._names), default=0) + 2
@@ -132,7 +143,7 @@ class _TextRenderer:
 
     def _escape(self, text: str) -> str:
         text = printable(text)
-        return text.encode("ascii", "backslashreplace").decode("ascii") if self._ascii_only else text
+        return text.encode("ascii", "backslashreplace").decode("ascii") if self._escapes_non_ascii else text
 
     def lines(self, late_violation: LateViolation | None) -> list[str]:
         lines = self._header_lines()
@@ -147,22 +158,15 @@ class _TextRenderer:
         below = "".join(graph)
         if late_violation.event.place in self._column:
             graph[self._column[late_violation.event.place]] = self._glyphs.violation
-        first, *continuation = self._wrap(self._escape(violation_line(late_violation.text)))
+        event = replace(late_violation.event, kind="violation", text=late_violation.text)
+        first, *continuation = self._wrap(self._escape(describe(event)))
         yield self._format_line((), "".join(graph), first)
         yield from (self._format_line((), below, text) for text in continuation)
 
     def _wrap(self, text: str) -> list[str]:
-        lines = [""]
-        words = text.split(" ")
-        for number, word in enumerate(words):
-            extended = f"{lines[-1]} {word}".lstrip()
-            if display_width(extended) <= self._text_width or not lines[-1]:
-                lines[-1] = extended
-            elif len(lines) < MAX_TEXT_LINES:
-                lines.append(word)
-            else:
-                lines[-1] = f"{lines[-1]} {' '.join(words[number:])}"
-                break
+        lines = wrap(text, self._text_width)
+        if len(lines) > MAX_TEXT_LINES:
+            lines[MAX_TEXT_LINES - 1 :] = [" ".join(lines[MAX_TEXT_LINES - 1 :])]
         return [truncate(line, self._text_width, self._glyphs.ellipsis) for line in lines]
 
     def _header_lines(self) -> list[str]:
@@ -181,12 +185,13 @@ class _TextRenderer:
         return lines
 
     def _format_line(self, stamps: Sequence[str], graph: str, text: str) -> str:
-        cells = map(str.rjust, stamps or [""] * len(self._stamps), self._stamp_widths)
+        columns = zip(stamps or [""] * len(self._stamps), self._stamp_widths, strict=True)
+        cells = (" " * (width - display_width(stamp)) + stamp for stamp, width in columns)
         return f"{'  '.join(cells)}{graph}  {text}".rstrip()
 
     def _row_lines(self, row: int) -> Iterator[str]:
         event, glyphs = self._layout.events[row], self._glyphs
-        text = self._escape(describe(event, is_received=row not in self._losses))
+        text = self._escape(describe(event, is_received=row not in self._losses, language=self._language))
         if event.place == FAULTS_PLACE:
             graph = [" " * LEFT_MARGIN_CELLS, *[glyphs.fault] * (self._graph_width - LEFT_MARGIN_CELLS)]
         else:

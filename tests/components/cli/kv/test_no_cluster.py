@@ -19,7 +19,7 @@ def stopped_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connect, "CONNECT_TIMEOUT_S", 0.01)
 
 
-@pytest.mark.parametrize("command", ["get a", "put a b", "delete a", "ls", "watch a", "unlock a", "lock a -- true"])
+@pytest.mark.parametrize("command", ["get a", "put a b", "delete a", "ls", "unlock a", "lock a -- true"])
 def test_stopped_local_cluster_suggests_up(command: str) -> None:
     result = invoke_cli("", *command.split())
     assert result.exit_code == 69

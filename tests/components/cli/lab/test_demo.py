@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
+from rich.cells import cell_len
 
 from quorate.cli.main import main
-from quorate.lab.demos.api import DEMO_NAMES, load_demo
+from quorate.lab.demos.api import DEMO_NAMES, DEMO_TITLES, load_demo
 
 
-def demo(*arguments: str) -> Result:
-    return CliRunner().invoke(main, ["demo", *arguments])
+def demo(*arguments: str, encoding: str = "utf-8", **variables: str) -> Result:
+    environment = {"LC_ALL": "", "LC_MESSAGES": "", "LANG": "", **variables}
+    return CliRunner(encoding, environment).invoke(main, ["demo", *arguments], catch_exceptions=False)
 
 
 def test_demos_are_listed_in_course_order() -> None:
-    rows = [line.split(maxsplit=1) for line in demo().stdout.splitlines()[1:]]
-    assert rows == [[name, str(load_demo(name).summary)] for name in DEMO_NAMES]
+    rows = [re.split("  +", line) for line in demo().stdout.splitlines()[1:]]
+    assert rows == [[name, str(DEMO_TITLES[name]), str(load_demo(name).summary)] for name in DEMO_NAMES]
 
 
 @pytest.mark.parametrize("options", [(), ("--broken",)])
@@ -60,3 +63,42 @@ def test_unwritable_svg_is_reported_without_traceback(tmp_path: Path) -> None:
     result = demo("paxos", "--svg", str(tmp_path / "missing" / "paxos.svg"))
     assert result.exit_code == 1
     assert "Error: cannot use" in result.output
+
+
+@pytest.mark.parametrize(
+    ("variables", "encoding", "is_chinese"),
+    [
+        ({"LANG": "zh_CN.UTF-8"}, "utf-8", True),
+        ({"LANG": "zh_CN.GBK"}, "gbk", True),
+        ({"LANG": "en_US", "LC_MESSAGES": "zh_CN"}, "utf-8", True),
+        ({"LANG": "en_US", "LANGUAGE": "fr:zh:en"}, "utf-8", True),
+        ({"LANG": "zh_CN", "LANGUAGE": "zh", "LC_ALL": "C"}, "utf-8", False),
+        ({"LANG": "de_DE"}, "utf-8", False),
+        ({"LANG": "zh_CN"}, "latin-1", False),
+        ({"LANG": "zh_TW.BIG5"}, "big5", False),
+    ],
+)
+def test_language_follows_the_locale_if_it_can_be_encoded(
+    variables: dict[str, str], encoding: str, is_chinese: bool
+) -> None:
+    output = demo("logical-clocks", encoding=encoding, **variables).stdout
+    for words in ("发往", "写入 draft", "逻辑时钟", "根据向量时钟", "在浏览器中"):
+        assert (words in output) == is_chinese
+    assert load_demo("logical-clocks").run(False).digest() in output
+
+
+def test_chinese_list_has_aligned_columns() -> None:
+    header, *lines = demo(LANG="zh_CN").stdout.splitlines()
+    starts = {
+        cell_len(line[: line.index(load_demo(name).summary.in_chinese())])
+        for name, line in zip(DEMO_NAMES, lines, strict=True)
+    }
+    assert starts == {cell_len(header.removesuffix("说明"))}
+
+
+def test_chinese_diagram_is_wrapped_and_saved(tmp_path: Path) -> None:
+    file = tmp_path / "quorums.svg"
+    output = demo("quorums", "--svg", str(file), LANG="zh_CN", COLUMNS="50").stdout
+    assert max(map(cell_len, output.splitlines())) <= 50
+    assert "…" not in output
+    assert "客户端写入" in file.read_text(encoding="utf-8")

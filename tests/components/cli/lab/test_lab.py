@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from quorate.lab.interactive.link import PROTOCOLS
 from tests.support.cli.runner import invoke_cli, spawn_cli
 from tests.support.deadlines import scaled
 
@@ -49,6 +50,26 @@ def test_server_and_command_line_give_the_same_digest(port: int, link: str) -> N
     view = json.loads(post(port, link, "step")[1])
     result = invoke_cli("", "lab", "--replay", f"http://127.0.0.1:{port}/#{view['link']}")
     assert (result.exit_code, result.output.splitlines()[-1]) == (0, f"Digest: {view['digest']}")
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_every_protocol_opens_by_name_and_can_be_broken(protocol: str) -> None:
+    assert invoke_cli("", "lab", protocol, "--replay").exit_code == 0
+    assert "Violation: " in invoke_cli("", "lab", protocol, "--broken", "--replay").output
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("multipaxos", "Did you mean 'multi-paxos'?"),
+        ("xyz", "Run 'quorate demo' to list the scenarios"),
+        ("--broken", "needs the name of a scenario or a protocol"),
+        ("protocol=raft --broken", "needs the name of a scenario or a protocol"),
+    ],
+)
+def test_wrong_name_or_combination_gets_a_hint(arguments: str, message: str) -> None:
+    result = invoke_cli("", "lab", *arguments.split())
+    assert (result.exit_code, message in result.output) == (2, True)
 
 
 def test_replay_explains_a_violation() -> None:

@@ -59,6 +59,11 @@ _RESPONSE: Final = MessageText("response")
 """The label of a response until the client has decoded it."""
 
 
+def node_name(node: int) -> str:
+    """Return the name that a reader sees. The simulator counts nodes from 0, and all scenarios count from 1."""
+    return f"node-{node + 1}"
+
+
 class Traffic(enum.Flag):
     """The kinds of messages between nodes that a demo's diagram can show."""
 
@@ -78,7 +83,7 @@ class ScriptedClient:
 
 
 class ScriptedCluster:
-    """Three simulated nodes, of which node 0 is the initial leader. Create it with `scripted_cluster`."""
+    """Three simulated nodes, of which the first is the initial leader. Create it with `scripted_cluster`."""
 
     def __init__(self, testbed: ClusterTestbed) -> None:
         self.testbed = testbed
@@ -99,6 +104,8 @@ class ScriptedCluster:
         """The node of each client, by name."""
         self._match_indexes: dict[str, int] = {}
         self._roles: dict[int, tuple[Role, int]] = {}
+        for node in NODES:
+            testbed.cluster.machine(node).name = node_name(node)
         self.simulation.network.describe = self._describe
         self.simulation.trace = Trace()
         self._note_role_changes()
@@ -120,12 +127,12 @@ class ScriptedCluster:
             "The read returned an old value, although a newer write had completed before the read began. No"
             " order of the operations explains that, so the history is not linearizable."
         )
-        self.trace.explain(reader, "violation", "stale read", explanation)
+        self.trace.explain(reader, "violation", Text("stale read"), explanation)
         return Text("not linearizable")
 
     def _observe(self) -> dict[str, StateView]:
         clients = dict.fromkeys(self._clients, StateView(Text("client")))
-        return clients | {f"node-{node}": self._view(node) for node in NODES}
+        return clients | {node_name(node): self._view(node) for node in NODES}
 
     def _view(self, node: int) -> StateView:
         """Return a node's role, the clients' entries in its log, and the latest committed one."""
@@ -153,17 +160,21 @@ class ScriptedCluster:
 
     def isolate(self, node: int) -> None:
         """Cut all links between `node` and the other nodes. Its clients can still reach it."""
-        name = f"node-{node}"
+        name = node_name(node)
         self.trace.isolated = (name, *(client for client, own in self._clients.items() if own == node))
         explanation = Text("A partition cuts {node} off from the other nodes.", node=name)
-        self.trace.explain(FAULTS_PLACE, "fault", f"{name} is cut off from the other nodes", explanation)
+        self.trace.explain(
+            FAULTS_PLACE, "fault", Text("{node} is cut off from the other nodes", node=name), explanation
+        )
         for link in _links_of(node):
             self.simulation.network.cut(*link)
 
     def reconnect(self, node: int) -> None:
         """Undo `isolate`. The messages that were sent in the meantime are lost."""
         self.trace.isolated = ()
-        self.trace.explain(FAULTS_PLACE, "fault", f"node-{node} is reconnected", Text("The partition heals."))
+        self.trace.explain(
+            FAULTS_PLACE, "fault", Text("{node} is reconnected", node=node_name(node)), Text("The partition heals.")
+        )
         for link in _links_of(node):
             self.simulation.network.reset(*link)
         for link in _links_of(node):
@@ -223,7 +234,7 @@ class ScriptedCluster:
         except GrpcError as error:
             name, code = client.machine.name, error.code.name
             explanation = Text("The request of {client} fails with {code}.", client=name, code=code)
-            self.trace.explain(name, "note", f"fails: {code}", explanation)
+            self.trace.explain(name, "note", Text("fails: {code}", code=code), explanation)
             return None
         finally:
             self.last_latency_ms = (self.simulation.now_s - start_s) * 1000
@@ -291,7 +302,7 @@ class ScriptedCluster:
                 self._note_role(node, previous)
 
     def _note_role(self, node: int, previous: tuple[Role, int] | None = None) -> None:
-        name, (role, term) = f"node-{node}", self._roles[node]
+        name, (role, term) = node_name(node), self._roles[node]
         if role is Role.LEADER:
             text = Text("{node} leads in term {term}, because a majority has voted for it.", node=name, term=term)
         elif role is Role.CANDIDATE:
@@ -300,7 +311,7 @@ class ScriptedCluster:
             text = Text("{node} has not heard from a majority for too long, so it steps down.", node=name)
         else:
             text = Text("{node} learns of term {term}, and becomes a follower in that term.", node=name, term=term)
-        self.trace.explain(name, "role", f"{role.value}, term {term}", text)
+        self.trace.explain(name, "role", Text("{role}, term {term}", role=ROLE_VIEWS[role.value].role, term=term), text)
 
 
 def _election_text(message: raft.RaftMessage) -> MessageText:

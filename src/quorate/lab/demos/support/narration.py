@@ -40,9 +40,10 @@ class NarratedTrace(Trace):
         self._annotations: dict[int, Annotation] = {}
         self._next_text = MessageText("")
 
-    def explain(self, place: str, kind: str, text: str, explanation: Text) -> TraceEvent:
+    def explain(self, place: str, kind: str, text: Text | str, explanation: Text) -> TraceEvent:
         """Record a local event. The diagram shows `text`, and the player shows `explanation`."""
-        event = self.note(place, self._clock_s(), kind, text)
+        event = self.note(place, self._clock_s(), kind, str(text))
+        self._annotations[event.number].label = text
         self._annotations[event.number].explanation = explanation
         return event
 
@@ -80,4 +81,5 @@ class NarratedTrace(Trace):
         frames = frames_of(events, {0: self._annotations[1], **self._annotations})
         # As in the laboratory, the player stops at a violation.
         end = next((index + 1 for index, frame in enumerate(frames) if frame.violation is not None), None)
-        return Outcome(events, conclusion, end is not None, show_clocks, frames[:end])
+        labels = [annotation.label for annotation in self._annotations.values()]
+        return Outcome(events, conclusion, end is not None, show_clocks, frames[:end], labels=labels)

@@ -60,4 +60,7 @@ class Script:
         ]
         actions = tuple(self._session.actions)
         link = Link(self._session.settings, actions, len(actions) + 1 - len(self._frames))
-        return Outcome(events, conclusion, self.run.violation is not None, frames=self._frames, link=link)
+        labels = [*self.run.notes, *(each.label for each in self.run.sent)]
+        return Outcome(
+            events, conclusion, self.run.violation is not None, frames=self._frames, link=link, labels=labels
+        )

@@ -78,7 +78,9 @@ class ReplicatedSet(System):
         else:
             process.replica.data.add(value)
             sentence = Text("Node {node} adds {value} to its set, without asking another node.", node=node, value=value)
-        self.run.note(node, "note", f"{'removes' if is_removal else 'adds'} {value}")
+        self.run.note(
+            node, "note", Text("removes {value}", value=value) if is_removal else Text("adds {value}", value=value)
+        )
         update = self._checker.on_update(process.updates, value, is_removal)
         process.updates |= {update}
         delta = _Changes(process.replica.take_delta(), frozenset({update}))
@@ -125,7 +127,7 @@ class ReplicatedSet(System):
             return Text("Node {node} has seen all these updates, so merging them changes nothing.", node=node)
         process.updates = updates
         words = {"node": node, "sender": sender, "elements": _format_elements(after)}
-        self.run.note(node, "note", f"has {words['elements']}")
+        self.run.note(node, "note", Text("has {elements}", elements=words["elements"]))
         self.run.check(self._checker.check, node, updates, process.replica.data.to_plain())
         self.run.persist(node, partial(self._on_merge_durable, node, _Changes(after, updates)))
         if changes.state._entries.keys() - after._entries.keys():

@@ -75,7 +75,7 @@ class SynchronousRounds(System):
     def _start_round(self) -> None:
         self.round += 1
         self._round_end_ms = self.run.now_ms + ROUND_MS
-        self.run.note(None, "fault", f"round {self.round}")
+        self.run.note(None, "fault", Text("round {round}", round=self.round))
         for node, process in sorted(self.processes.items()):
             message = _Broadcast(self.round, process.send(self.round))
             for peer in self.run.nodes:
@@ -125,7 +125,7 @@ class SynchronousRounds(System):
         self._round_end_ms = None
         decisions = {node: process.decision for node, process in sorted(self.processes.items()) if process.decision}
         for node, value in decisions.items():
-            self.run.note(node, "commit", f"decides {value}")
+            self.run.note(node, "commit", Text("decides {value}", value=value))
         self.run.check(_check_agreement, decisions)
         values = sorted(set(decisions.values()))
         if self._write is not None and values == [self._write.value]:

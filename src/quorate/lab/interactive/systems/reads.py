@@ -102,7 +102,7 @@ class ClientReads:
             return Text("{count} reads are already waiting. Let one of them finish first.", count=MAX_PENDING_READS)
         else:
             self._pending[number] = read
-            self._run.note(node, "note", f"{level} read begins")
+            self._run.note(node, "note", Text("{read} begins", read=_LEVEL_NAMES[level]))
         return reason
 
     def on_step(self, event: Event, step: ReplicaStep, applied_index: int, value: str) -> None:
@@ -162,14 +162,14 @@ class ClientReads:
     def _fail(self, read: Read, reason: Text) -> None:
         self._pending.pop(read.number, None)
         self._finished.append(read.view("failed", Text("failed: {reason}", reason=reason)))
-        self._run.note(read.node, "note", f"{read.level} read fails")
+        self._run.note(read.node, "note", Text("{read} fails", read=_LEVEL_NAMES[read.level]))
         self._run.add_sentence(Text("The {read} fails: {reason}.", read=read.name, reason=reason))
 
     def _answer(self, read: Read, index: int, value: str) -> None:
         run, write = self._run, read.latest_write
         self._token = max(self._token, index)
         facts = {"read": read.name, "value": value or Text("an empty value"), "index": index}
-        run.note(read.node, "note", f"{read.level} read: {value or 'empty'}")
+        run.note(read.node, "note", Text("{name}: {text}", name=_LEVEL_NAMES[read.level], text=facts["value"]))
         run.add_sentence(Text("The {read} returns {value}, as of index {index}.", **facts))
         if write is None or write.index <= index:
             self._finished.append(read.view("answered", Text("returned {value} (index {index})", **facts), value))

@@ -346,7 +346,7 @@ class ReplicatedLog(System):
     def _propose(self, leader: int, write: Write) -> None:
         if write in self._pending_terms:
             self._pending_terms[write] = self.processes[leader].status.term
-        self.run.note(leader, "note", f"client writes {write.value}")
+        self.run.note(leader, "note", Text("client writes {value}", value=write.value))
         step = self._step(leader, Propose(Command(write.value, self.run.clock_ms(leader)).encode()))
         assert step.effects.rejected is None, step.effects.rejected
         self._proposed[step.saved[-1].index, step.saved[-1].payload] = write
@@ -369,7 +369,7 @@ class ReplicatedLog(System):
     def _acknowledge(self, node: int, entry: Entry) -> None:
         self.acknowledged_by.setdefault(label_entry(entry), node)
         self._reads.on_acknowledged(entry)
-        self.run.note(node, "note", "OK to the client")
+        self.run.note(node, "note", Text("OK to the client"))
         # With a rule switched off, an entry may have moved to another index.
         if (write := self._proposed.get((entry.index, entry.payload))) is not None:
             self._pending_terms.pop(write, None)
@@ -393,12 +393,14 @@ class ReplicatedLog(System):
         step = ReplicaStep(node, before, process.status, effects, saved, self.describe_term(process.status.term))
         if step.is_elected:
             process.winning_tallies = election_tallies(role)
-            run.note(node, "role", f"leader, {step.term}")
+            run.note(node, "role", Text("leader, {term}", term=step.term))
         for record in effects.records:
             if isinstance(record, TruncateFrom):
                 old = process.log.entries[record.index]
                 is_kept = old.payload and any(entry.payload == old.payload for entry in saved)
-                run.note(node, "note", f"{'keeps' if is_kept else 'discards'} {label_entry(old)}")
+                value = label_entry(old)
+                text = Text("keeps {value}", value=value) if is_kept else Text("discards {value}", value=value)
+                run.note(node, "note", text)
             process.log.write(record)
         if effects.ticket:
             run.persist(node, partial(self._on_durable, event, step))
@@ -426,7 +428,7 @@ class ReplicatedLog(System):
         is_in_time = time_ms < command.timestamp_ms + COMMAND_DEADLINE_MS
         if is_in_time:
             process.value = command.value
-        self.run.note(node, "commit", command.value if is_in_time else f"{command.value} is too late")
+        self.run.note(node, "commit", command.value if is_in_time else Text("{value} is too late", value=command.value))
         if entry.index > self._highest_applied_index and entry not in self._acknowledged_early:
             self._highest_applied_index = entry.index
             self._acknowledge(node, entry)

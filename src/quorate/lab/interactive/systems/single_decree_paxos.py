@@ -131,7 +131,7 @@ class SingleDecreePaxos(System):
             return Text("Node {node} refuses the write, because it is already proposing a value.", node=node)
         process.wanted, value = write, write.value
         self.checker.proposed.add(value.encode())
-        self.run.note(node, "note", f"wants {value}")
+        self.run.note(node, "note", Text("wants {value}", value=value))
         return self._start_ballot(node, process.proposer.propose(value.encode(), self.run.clock_ms(node)))
 
     def deadline_ms(self, node: int) -> int | None:
@@ -231,7 +231,7 @@ class SingleDecreePaxos(System):
         value = message.value.decode()
         self.run.check(self.checker.on_learned, node, message.value)
         process.proposer.stop()
-        self.run.note(node, "commit", f"{value} is chosen")
+        self.run.note(node, "commit", Text("{value} is chosen", value=value))
         if process.wanted and process.wanted.value == value:
             self.run.on_committed(process.wanted)
         return Text(

@@ -211,7 +211,7 @@ class TwoPhaseCommit(System):
             case Prepared():
                 number = record.transaction.number
                 self._entries[node][number] = self._transactions[number].entry("durable")
-                self.run.note(node, "note", "locks, logs its yes vote")
+                self.run.note(node, "note", Text("locks, logs its yes vote"))
                 return Text("Node {node} can now commit even after a crash, so it votes yes.", node=node)
             case Committed():
                 self._decide(node, record.number, True, "committed")
@@ -229,7 +229,9 @@ class TwoPhaseCommit(System):
     def _decide(self, node: int, number: int, committed: bool, state: EntryState) -> None:
         transaction = self._transactions[number]
         self._entries[node][number] = transaction.entry(state, not committed)
-        self.run.note(node, "note", f"{'commits' if committed else 'aborts'} {transaction.value}")
+        value = transaction.value
+        text = Text("commits {value}", value=value) if committed else Text("aborts {value}", value=value)
+        self.run.note(node, "note", text)
         self.run.check(self.checker.on_decision, self.name(node), transaction.position, committed)
 
     def _send(self, node: int, sends: Sequence[Send]) -> None:
