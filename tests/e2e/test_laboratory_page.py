@@ -10,11 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
-from playwright.sync_api import Page, Route, ViewportSize, expect
+from playwright.sync_api import Page, Route, ViewportSize, expect, expect
 
 from quorate.cli.lab.lab import lab
 from quorate.lab.demos.api import DEMO_NAMES, DEMO_TITLES, load_demo
 from quorate.lab.interactive.systems import PROTOCOLS
+from quorate.lab.stories import STORIES, load_story
 from quorate.player.frames import Frame, MessageView, NodeView, Recording, StateView, ViolationView
 from quorate.player.page import render_page
 from quorate.player.text import to_json
@@ -67,13 +68,18 @@ def window(url: str, errors: list[object]) -> Iterator[Page]:
 
 
 @pytest.fixture
-def page(window: Page, url: str, errors: list[object]) -> Iterator[Page]:
-    """Load the full controls afresh, and rewind, after which no action starts playback."""
+def start_link() -> str:
+    return "protocol=raft"
+
+
+@pytest.fixture
+def page(window: Page, url: str, start_link: str, errors: list[object]) -> Iterator[Page]:
+    """Load the laboratory afresh, and rewind, after which no action starts playback."""
     errors.clear()
     window.set_viewport_size(LAPTOP)
     window.emulate_media(reduced_motion="reduce")
     window.goto("about:blank")
-    window.goto(f"{url}#protocol=raft")
+    window.goto(f"{url}#{start_link}")
     settle(window)
     press(window, "Home")
     yield window
@@ -367,6 +373,104 @@ def test_transcript_follows_a_rewind_and_survives_a_reload(page: Page) -> None:
     page.reload()
     settle(page)
     assert lines.all_inner_texts() == sentences
+
+
+class TestStories:
+    @pytest.fixture
+    def start_link(self) -> str:
+        return ""
+
+    @pytest.mark.needs("node")
+    def test_first_screen_has_few_controls_and_commits_a_write_without_python(self, page: Page) -> None:
+        page.route("**/-/view", lambda route: route.abort())
+        page.reload()
+        settle(page)
+        assert page.locator(":is(a, button, input, select, summary, [tabindex]):visible").count() <= 12
+        assert page.locator("#story-tabs a").count() == len(STORIES)
+        assert page.locator(".qp-log .qp-committed").count() == 0
+        page.dblclick("#next")
+        assert page.locator(".qp-log .qp-committed").all_inner_texts() == ["x=1"] * 3
+        assert_accessible(page)
+        page.set_viewport_size(PHONE)
+        paste(page, "story=raft&at=9")
+        assert_accessible(page)
+
+    def test_story_opens_in_motion_and_loses_no_click(self, page: Page) -> None:
+        assert page.get_attribute("#story-picture", "aria-busy") == "false", "the reader prefers reduced motion"
+        page.emulate_media(reduced_motion="no-preference")
+        is_moving = page.evaluate("""() => new Promise((done) => {
+          onhashchange = () => {
+            done(document.querySelector(".qp-message").getAnimations().length > 0);
+            for (const _ of [1, 2, 3]) document.querySelector("#next").click();
+          };
+          location.hash = "story=raft";
+        })""")
+        assert is_moving
+        wait_for_link(page, "#story=raft&at=4$")
+        assert page.inner_text(".qp-disc.qp-crashed") == "1"
+
+    def test_keyboard_history_and_reload_keep_the_position(self, page: Page) -> None:
+        position = page.locator(".milestones")
+        press(page, "ArrowLeft", "ArrowRight", "Space", "ArrowRight", "ArrowLeft")
+        click(page, "Back")
+        page.reload()
+        expect(position).to_have_text("2 / 11")
+        page.go_back()
+        expect(position).to_have_text("3 / 11")
+        press(page, "End")
+        click(page, "Next story")
+        assert page.inner_text("[aria-current]") == "Paxos"
+        paste(page, "story=paxos&at=99")
+        assert "from 1 to 10" in page.inner_text("#error")
+
+    def test_full_controls_continue_the_run_and_a_crash_causes_an_election(self, page: Page) -> None:
+        paste(page, "story=raft&at=3")
+        page.get_by_role("link", name="Full controls").click()
+        assert page.inner_text("#digest") == replayed_digest("story=raft&at=3")
+        assert page.is_hidden("#story")
+        page.evaluate("() => { QuoratePlayer.Controls.prototype.durationMs = () => 10 }")
+        page.get_by_role("button", name="Crash node 1").click()
+        page.wait_for_selector("#runs .qp-disc.qp-leader:not(.qp-term-1)")
+        page.get_by_role("link", name="Stories").click()
+        expect(page.locator("#story")).to_be_visible()
+        settle(page)
+        assert page.url.endswith("#story=raft&at=3") and page.is_hidden("#main")
+
+    def test_story_stays_usable_while_the_full_controls_load(self, page: Page) -> None:
+        held: list[Route] = []
+        page.route("**/-/view", lambda route: held.append(route))
+        with page.expect_request("**/-/view"):
+            page.get_by_role("link", name="Full controls").click()
+        page.click("#next")
+        held[0].continue_()
+        settle(page)
+        assert page.url.endswith("#story=raft&at=2") and page.is_hidden("#main")
+
+    def test_every_milestone_fits_the_window_and_next_stays_in_place(self, page: Page) -> None:
+        count = sum(len(load_story(name)) for name in STORIES)
+        walk = f"""() => Array.from({{ length: {count} }}, () => {{
+          const next = document.querySelector("#next"), place = JSON.stringify(next.getBoundingClientRect());
+          next.click();
+          return [
+            ...({FIND_LAYOUT_PROBLEMS})(),
+            document.documentElement.scrollHeight > innerHeight && "the page is too high",
+            JSON.stringify(next.getBoundingClientRect()) !== place && "Next has moved",
+          ].filter(Boolean).map((problem) => `${{document.querySelector("#story h2").textContent}}: ${{problem}}`);
+        }}).flat()"""
+        for language, label in (("en", "Next"), ("zh", "下一步")):
+            page.select_option("#top select", language)
+            expect(page.locator("#next")).to_have_text(label)
+            for width, height in ((1280, 800), (390, 844), (700, 560), (360, 560)):
+                page.set_viewport_size({"width": width, "height": height})
+                assert page.evaluate(walk) == [], (language, width)
+
+
+def test_first_write_starts_playback_if_there_is_no_leader(page: Page) -> None:
+    page.reload()
+    settle(page)
+    page.evaluate("() => { QuoratePlayer.Controls.prototype.durationMs = () => 0 }")
+    page.get_by_role("button", name="Submit a write").click()
+    page.wait_for_selector(".qp-logs .qp-committed[title^='A,']")
 
 
 def test_wide_message_menu_leaves_room_for_the_scrollbar(page: Page) -> None:
