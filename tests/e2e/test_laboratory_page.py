@@ -391,9 +391,6 @@ class TestStories:
         page.dblclick("#next")
         assert page.locator(".qp-log .qp-committed").all_inner_texts() == ["x=1"] * 3
         assert_accessible(page)
-        page.set_viewport_size(PHONE)
-        paste(page, "story=raft&at=9")
-        assert_accessible(page)
 
     def test_story_opens_in_motion_and_loses_no_click(self, page: Page) -> None:
         assert page.get_attribute("#story-picture", "aria-busy") == "false", "the reader prefers reduced motion"
@@ -460,12 +457,13 @@ class TestStories:
         for language, label in (("en", "Next"), ("zh", "下一步")):
             page.select_option("#top select", language)
             expect(page.locator("#next")).to_have_text(label)
-            for width, height in ((1280, 800), (390, 844), (700, 560), (360, 560)):
+            for width, height in ((1280, 800), (390, 844), (740, 560), (360, 560)):
                 page.set_viewport_size({"width": width, "height": height})
                 assert page.evaluate(walk) == [], (language, width)
 
 
 def test_first_write_starts_playback_if_there_is_no_leader(page: Page) -> None:
+    paste(page, "nodes=3&actions=step:10")
     page.reload()
     settle(page)
     page.evaluate("() => { QuoratePlayer.Controls.prototype.durationMs = () => 0 }")

@@ -27,7 +27,7 @@ import {
   step,
   togglePlay,
 } from "./session.js";
-import { findMilestone, loadStories, openStory, renderStory, storyLink } from "./story.js";
+import { closeStory, findMilestone, loadStories, openStory, renderStory, storyLink } from "./story.js";
 import { duration, language, number, t } from "./words.js";
 
 const COPY_NOTICE_MS = 2500;
@@ -248,7 +248,7 @@ function render(durationMs = 0) {
   if (hasChanged("header", Boolean(view))) renderHeader();
   update($("error"), error && errorNotice(error));
   Object.assign($("main"), { hidden: !view, ariaBusy: isBusy() });
-  if (view || error) $("story").hidden = true; // A story stays usable while the full controls load.
+  if (view || error) closeStory(); // A story stays usable while the full controls load.
   if (!view) return;
   const settings = JSON.stringify([view.settings, view.scenario, view.broken]);
   if (!isBusy() && hasChanged("settings", settings, language, error)) renderSettings(view);

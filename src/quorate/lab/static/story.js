@@ -28,7 +28,6 @@ export const storyLink = (at = position.at) => `story=${position.name}&at=${at}`
 /** Load all stories, so that no click has to wait. `onNavigate` receives the link that the reader asks for. */
 export async function loadStories(onNavigate) {
   navigate = onNavigate;
-  $("story-picture").prepend(stage.element);
   addEventListener("keydown", onKey);
   // If a file fails to load, its links open in the full controls, which explain network errors.
   await Promise.allSettled(
@@ -50,6 +49,7 @@ export function openStory(target) {
   const { frames } = milestone();
   frameIndex = isBack || reducedMotion.matches ? frames.length - 1 : 0;
   $("story").hidden = false;
+  if (!stage.element.isConnected) $("story-picture").prepend(stage.element);
   renderStory();
   const durationsMs = frames.slice(1).map((frame, index) => {
     const isLong = index === 0 || frame.time_ms - frames[index].time_ms >= LONG_STEP_SIMULATED_MS;
@@ -57,12 +57,18 @@ export function openStory(target) {
   });
   const scale = Math.min(1, MAX_ANIMATION_MS / durationsMs.reduce((sum, each) => sum + each));
   const advance = () => {
-    if (frameIndex === frames.length - 1 || $("story").hidden) return;
+    if (frameIndex === frames.length - 1) return;
     const durationMs = scale * durationsMs[frameIndex++];
     drawFrame(durationMs);
     timer = setTimeout(advance, durationMs);
   };
   advance();
+}
+
+export function closeStory() {
+  clearTimeout(timer);
+  stage.element.remove();
+  $("story").hidden = true;
 }
 
 function goTo(at) {
