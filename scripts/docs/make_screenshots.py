@@ -284,6 +284,7 @@ async def record_laboratory(directory: Path) -> None:
         )
         page = await browser.new_page(viewport={"width": 940, "height": 760}, locale="en-GB", bypass_csp=True)
         await page.goto(f"{url}#{LAB_LINK}")
+        await page.wait_for_selector("#digest")
         await page.add_style_tag(
             content="#runs { padding: 6px 12px 12px; } "
             "#panels, .reading, .qp-message[inert] { display: none !important; }"
