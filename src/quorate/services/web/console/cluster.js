@@ -77,12 +77,16 @@ function replicasOf(name) {
   return replicaIndex.byName[name] ?? [];
 }
 
-/** Return the report of a group's leader if a quorum follows it, otherwise null. */
+/**
+ * Return the report of a group's leader if a quorum follows it, otherwise null. A node's own role is not enough: the last
+ * report of a frozen or partitioned leader remains until its connection times out, long after the next election.
+ */
 function leaderOf(name) {
   const groups = replicasOf(name);
   const followersOf = (leader) =>
     groups.filter((group) => group.leader === leader.leader && group.term === leader.term);
-  return groups.find((group) => group.role === "leader" && followersOf(group).length * 2 > group.voters.length) ?? null;
+  const [newest] = groups.filter((group) => group.role === "leader").sort((a, b) => b.term - a.term);
+  return newest && followersOf(newest).length * 2 > newest.voters.length ? newest : null;
 }
 
 /**
@@ -252,13 +256,18 @@ function lagOf(report) {
 /** @param {Admin.MemberStatus} member */
 function card(member) {
   const report = state.reports[member.node];
-  const ledServices = report ? services().filter((service) => groupOf(report, service)?.role === "leader") : [];
-  const ledShards = report?.groups.filter((group) => isSharded(group.service) && group.role === "leader").length;
+  const claimed = report?.groups.filter((group) => group.role === "leader") ?? [];
+  const led = claimed.filter((group) => group === leaderOf(nameOf(group)));
+  const ledServices = services().filter(
+    (service) => !isSharded(service) && led.some((group) => nameOf(group) === service),
+  );
+  const ledShards = led.filter((group) => isSharded(group.service)).length;
+  const memberRole = member.data_node ? "nodes.data" : member.voter ? "follows" : "learns";
   if (ledShards) ledServices.push(t("figure.shards", { count: ledShards }));
   const roleLabel = report
     ? ledServices.length
       ? t("leads", { services: list(ledServices) })
-      : t(member.data_node ? "nodes.data" : member.voter ? "follows" : "learns")
+      : t(led.length < claimed.length ? "role.unconfirmed" : memberRole)
     : t("silent");
   const points = state.points
     .filter((point) => point.at >= plotStart())
