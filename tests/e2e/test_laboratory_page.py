@@ -191,6 +191,29 @@ def test_keyboard_controls_the_run(page: Page) -> None:
     click(page, "Pause")
 
 
+@pytest.mark.needs("node")
+def test_reads_from_the_panel_and_a_node_menu_take_over_a_scenario(page: Page) -> None:
+    paste(page, "scenario=cap&at=8")
+    page.get_by_role("button", name="Read from node 2").press("Enter")
+    press(page, "ArrowDown", "Enter")
+    expect(page.get_by_role("button", name="Read from node 2")).to_be_focused()
+    press(page, "3", "ArrowUp", "Enter", "3")
+    page.get_by_role("button", name="Strong read").click()
+    expect(page.locator(".qp-read")).to_have_text(
+        [
+            "strong read #3 at node 3 waits for a quorum to confirm a read index",
+            "eventual read #2 at node 3 was stale: it returned free (index 2), not Ann (index 3)",
+            "session read #1 at node 2 returned Ann (index 3)",
+        ]
+    )
+    click(page, "Crash node 3")
+    assert "the node crashed" in page.inner_text(".qp-read-failed")
+    click(page, "Read from node 1")
+    assert_accessible(page)
+    paste(page, "protocol=paxos")
+    assert page.get_by_role("button", name="Read from").count() == 0
+
+
 def test_typed_values_cause_a_removal_and_a_no_vote(page: Page) -> None:
     value = page.get_by_role("textbox", name="Value")
     paste(page, "protocol=crdt&actions=write:2:tea")

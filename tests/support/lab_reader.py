@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from quorate.lab.laboratory import Laboratory
-from quorate.player.frames import Frame, MessageView, NodeView
+from quorate.player.frames import Frame, MessageView, NodeView, ReadView
 
 MAX_STEPS = 2_000
 
@@ -39,6 +39,16 @@ class Reader:
         self.play_until(lambda: self.committed("no-op") == self.nodes, stride=5)
         [leader] = self.leaders
         return leader
+
+    def read(self, node: int, level: str) -> tuple[str, str | None]:
+        """Start a read, and return its state and value in the same step."""
+        self.do(f"read:{node}:{level}")
+        return self.frame.reads[-1].state, self.frame.reads[-1].value
+
+    def finish_read(self) -> ReadView:
+        """Play until the newest read has finished."""
+        self.play_until(lambda: self.frame.reads[-1].state != "waiting")
+        return self.frame.reads[-1]
 
     @property
     def frame(self) -> Frame:

@@ -29,6 +29,7 @@ class ProtocolInfo(msgspec.Struct, frozen=True):
     rules: Sequence[Rule]
     write_hint: Text | str
     counts_votes: bool
+    serves_reads: bool
 
 
 class Catalog(msgspec.Struct, frozen=True):
@@ -50,7 +51,9 @@ def page_files(links_of: Callable[[str], ReadingLinks] = reading_links) -> Mappi
         links_of: Returns the URLs of the lesson and the source of a protocol or scenario.
     """
     protocols = [
-        ProtocolInfo(each.name, each.title, each.fault_model, each.rules, each.write_hint, each.counts_votes)
+        ProtocolInfo(
+            each.name, each.title, each.fault_model, each.rules, each.write_hint, each.counts_votes, each.serves_reads
+        )
         for each in PROTOCOLS.values()
     ]
     reading = {name: links_of(name) for name in (*PROTOCOLS, *DEMO_NAMES)}

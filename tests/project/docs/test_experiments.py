@@ -160,8 +160,33 @@ def test_local_reads_are_stale_right_after_a_commit(seed: int) -> None:
     leader = reader.wait_for_leader()
     reader.do("write")
     reader.play_until(lambda: reader.committed("A"))
-    assert {str(reader.node(node).state.detail) for node in reader.nodes - {leader}} == {"no value"}
+    assert {reader.read(node, "eventual") for node in reader.nodes - {leader}} == {("stale", "")}
     reader.play_until(lambda: {str(node.state.detail) for node in reader.frame.nodes} == {"value: A"})
+
+
+@experiment("concepts/consistency-models.md", "You read 20 and then 10", "The strong read waits until node 3 has")
+def test_eventual_reads_go_back_and_a_strong_read_waits() -> None:
+    reader = Reader("scenario=consistency-models")
+    reader.play_until(lambda: reader.frame.reads)
+    assert [reader.read(node, "eventual") for node in (2, 3)] == [("answered", "price=20"), ("stale", "price=10")]
+    assert reader.read(3, "strong") == ("waiting", None)
+    assert reader.finish_read().value == "price=20"
+
+
+@experiment("concepts/cap.md", "the session read at once", "fails when node 1 steps down", "the session read fails too")
+def test_isolated_leader_answers_only_weak_reads() -> None:
+    reader = Reader("scenario=cap")
+    reader.play_until(lambda: not reader.view.can_step)
+    reader.do("heal")
+    reader.play_until(lambda: 3 in reader.on_disk("Ann"))
+    assert reader.leaders == {1}
+    reader.do("partition:1")
+    assert reader.read(1, "eventual") == reader.read(1, "session") == ("answered", "Ann")
+    assert reader.read(1, "strong") == ("waiting", None)
+    assert "stepped down" in str(reader.finish_read().status)
+    reader.do("write:new")
+    reader.play_until(lambda: reader.committed("new"))
+    assert [reader.read(1, level) for level in ("eventual", "session")] == [("stale", "Ann"), ("failed", None)]
 
 
 @experiment("concepts/cap.md", "The CRDT commits the write at once", "Raft commits nothing without a majority")

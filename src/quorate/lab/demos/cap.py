@@ -6,7 +6,7 @@ and a strong read fails. In the broken run, node 3 answers the strong read witho
 
 from __future__ import annotations
 
-from quorate.consensus.raft.messages import Commit, RequestVote
+from quorate.consensus.raft.messages import Commit
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.log_script import LogScript
 from quorate.lab.interactive.systems.reads import READ_INDEX
@@ -27,6 +27,9 @@ def run(broken: bool) -> Outcome:
     script.caption = Text("Bob now chooses consistency, and makes a strong read.")
     script.do("read:3:strong")
     script.settle()
+    for _ in range(3):  # Without these heartbeats, node 1 would step down as soon as a reader takes over.
+        script.do("timeout:1")
+        script.settle()
     script.do("timeout:3")
     script.caption = Text("Bob cannot write at node 3 either, but the majority still serves strong reads.")
     script.do("write:3:Bob,read:2:strong")
@@ -36,4 +39,11 @@ def run(broken: bool) -> Outcome:
         lesson = Text("Node 3 stayed available without a quorum, so its strong read was not linearizable.")
     else:
         lesson = Text("The isolated node could be available or consistent, but not both.")
-    return script.outcome(script.report_reads(lesson), lambda each: not isinstance(each.message, Commit | RequestVote))
+    eventual, strong, *_ = script.system.view_reads()
+    conclusion = Text(
+        "After Ann's booking, the eventual read at node 3 returned “{value}”.\nThe strong read {status}.\n{lesson}",
+        value=eventual.value,
+        status=strong.status,
+        lesson=lesson,
+    )
+    return script.outcome(conclusion, lambda each: not isinstance(each.message, Commit))

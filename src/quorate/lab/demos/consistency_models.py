@@ -40,4 +40,11 @@ def run(broken: bool) -> Outcome:
         lesson = Text(
             "An eventual read never waits, a session read waits if the node lags, and a strong read always does."
         )
-    return script.outcome(script.report_reads(lesson))
+    eventual, session, *_ = script.system.view_reads()
+    conclusion = Text(
+        "Bob's eventual read returned {eventual}, and Ann's session read returned {session}.\n{lesson}",
+        eventual=eventual.value,
+        session=session.value,
+        lesson=lesson,
+    )
+    return script.outcome(conclusion)

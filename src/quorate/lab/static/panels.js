@@ -8,6 +8,7 @@ const NODE_COUNTS = [3, 4, 5, 6, 7];
 const MAX_SEED = 999_999_999;
 const VALUE_PATTERN = "[A-Za-z][A-Za-z0-9=_\\-]{0,11}";
 const MESSAGE_ACTIONS = ["deliver", "drop", "delay", "duplicate"];
+const READ_LEVELS = ["strong", "session", "eventual"];
 /** Each action on a node, and whether it has an effect on that node. */
 const NODE_ACTIONS = {
   write: (node) => node.is_up,
@@ -27,6 +28,7 @@ export const protocolsOf = ({ settings }) =>
 export const toggleTimers = () => act((view) => (view.timers_held ? "release-timers" : "hold-timers"));
 
 const canAct = (view) => Boolean(view.settings) && !hasViolation(view);
+const canRead = (view) => protocolsOf(view).some((protocol) => protocol.serves_reads);
 const toggle = (label, isOn, onclick, properties = {}) =>
   button(label, onclick, { role: "switch", "aria-checked": String(isOn), ...properties });
 const toggled = (items, item) => (items.includes(item) ? items.filter((each) => each !== item) : [...items, item]);
@@ -146,6 +148,21 @@ function actionsPanel(view) {
     };
     return button(node.id, () => actOnNode(name, node.id), properties);
   };
+  const readButton = (node) => {
+    const title = t("node.read", { node: node.id });
+    return button(node.id, (event) => openMenu(event.currentTarget, title, readChoices(node)), {
+      title,
+      "aria-label": title,
+      className: node.is_up ? "" : "dimmed",
+    });
+  };
+  const row = (name, buttonOf) =>
+    make(
+      "div",
+      { className: "per-node", "data-key": name },
+      make("span", {}, t(`action.${name}`)),
+      nodes.map(buttonOf),
+    );
   const onkeydown = (event) => {
     // Returning false from this handler would cancel the key.
     if (event.key === "Enter" && !event.isComposing) write();
@@ -172,14 +189,8 @@ function actionsPanel(view) {
       button(t("write"), () => write(), { className: "main" }),
       button(t("heal"), () => act("heal"), { className: nodes.some((node) => node.side) ? "" : "dimmed" }),
     ),
-    Object.keys(NODE_ACTIONS).map((name) =>
-      make(
-        "div",
-        { className: "per-node", "data-key": name },
-        make("span", {}, t(`action.${name}`)),
-        nodes.map((node) => nodeButton(name, node)),
-      ),
-    ),
+    canRead(view) && row("read", readButton),
+    Object.keys(NODE_ACTIONS).map((name) => row(name, (node) => nodeButton(name, node))),
     toggle(t("hold-timers"), view.timers_held, toggleTimers, { title: t("hold-timers.title") }),
   );
 }
@@ -223,14 +234,19 @@ function rulesPanel(view, protocol) {
 
 // --- Menus ---
 
+const readChoices = (node) =>
+  READ_LEVELS.map((level) => [
+    [t(`read.${level}`), make("small", { className: "quiet" }, t(`read.${level}.hint`))],
+    () => act(`read:${node.id}:${level}`),
+  ]);
+
 export function openNodeMenu(node, anchor) {
   const names = Object.keys(NODE_ACTIONS).filter((name) => NODE_ACTIONS[name](node));
   const label = (name) => t(`node.${name === "partition" && node.side ? "rejoin" : name}`, { node: node.id });
-  openMenu(
-    anchor,
-    node.name,
-    names.map((name) => [label(name), () => actOnNode(name, node.id)]),
-  );
+  openMenu(anchor, node.name, [
+    ...names.map((name) => [label(name), () => actOnNode(name, node.id)]),
+    ...(node.is_up && canRead(state.view) ? readChoices(node) : []),
+  ]);
 }
 
 export function openMessageMenu(message, run, anchor) {

@@ -27,6 +27,7 @@ globalThis.QuoratePlayer = (() => {
     pause: { en: "Pause", zh: "暂停" },
     play: { en: "Play", zh: "播放" },
     position: { en: "Position in the run", zh: "运行进度" },
+    reads: { en: "Reads, newest first", zh: "读取（最新的在前）" },
     rejection: { en: "rejection", zh: "拒绝" },
     report: { en: "Checker's report", zh: "检查器的报告" },
     request: { en: "request", zh: "请求" },
@@ -206,6 +207,7 @@ globalThis.QuoratePlayer = (() => {
     #sentence = make("span", "qp-sentence");
     #ending = make("div", "qp-ending");
     #story = make("div", "qp-story", this.#caption, make("div", "qp-step", this.#time, this.#sentence), this.#ending);
+    #reads = part("list", "qp-reads");
     #legend = make("div", "qp-legend");
     #nodes = new Map();
     #messages = new Map();
@@ -228,7 +230,7 @@ globalThis.QuoratePlayer = (() => {
         "div",
         `qp-stage ${hasTable ? "qp-with-table" : ""} ${options.hasCounts ? "qp-with-counts" : ""}`,
         this.#network,
-        !options.isSimple && this.#story,
+        !options.isSimple && [this.#story, this.#reads],
         hasTable && make("div", "qp-tables", this.#logs, this.#counts),
         !options.isSimple && this.#legend,
       );
@@ -254,6 +256,7 @@ globalThis.QuoratePlayer = (() => {
       setText(this.#time, formatTime(frame.time_ms));
       setText(this.#sentence, this.#say(frame.sentence));
       this.#fill(this.#ending, [frame.violation, conclusion], () => this.#drawEnding(conclusion));
+      this.#fill(this.#reads, frame.reads, () => this.#drawReads());
       this.#fill(this.#legend, this.#options, () => this.#drawLegend());
       const logs = this.#logs;
       const followsEnd = logs.scrollLeft + logs.clientWidth >= logs.scrollWidth - 4;
@@ -292,6 +295,13 @@ globalThis.QuoratePlayer = (() => {
           ),
         conclusion && make("div", "qp-conclusion", this.#say(conclusion)),
       ];
+    }
+
+    #drawReads() {
+      this.#reads.ariaLabel = this.#say(WORDS.reads);
+      const drawRead = ({ state, title, status }) =>
+        part("listitem", `qp-read qp-read-${state}`, make("b", "", this.#say(title)), " ", this.#say(status));
+      return this.#frame.reads.map(drawRead).reverse();
     }
 
     #drawLegend() {
@@ -731,7 +741,7 @@ globalThis.QuoratePlayer = (() => {
      */
     durationMs(before, after) {
       const states = (frames) =>
-        JSON.stringify(frames.map((frame) => [frame.caption, frame.nodes.map((node) => node.state)]));
+        JSON.stringify(frames.map((frame) => [frame.caption, frame.reads, frame.nodes.map((node) => node.state)]));
       const onlyIn = (a, b) => a.messages.filter(({ id }) => !b.messages.some((other) => other.id === id));
       const moved = after.flatMap((frame, run) => [...onlyIn(frame, before[run]), ...onlyIn(before[run], frame)]);
       const isHeartbeat =

@@ -9,7 +9,6 @@ from quorate.lab.demos.support.script import Script
 from quorate.lab.interactive.run import Rule
 from quorate.lab.interactive.systems.replica_step import label_entry
 from quorate.lab.interactive.systems.replicated_log import ReplicatedLog
-from quorate.player.text import Text
 
 
 class LogScript(Script):
@@ -37,9 +36,3 @@ class LogScript(Script):
     def applied(self, node: int) -> str:
         """Return the values that a node has applied, separated by commas."""
         return ", ".join(self.system.processes[node].applied_values)
-
-    def report_reads(self, lesson: Text) -> Text:
-        """Return a conclusion with a line for each of the latest reads, followed by `lesson`."""
-        for read in reversed(self.system.view_reads()):
-            lesson = Text("The {read} {status}.\n{rest}", read=read.title, status=read.status, rest=lesson)
-        return lesson

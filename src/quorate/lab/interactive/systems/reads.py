@@ -163,14 +163,14 @@ class ClientReads:
         self._pending.pop(read.number, None)
         self._finished.append(read.view("failed", Text("failed: {reason}", reason=reason)))
         self._run.note(read.node, "note", Text("{read} fails", read=_LEVEL_NAMES[read.level]))
-        self._run.add_sentence(Text("The {read} fails: {reason}.", read=read.name, reason=reason))
+        self._run.add_sentence(Text("Read #{number} fails: {reason}.", number=read.number, reason=reason))
 
     def _answer(self, read: Read, index: int, value: str) -> None:
         run, write = self._run, read.latest_write
         self._token = max(self._token, index)
-        facts = {"read": read.name, "value": value or Text("an empty value"), "index": index}
+        facts = {"number": read.number, "value": value or Text("an empty value"), "index": index}
         run.note(read.node, "note", Text("{name}: {text}", name=_LEVEL_NAMES[read.level], text=facts["value"]))
-        run.add_sentence(Text("The {read} returns {value}, as of index {index}.", **facts))
+        run.add_sentence(Text("Read #{number} returns {value}, as of index {index}.", **facts))
         if write is None or write.index <= index:
             self._finished.append(read.view("answered", Text("returned {value} (index {index})", **facts), value))
             return
@@ -239,7 +239,7 @@ def explain_read_message(step: ReplicaStep, sender: int, message: Message) -> Te
             Text("Node {node} gets no read index from node {sender}.", **facts) if step.effects.reads_failed else None
         )
     if step.after.role is not Role.LEADER or term_of(message) != step.after.term:
-        return Text("Node {node} no longer holds the leadership that node {sender} knows, and gives no index.", **facts)
+        return Text("The leadership has changed, so node {node} gives node {sender} no read index.", **facts)
     if any(map(step.sent, READ_RESPONSES)):
         return Text("Node {node} sees from the request that node {sender} still follows it.", **facts)
     return Text("Node {node} is asked for a read index. {reason}", reason=_explain_request(step), **facts)
