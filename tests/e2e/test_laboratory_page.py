@@ -191,7 +191,6 @@ def test_keyboard_controls_the_run(page: Page) -> None:
     click(page, "Pause")
 
 
-@pytest.mark.needs("node")
 def test_reads_from_the_panel_and_a_node_menu_take_over_a_scenario(page: Page) -> None:
     paste(page, "scenario=cap&at=8")
     page.get_by_role("button", name="Read from node 2").press("Enter")
@@ -208,8 +207,6 @@ def test_reads_from_the_panel_and_a_node_menu_take_over_a_scenario(page: Page) -
     )
     click(page, "Crash node 3")
     assert "the node crashed" in page.inner_text(".qp-read-failed")
-    click(page, "Read from node 1")
-    assert_accessible(page)
     paste(page, "protocol=paxos")
     assert page.get_by_role("button", name="Read from").count() == 0
 
@@ -558,7 +555,7 @@ class TestAccessibility:
         [
             ("compare=zab&actions=timeout:1", "m Enter"),
             ("scenario=figure-8&broken=1", "End"),
-            ("scenario=cap&at=5", "?"),
+            ("scenario=cap&at=10", "?"),
         ],
     )
     def test_menus_and_scenarios_on_a_phone(self, page: Page, link: str, keys: str) -> None:

@@ -13,6 +13,15 @@ from quorate.services.api import ConsistencyLevel, ReadInfo, ReadOptions
 from tests.support.lab_reader import Reader
 
 
+def elect_second_leader(reader: Reader) -> None:
+    """Let nodes 2 to 4 time out until one of them leads, while node 5 notices nothing."""
+    for node in (2, 3, 4) * 3:
+        if reader.leaders == {5}:
+            reader.do(f"timeout:{node}")
+            settle(reader)
+    assert reader.leaders > {5}
+
+
 def settle(reader: Reader) -> None:
     reader.play_until(lambda: not reader.view.can_step, stride=10)
 
@@ -62,8 +71,9 @@ def test_read_times_out_after_a_lost_message(reader: Reader, label: str) -> None
 
 
 def test_deposed_leader_confirms_no_read(reader: Reader) -> None:
-    reader.do("partition:1:5", "timeout:4", "step:80", "timeout:4", "step:80", "write:4", "step:30")
-    assert reader.leaders == {4, 5}
+    reader.do("partition:1:5")
+    elect_second_leader(reader)
+    reader.do("write:4", "step:30")
     assert reader.read(5, "eventual") == ("stale", "A")
     reader.do("read:5:strong", "read:5:session", "read:1:strong", "step:20")
     assert [read.state for read in reader.frame.reads[1:]] == ["waiting"] * 3
@@ -90,7 +100,8 @@ def test_pending_reads_are_bounded_and_fail_in_a_crash(reader: Reader) -> None:
 
 
 def test_token_covers_an_earlier_read(reader: Reader) -> None:
-    reader.do("partition:5", "timeout:4", "step:100")
+    reader.do("partition:5")
+    elect_second_leader(reader)
     assert reader.read(5, "session") == ("answered", "A")
     reader.read(4, "eventual")  # This sees the new leader's no-op.
     assert reader.read(5, "session") == ("waiting", None)

@@ -7,16 +7,13 @@ heartbeats. `ScriptedCluster.shown` selects among the remaining messages between
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
-from quorate.checking.history import Operation
-from quorate.checking.linearizability import Verdict, check
-from quorate.checking.models import KV
 from quorate.consensus.api.replica import Message, Role
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
@@ -31,12 +28,10 @@ from quorate.lab.comparison.testbed import (
 )
 from quorate.lab.demos.support.narration import MessageText, NarratedTrace
 from quorate.net.grpc.client.channel import Channel
-from quorate.net.grpc.status import GrpcError
 from quorate.net.wire.etcd.etcd_pb2 import RangeResponse
 from quorate.node.replication.messages import frame_decoder
 from quorate.player.frames import EntryState, EntryView, StateView
 from quorate.player.text import Text
-from quorate.services.sharded import AnyService
 from quorate.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, node_host
 from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.simulation.runtime.machine import Machine
@@ -89,8 +84,6 @@ class ScriptedCluster:
         self.testbed = testbed
         self.simulation = testbed.simulation
         self.trace = NarratedTrace(lambda: self.simulation.now_s, self._observe)
-        self.history: list[Operation] = []
-        """The clients' operations, for the linearizability checker."""
         self.last_latency_ms = 0.0
         """The duration of the most recent request."""
         self.shown = Traffic.ENTRIES | Traffic.READS
@@ -100,8 +93,7 @@ class ScriptedCluster:
         self._latest_write: tuple[str, str] | None = None
         self._writes: dict[int, tuple[str, str]] = {}
         """The key and value of each client write, by log index."""
-        self._clients: dict[str, int] = {}
-        """The node of each client, by name."""
+        self._clients: list[str] = []
         self._match_indexes: dict[str, int] = {}
         self._roles: dict[int, tuple[Role, int]] = {}
         for node in NODES:
@@ -118,17 +110,6 @@ class ScriptedCluster:
         self.trace.start_s, self.trace.caption = self.simulation.now_s, caption
         self.simulation.trace = self.trace
         self._note_role(0)
-
-    def check_history(self, reader: str) -> Text:
-        """Run the linearizability checker, record a violation at `reader` if it fails, and return its verdict."""
-        if check(self.history, KV).verdict is Verdict.VALID:
-            return Text("linearizable")
-        explanation = Text(
-            "The read returned an old value, although a newer write had completed before the read began. No"
-            " order of the operations explains that, so the history is not linearizable."
-        )
-        self.trace.explain(reader, "violation", Text("stale read"), explanation)
-        return Text("not linearizable")
 
     def _observe(self) -> dict[str, StateView]:
         clients = dict.fromkeys(self._clients, StateView(Text("client")))
@@ -159,9 +140,9 @@ class ScriptedCluster:
             self._note_role_changes()
 
     def isolate(self, node: int) -> None:
-        """Cut all links between `node` and the other nodes. Its clients can still reach it."""
+        """Cut all links between `node` and the other nodes."""
         name = node_name(node)
-        self.trace.isolated = (name, *(client for client, own in self._clients.items() if own == node))
+        self.trace.isolated = (name,)
         explanation = Text("A partition cuts {node} off from the other nodes.", node=name)
         self.trace.explain(
             FAULTS_PLACE, "fault", Text("{node} is cut off from the other nodes", node=name), explanation
@@ -184,30 +165,22 @@ class ScriptedCluster:
 
     def client(self, name: str, node: int) -> ScriptedClient:
         machine = self.testbed.boot_client(node)
-        machine.name, self._clients[name] = name, node
+        machine.name = name
+        self._clients.append(name)
         return ScriptedClient(machine, self.simulation.run(machine, connect(node)))
 
-    def put(self, client: ScriptedClient, key: str, value: str) -> bool:
-        """Write a key, and return whether the write was acknowledged."""
-        start_s = self.simulation.now_s
+    def put(self, client: ScriptedClient, key: str, value: str) -> None:
         self._latest_write = key, value
         text = MessageText(
             Text("write {key} = {value}", key=key, value=value),
             received=Text("A write needs the leader and a majority of the nodes."),
         )
-        ok = self._call(client, text, put_request(key.encode(), value.encode())) is not None
-        if ok:
-            reason = Text("A majority has stored the entry, so it is committed.")
-            self._label_response(client, MessageText(Text("ok"), "response", reason))
-        end_s = self.simulation.now_s if ok else None
-        # After an unknown outcome, the checker requires a new process name.
-        process = client.machine.name if ok else f"{client.machine.name} {len(self.history)}"
-        self.history.append(Operation(process, "put", key, value, None, start_s, end_s, len(self.history) + 1))
-        return ok
+        self._call(client, text, put_request(key.encode(), value.encode()))
+        reason = Text("A majority has stored the entry, so it is committed.")
+        self._label_response(client, MessageText(Text("ok"), "response", reason))
 
-    def get(self, client: ScriptedClient, key: str, *, strong: bool = True) -> str | None:
-        """Read an existing key, or return `None` if the read fails. etcd calls an eventual read "serializable"."""
-        start_s = self.simulation.now_s
+    def get(self, client: ScriptedClient, key: str, *, strong: bool) -> str:
+        """Read an existing key. etcd calls an eventual read "serializable"."""
         if strong:
             label = Text("strong read of {key}", key=key)
             plan = Text("Its copy may be stale, so it must ask the leader first.")
@@ -219,25 +192,15 @@ class ScriptedCluster:
         response = self._call(
             client, MessageText(label, received=plan), range_request(key.encode(), serializable=not strong)
         )
-        if response is None:
-            return None
         value = RangeResponse.FromString(response).kvs[0].value.decode()
         self._label_response(client, MessageText(f"{key} = {value}", "response", reason))
-        name, end_s = client.machine.name, self.simulation.now_s
-        self.history.append(Operation(name, "get", key, None, value, start_s, end_s, len(self.history) + 1))
         return value
 
-    def _call(self, client: ScriptedClient, text: MessageText, request: tuple[str, bytes]) -> bytes | None:
+    def _call(self, client: ScriptedClient, text: MessageText, request: tuple[str, bytes]) -> bytes:
         self._request, start_s = text, self.simulation.now_s
-        try:
-            return self.simulation.run(client.machine, client.channel.unary(*request, REQUEST_TIMEOUT_S))
-        except GrpcError as error:
-            name, code = client.machine.name, error.code.name
-            explanation = Text("The request of {client} fails with {code}.", client=name, code=code)
-            self.trace.explain(name, "note", Text("fails: {code}", code=code), explanation)
-            return None
-        finally:
-            self.last_latency_ms = (self.simulation.now_s - start_s) * 1000
+        response = self.simulation.run(client.machine, client.channel.unary(*request, REQUEST_TIMEOUT_S))
+        self.last_latency_ms = (self.simulation.now_s - start_s) * 1000
+        return response
 
     def _label_response(self, client: ScriptedClient, text: MessageText) -> None:
         for event in self.trace.events:
@@ -336,10 +299,8 @@ def _links_of(node: int) -> list[tuple[str, str]]:
 
 
 @contextmanager
-def scripted_cluster(
-    network: NetworkProfile = NETWORK, services: Sequence[AnyService] = ()
-) -> Iterator[ScriptedCluster]:
-    """Start a cluster that runs `services`, or etcd by default, and kill its machines when the context exits."""
+def scripted_cluster(network: NetworkProfile = NETWORK) -> Iterator[ScriptedCluster]:
+    """Start a cluster that runs etcd, and kill its machines when the context exits."""
     config = BenchmarkConfig(VARIANTS["raft"], len(NODES), network, "demo")
-    with isolated_run(), running_testbed(config, services) as testbed:
+    with isolated_run(), running_testbed(config) as testbed:
         yield ScriptedCluster(testbed)

@@ -249,6 +249,8 @@ class ReplicatedLog(System):
     def tick(self, node: int) -> Text:
         step = self._step(node, Tick())
         if step.after.role is Role.FOLLOWER and step.after.leader is not None and not step.sent(Message):
+            if not step.effects.reads_failed:
+                return Text("Node {node} finds that no read is overdue. Its election timer keeps running.", node=node)
             return Text("Node {node} checks whether a read has waited too long for its read index.", node=node)
         return step.explain_leader_timeout() if step.before.role is Role.LEADER else self.explain_timeout(step)
 
