@@ -48,12 +48,13 @@ help:
 	@echo "make coverage     measure the branch coverage of make test, and write a report to htmlcov/"
 	@echo "make peers        install etcd, ZooKeeper, Consul, Chromium and the other programs for tests; uses sudo"
 	@echo "make wine         install Wine, under which make soak tests the support for Windows; uses sudo"
+	@echo "make firefox      install Firefox, in which make soak runs the laboratory; uses sudo"
 	@echo
 	@echo "make lint         run only ruff, import-linter and mypy"
 	@echo "make format       format the code and apply ruff's fixes"
 	@echo "make lock         update requirements-dev.txt after a change of dependencies (ARGS=--upgrade for newer versions)"
 	@echo "make bench        compare with etcd, ZooKeeper, Consul and others, and update the benchmark page; needs make peers"
-	@echo "make docs         build the documentation site into site/; make docs-serve previews it"
+	@echo "make docs         build the documentation site into site/; make docs-serve previews it; both need npm"
 	@echo "make docs-images  regenerate the images in docs/images; needs make peers"
 	@echo "make dist         build an sdist, a pure wheel, and a compiled wheel for this Python and system, in dist/"
 	@echo "make clean        remove the virtual environment and caches; cluster data is kept"
@@ -103,6 +104,11 @@ node_modules/.package-lock.json: package-lock.json
 wine:
 	scripts/install-peers.sh wine wine64
 
+.PHONY: firefox
+firefox:
+	command -v firefox || scripts/install-peers.sh firefox-esr
+	scripts/install-from-conda.sh geckodriver 0.37 geckodriver
+
 .PHONY: mysql
 mysql:
 	scripts/install-from-conda.sh mysql-server 8.4 mysqld soak
@@ -134,7 +140,7 @@ soak: $(VENV)/.stamp-integration compile compile-simulator
 	$(BIN)/python -m scripts.soak run $(ARGS)
 
 .PHONY: soak-tests
-soak-tests: $(VENV)/.stamp-integration compile compile-simulator mysql $(if $(CI),peers wine)
+soak-tests: $(VENV)/.stamp-integration compile compile-simulator mysql $(if $(CI),peers wine firefox)
 	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak \
 		--ignore=tests/deployment $(ARGS)
 

@@ -45,6 +45,7 @@ hooks:
   - scripts/docs/players.py
   - scripts/docs/reference.py
   - scripts/docs/source_pages.py
+  - scripts/docs/laboratory.py # It links to the pages of the previous hook.
   - scripts/docs/theme.py
 
 plugins:

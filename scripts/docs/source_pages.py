@@ -22,6 +22,9 @@ from pygments.formatters import HtmlFormatter
 from pygments.lexer import Lexer
 from pygments.lexers import TextLexer, find_lexer_class_for_filename
 
+from quorate.lab.demos.api import DEMO_NAMES
+from quorate.lab.reading import SOURCES, reading_links
+
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 LINK = re.compile(r"(?<=\]\()[\w.][\w./-]*(?=[)#])")
@@ -36,6 +39,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         for file in files.documentation_pages()
         for target in linked_paths(DOCS / file.src_uri, file.content_string)
     ]
+    pending += [ROOT / reading_links(name).source[1:] for name in (*SOURCES, *DEMO_NAMES)]  # The laboratory's links.
     published: set[Path] = set()
     while pending:
         path = pending.pop()

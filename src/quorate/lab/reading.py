@@ -22,7 +22,7 @@ from pygments import highlight
 from pygments.formatters.html import HtmlFormatter
 from pygments.lexers.python import PythonLexer
 
-from quorate.lab.demos.api import load_demo
+from quorate.lab.demos.api import DEMO_NAMES, load_demo
 from quorate.net.http1.messages import Response, text_response
 from quorate.player.text import Text
 from quorate.services.web import CONTENT_TYPES, RESPONSE_HEADERS
@@ -93,6 +93,23 @@ def reading_links(name: str) -> ReadingLinks:
     return ReadingLinks({"en": f"/docs/concepts/{lesson}", "zh": f"/docs/zh/concepts/{chinese}"}, f"/src/{source}")
 
 
+def add_scenario_link(html: str, path: str, laboratory_url: str) -> str:
+    """Add a link to a lesson's scenario below its title. The Markdown has none, because GitHub could not open it.
+
+    Args:
+        html: A rendered page, which is returned unchanged unless it is a lesson.
+        path: The page's Markdown file, relative to `docs_dir()`.
+        laboratory_url: The URL of the laboratory, as seen from that page.
+    """
+    lesson = re.fullmatch(r"(zh/)?concepts/(.+)\.md", path)
+    if lesson is None or lesson[2] not in DEMO_NAMES:
+        return html
+    text = Text("Open this lesson's scenario in the laboratory")
+    language, label = ("zh", text.in_chinese()) if lesson[1] else ("en", str(text))
+    url = f"{laboratory_url}?lang={language}#scenario={lesson[2]}"
+    return html.replace("</h1>", f'</h1><p><a class="scenario-link" href="{url}">{label}</a></p>', 1)
+
+
 def read_page(path: str) -> Response:
     """Return the response for a URL path below `/docs/` or `/src/`."""
     if (file := _files().get(path)) is None:
@@ -104,6 +121,7 @@ def read_page(path: str) -> Response:
         title, body = file.name, _render_source(path, text)
     else:
         title, body = re.findall(r"(?m)^# (.*)", text)[0], _render_lesson(path, text)
+        body = add_scenario_link(body, path.removeprefix("/docs/"), "/")
     laboratory, course = (each.in_chinese() if is_chinese else each for each in (Text("Laboratory"), Text("Course")))
     language, index = ("zh", "/docs/zh/concepts/index.md") if is_chinese else ("en", "/docs/concepts/index.md")
     body = re.sub("<(pre|table)>", r'<\1 tabindex="0">', body)  # The keyboard can then scroll them.

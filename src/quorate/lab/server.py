@@ -62,7 +62,7 @@ class LabServer:
         if problem := self._hosts.origin_problem(request):
             return text_response(f"{problem}\n", HTTPStatus.FORBIDDEN)
         try:
-            read_query(request)
+            read_query(request, ("lang",) if request.path == "/" else ())
             if request.method in ("GET", "HEAD") and request.path in self._pages:
                 return self._pages[request.path]
             if request.method in ("GET", "HEAD") and request.path.startswith(("/docs/", "/src/")):

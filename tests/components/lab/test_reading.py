@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from functools import cache
 from http import HTTPStatus
+from pathlib import PurePosixPath
 from urllib.parse import unquote, urljoin
 
 import pytest
@@ -29,7 +30,9 @@ def test_every_link_opens_and_so_do_the_links_and_images_of_its_lesson() -> None
         for language, url in links.lesson.items():
             head, _, lesson = open_url(url).partition("<main")
             assert f'<html lang="{language}">' in head
-            for target in re.findall(r'(?:href|src)="(?!http)([^"]+)"', lesson):
+            scenario, *targets = re.findall(r'(?:href|src)="(?!http)([^"]+)"', lesson)
+            assert scenario == f"/?lang={language}#scenario={PurePosixPath(url).stem}"
+            for target in targets:
                 open_url(urljoin(url, target))
 
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
-from functools import partial
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -18,6 +16,8 @@ from tests.support.accessibility import assert_accessible
 from tests.support.deadlines import scaled
 from tests.support.e2e.browser import chromium
 from tests.support.paths import ROOT
+from tests.support.programs import require_program
+from tests.support.static_server import serve_below_subpath
 
 SEARCH_RESULTS = ".md-search-result__item > a:first-child"
 
@@ -28,7 +28,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(scaled(900))]
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The site, built in strict mode. A broken link or anchor, or a page without a navigation entry, is an error."""
-    directory = tmp_path_factory.mktemp("site")
+    require_program("npm")
+    directory = tmp_path_factory.mktemp("www") / "project"
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(directory)]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
@@ -37,10 +38,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def site_url(site: Path) -> Iterator[str]:
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site)) as server:
-        threading.Thread(target=server.serve_forever).start()
-        yield f"http://127.0.0.1:{server.server_port}/"
-        server.shutdown()
+    with serve_below_subpath(site) as url:
+        yield url
 
 
 @pytest.fixture(scope="module")
@@ -51,9 +50,10 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture
 def page(browser: Browser) -> Iterator[Page]:
-    """A page without search, which would spend seconds on building its index."""
+    """A page without the workers of the search and the laboratory, which would each take seconds to start."""
     with browser.new_page(color_scheme="light") as page:
-        page.route("**/workers/search.*.js", lambda route: route.fulfill(content_type="text/javascript", body=""))
+        for worker in ("**/workers/search.*.js", "**/lab/-/worker.js"):
+            page.route(worker, lambda route: route.fulfill(content_type="text/javascript", body=""))
         yield page
 
 
@@ -97,7 +97,7 @@ def test_accessibility_check_reaches_the_dark_theme(page: Page, site_url: str) -
 
 def test_every_page_declares_its_language_and_uses_the_logo(site: Path) -> None:
     assert (site / "assets" / "logo.svg").read_bytes() == LOGO.read_bytes()
-    for path in [site / "404.html", *site.rglob("index.html")]:
+    for path in {site / "404.html", *site.rglob("index.html")} - {site / "lab" / "index.html"}:
         head, _, body = path.read_text(encoding="utf-8").partition("</head>")
         assert f'<html lang="{"zh" if path.is_relative_to(site / "zh") else "en"}"' in head, path
         assert "assets/logo.svg" in head, path
@@ -151,6 +151,39 @@ def test_player_follows_language_and_theme(page: Page, site_url: str, directory:
     expect(normal).to_have_css("background-color", "rgb(255, 255, 255)")
     page.get_by_title("Switch to dark mode").click()
     expect(normal).not_to_have_css("background-color", "rgb(255, 255, 255)")
+
+
+@pytest.mark.parametrize(("width", "height"), [(1280, 800), (1366, 650), (390, 844), (375, 667)])
+def test_home_page_shows_the_story_on_its_first_screen(page: Page, site_url: str, width: int, height: int) -> None:
+    page.set_viewport_size({"width": width, "height": height})
+    page.goto(site_url)
+    expect(page.frame_locator(".laboratory").locator("#next")).to_be_in_viewport(ratio=0.99)
+
+
+def test_laboratory_has_its_runtime_and_its_links_lead_to_pages(site: Path) -> None:
+    assert (site / "lab/-/runtime/pyodide.asm.wasm").exists()
+    assert b"Mozilla Public License" in (site / "lab/licenses.txt").read_bytes()
+    for links in json.loads((site / "lab/-/catalog.json").read_bytes())["reading"].values():
+        for url in (links["source"], *links["lesson"].values()):
+            path, _, anchor = url.partition("#")
+            text = (site / "lab" / path / "index.html").read_text(encoding="utf-8")
+            assert not anchor or f'id="{anchor}"' in text, url
+
+
+@pytest.mark.parametrize(("directory", "language", "other"), [("concepts", "en", "zh"), ("zh/concepts", "zh", "en")])
+def test_lesson_opens_its_scenario_in_its_language(
+    page: Page, site: Path, site_url: str, directory: str, language: str, other: str
+) -> None:
+    for lesson in site.glob(f"{directory}/*/index.html"):
+        if (name := lesson.parent.name) != "exercises":
+            assert f'lab/?lang={language}#scenario={name}"' in lesson.read_text(encoding="utf-8")
+    page.goto(f"{site_url}{directory}/leases/")
+    page.evaluate("(language) => localStorage.setItem('quorate-language', language)", other)
+    page.locator(".scenario-link").click()
+    expect(page.locator(".reading a").first).to_have_js_property("href", f"{site_url}{directory}/leases/")
+    page.locator("#top select").select_option(other)
+    page.reload()
+    expect(page.locator("#top select")).to_have_value(other)
 
 
 def test_diagram_is_shown_without_javascript(browser: Browser, site_url: str) -> None:

@@ -13,6 +13,7 @@ import {
   write,
 } from "./panels.js";
 import { applyPreferences, preferenceControls } from "./preferences.js";
+import { postponed, renderRuntime, startRuntime } from "./runtime.js";
 import {
   act,
   back,
@@ -28,6 +29,7 @@ import {
   togglePlay,
 } from "./session.js";
 import { closeStory, findMilestone, loadStories, openStory, renderStory, storyLink } from "./story.js";
+import { isStatic } from "./transport.js";
 import { duration, language, number, t } from "./words.js";
 
 const COPY_NOTICE_MS = 2500;
@@ -96,6 +98,7 @@ async function copyLink() {
 }
 
 function renderHeader() {
+  renderRuntime();
   document.title = `${t("laboratory")} · Quorate`;
   update(
     $("top"),
@@ -157,7 +160,7 @@ function errorNotice({ status, text, retry }) {
       {},
       make("b", { className: "bad" }, t(`error.${kind}`, { status })),
       make("br"),
-      status === 0 ? t("start-server") : text,
+      status === 0 ? t(isStatic ? "check-connection" : "start-server") : text,
     ),
     (kind === "stopped" || kind === "server") && button(t("retry"), retry),
     button(t("start-over"), () => navigate(""), { className: "main" }),
@@ -251,7 +254,7 @@ function render(durationMs = 0) {
   if (view || error) closeStory(); // A story stays usable while the full controls load.
   if (!view) return;
   const settings = JSON.stringify([view.settings, view.scenario, view.broken]);
-  if (!isBusy() && hasChanged("settings", settings, language, error)) renderSettings(view);
+  if (!isBusy() && hasChanged("settings", settings, language, error, postponed)) renderSettings(view);
   if (hasChanged("runs", settings)) createRuns(view);
   controls.show({ language, at: view.at, length: view.length, canStep: view.can_step, isPlaying, isSeeking: isBusy() });
   if (!hasChanged("view", view, language)) return;
@@ -288,5 +291,6 @@ controls.listen(window, {
   onShortcut: () => $("menu").hidePopover(),
 });
 addEventListener("hashchange", ({ newURL }) => route(new URL(newURL).hash.slice(1)));
+if (isStatic) startRuntime();
 start({ render, durationMs: (before, after) => controls.durationMs(before, after) });
 route(location.hash.slice(1));

@@ -3,6 +3,9 @@
 // Commands wait in a queue, and each builds its request from the response to the previous one. Fast clicks therefore
 // have the same effect as slow ones.
 
+import { NotReady, postpone } from "./runtime.js";
+import { call, load } from "./transport.js";
+
 // Safari allows 100 changes of the address in 30 seconds, so those beyond a burst are delayed.
 const ADDRESS_BURST = 30;
 const ADDRESS_WINDOW_MS = 30_000;
@@ -35,6 +38,7 @@ export function start(callbacks) {
 
 /** Leave the run for a story, and ignore the response to a request that is in flight. */
 export function close() {
+  postpone(null);
   cancelAddressChange();
   queue.splice(1);
   if (isBusy()) queue[0].isCancelled = true;
@@ -132,6 +136,7 @@ async function enqueue(command) {
 
 /** Update the state, and return how long to show the step, or 0 after a jump. */
 async function execute({ kind, isNewEntry, request }) {
+  postpone(null);
   const before = kind === "open" ? null : state.view;
   const body = (before || kind === "open") && request(before);
   if (!body) return 0;
@@ -140,23 +145,18 @@ async function execute({ kind, isNewEntry, request }) {
   const kept = body.action && !before.scenario ? before.transcript : [];
   body.transcript_from = kept.length > 0 ? before.at + 1 : 0;
   try {
-    state.catalog ??= await call("-/catalog.json");
-    const view = await call("-/view", {
-      method: "POST",
-      headers: { "content-type": "application/json" },
-      body: JSON.stringify(body),
-    });
+    state.catalog ??= await load("-/catalog.json");
+    const view = await call(body, state.catalog);
     if (queue[0].isCancelled) return 0;
     state.view = view;
-  } catch ({ status = 0, message }) {
+  } catch (error) {
     if (queue[0].isCancelled) return 0;
     // The waiting commands assumed that this one would succeed, unless they open another run.
     while (queue.length > 1 && queue[1].kind !== "open") queue.splice(1, 1);
-    Object.assign(state, {
-      view: before,
-      isPlaying: false,
-      error: { status, text: message, retry: () => enqueue({ kind, isNewEntry, request }) },
-    });
+    const retry = () => enqueue({ kind, isNewEntry, request });
+    Object.assign(state, { view: before, isPlaying: false, error: null });
+    if (error instanceof NotReady) postpone(retry);
+    else state.error = { status: error.status ?? 0, text: error.message, retry };
     return 0;
   }
   state.view.transcript = [...kept, ...state.view.transcript];
@@ -166,12 +166,6 @@ async function execute({ kind, isNewEntry, request }) {
   else if (recentAddressChanges < ADDRESS_BURST) replaceAddress();
   else addressTimer ??= setTimeout(replaceAddress, ADDRESS_DELAY_MS);
   return body.action ? page.durationMs(before.frames, state.view.frames) : 0;
-}
-
-async function call(path, options) {
-  const response = await fetch(path, options);
-  if (!response.ok) throw Object.assign(new Error(await response.text()), { status: response.status });
-  return response.json();
 }
 
 function cancelAddressChange() {

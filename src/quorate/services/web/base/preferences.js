@@ -13,15 +13,20 @@ function setScheme(scheme) {
   else document.documentElement.dataset.scheme = scheme;
 }
 
+/** A link can choose the language with `?lang=zh`, until the reader uses the menu. */
 export async function applyPreferences() {
   setScheme(currentScheme());
-  await loadLanguage(localStorage.getItem("quorate-language") ?? navigator.language.slice(0, 2));
+  const linked = new URLSearchParams(location.search).get("lang");
+  await loadLanguage(linked ?? localStorage.getItem("quorate-language") ?? navigator.language.slice(0, 2));
 }
 
 /** Return the two controls, which call `render` after a change. */
 export function preferenceControls(render) {
   const onLanguage = async ({ target }) => {
     localStorage.setItem("quorate-language", target.value);
+    const url = new URL(location.href);
+    url.searchParams.delete("lang");
+    history.replaceState(history.state, "", url);
     await loadLanguage(target.value);
     render();
   };

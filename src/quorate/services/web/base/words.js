@@ -9,7 +9,7 @@ let lastChoice = language;
 
 /** Change `language` and its messages together, because views cache translated text by language. */
 export async function loadLanguage(requested) {
-  const choice = requested in LANGUAGES ? requested : "en";
+  const choice = Object.hasOwn(LANGUAGES, requested) ? requested : "en";
   lastChoice = choice;
   const catalog = await (await fetch(new URL(`words.${choice}.json`, import.meta.url))).json();
   if (choice !== lastChoice) return;
