@@ -30,7 +30,7 @@ from mkdocs.utils import get_relative_url
 from quorate.lab.demos.api import DEMO_NAMES
 from quorate.lab.laboratory import Laboratory, ViewRequest
 from quorate.lab.page import page_files
-from quorate.lab.reading import PACKAGE_DIR, ReadingLinks, add_scenario_link, reading_links
+from quorate.lab.reading import PACKAGE_DIR, ReadingLinks, add_laboratory_link, reading_links
 from quorate.player.text import to_json
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -95,7 +95,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_post_page(output: str, page: Page, config: MkDocsConfig) -> str:
     """Change the finished page, so that the search does not index the additions."""
     url = get_relative_url("lab/", page.url)
-    return add_scenario_link(output, page.file.src_uri, url).replace(FRAME_MARKER, FRAME.format(url=url))
+    return add_laboratory_link(output, page.file.src_uri, url).replace(FRAME_MARKER, FRAME.format(url=url))
 
 
 def export(links_of: Callable[[str], ReadingLinks]) -> Mapping[str, bytes]:

@@ -93,21 +93,24 @@ def reading_links(name: str) -> ReadingLinks:
     return ReadingLinks({"en": f"/docs/concepts/{lesson}", "zh": f"/docs/zh/concepts/{chinese}"}, f"/src/{source}")
 
 
-def add_scenario_link(html: str, path: str, laboratory_url: str) -> str:
-    """Add a link to a lesson's scenario below its title. The Markdown has none, because GitHub could not open it.
+def add_laboratory_link(html: str, path: str, laboratory_url: str) -> str:
+    """Add a link to the laboratory below a page's title. The Markdown has none, because GitHub could not open it.
 
     Args:
-        html: A rendered page, which is returned unchanged unless it is a lesson.
+        html: A rendered page. Only the lessons, their index and the laboratory's guide get a link.
         path: The page's Markdown file, relative to `docs_dir()`.
         laboratory_url: The URL of the laboratory, as seen from that page.
     """
-    lesson = re.fullmatch(r"(zh/)?concepts/(.+)\.md", path)
-    if lesson is None or lesson[2] not in DEMO_NAMES:
+    name = path.removeprefix("zh/").removesuffix(".md")
+    if name in ("concepts/index", "guides/laboratory"):
+        text, fragment = Text("Open the laboratory"), ""
+    elif (scenario := name.removeprefix("concepts/")) in DEMO_NAMES:
+        text, fragment = Text("Open this lesson's scenario in the laboratory"), f"#scenario={scenario}"
+    else:
         return html
-    text = Text("Open this lesson's scenario in the laboratory")
-    language, label = ("zh", text.in_chinese()) if lesson[1] else ("en", str(text))
-    url = f"{laboratory_url}?lang={language}#scenario={lesson[2]}"
-    return html.replace("</h1>", f'</h1><p><a class="scenario-link" href="{url}">{label}</a></p>', 1)
+    language, label = ("zh", text.in_chinese()) if path.startswith("zh/") else ("en", str(text))
+    url = f"{laboratory_url}?lang={language}{fragment}"
+    return html.replace("</h1>", f'</h1><p><a class="laboratory-link" href="{url}">{label}</a></p>', 1)
 
 
 def read_page(path: str) -> Response:
@@ -121,7 +124,7 @@ def read_page(path: str) -> Response:
         title, body = file.name, _render_source(path, text)
     else:
         title, body = re.findall(r"(?m)^# (.*)", text)[0], _render_lesson(path, text)
-        body = add_scenario_link(body, path.removeprefix("/docs/"), "/")
+        body = add_laboratory_link(body, path.removeprefix("/docs/"), "/")
     laboratory, course = (each.in_chinese() if is_chinese else each for each in (Text("Laboratory"), Text("Course")))
     language, index = ("zh", "/docs/zh/concepts/index.md") if is_chinese else ("en", "/docs/concepts/index.md")
     body = re.sub("<(pre|table)>", r'<\1 tabindex="0">', body)  # The keyboard can then scroll them.

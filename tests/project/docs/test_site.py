@@ -179,7 +179,7 @@ def test_lesson_opens_its_scenario_in_its_language(
             assert f'lab/?lang={language}#scenario={name}"' in lesson.read_text(encoding="utf-8")
     page.goto(f"{site_url}{directory}/leases/")
     page.evaluate("(language) => localStorage.setItem('quorate-language', language)", other)
-    page.locator(".scenario-link").click()
+    page.locator(".laboratory-link").click()
     expect(page.locator(".reading a").first).to_have_js_property("href", f"{site_url}{directory}/leases/")
     page.locator("#top select").select_option(other)
     page.reload()
