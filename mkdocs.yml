@@ -279,3 +279,4 @@ nav:
           - zh/concepts/crdts.md
           - zh/concepts/choosing.md
           - zh/concepts/exercises.md
+      - zh/guides/laboratory.md

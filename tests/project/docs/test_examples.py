@@ -18,6 +18,7 @@ CHINESE = DOCS / "zh"
 PAGES = [Page(path) for path in (ROOT / "README.md", *sorted(DOCS.rglob("*.md"))) if CHINESE not in path.parents]
 TRANSLATIONS = [
     (ROOT / "README.md", ROOT / "README.zh-CN.md"),
+    (DOCS / "guides" / "laboratory.md", CHINESE / "guides" / "laboratory.md"),
     *(
         (path, CHINESE / path.relative_to(DOCS))
         for section in ("getting-started", "concepts")
