@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
-from playwright.sync_api import Page, Route, ViewportSize, expect, expect
+from playwright.sync_api import Page, Route, ViewportSize, expect
 
 from quorate.cli.lab.lab import lab
 from quorate.lab.demos.api import DEMO_NAMES, DEMO_TITLES, load_demo

@@ -11,21 +11,6 @@ from typing import TYPE_CHECKING, TextIO
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from quorate.player.text import Language
-
-
-def language_for(stream: TextIO) -> Language:
-    """Return the language that the locale asks for, or English if the stream cannot encode Chinese.
-
-    The variables have the same precedence as in GNU gettext, but the locale need not be installed.
-    """
-    locale = os.environ.get("LC_ALL") or os.environ.get("LC_MESSAGES") or os.environ.get("LANG", "")
-    if locale in ("C", "POSIX") or not "节".encode(stream.encoding or "ascii", "ignore"):
-        return "en"
-    names = [*os.environ.get("LANGUAGE", "").split(":"), locale]
-    preferred = next((name for name in names if name.startswith(("en", "zh"))), "en")
-    return "zh" if preferred.startswith("zh") else "en"
-
 
 def supports_unicode(stream: TextIO) -> bool:
     """Return whether the stream can print box-drawing characters and arrows."""

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
+from typing import TextIO
 
 import click
 
 from quorate.cli.common.tables import render_table
-from quorate.cli.common.terminal import language_for, supports_unicode
+from quorate.cli.common.terminal import supports_unicode
 from quorate.lab.demos.api import DEMO_NAMES, DEMO_TITLES, load_demo
-from quorate.player.text import Text, translate
+from quorate.player.text import Language, Text, translate
 from quorate.simulation.tracing.diagram import wrap
 from quorate.simulation.tracing.diagram_text import render_demo_text
 
@@ -50,7 +52,7 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
 
     The output is in Chinese if the locale is, as with LANG=zh_CN.UTF-8.
     """
-    language = language_for(sys.stdout)
+    language = _language_for(sys.stdout)
     say = partial(translate, language=language)
     if name is None:
         if broken or svg is not None:
@@ -77,6 +79,19 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
     if svg is not None:
         svg.write_text(outcome.svg(language), encoding="utf-8")
         click.echo(say(Text("Saved the diagram to {file}.", file=svg)), err=True)
+
+
+def _language_for(stream: TextIO) -> Language:
+    """Return the language that the locale asks for, or English if the stream cannot encode Chinese.
+
+    The variables have the same precedence as in GNU gettext, but the locale need not be installed.
+    """
+    locale = os.environ.get("LC_ALL") or os.environ.get("LC_MESSAGES") or os.environ.get("LANG", "")
+    if locale in ("C", "POSIX") or not "节".encode(stream.encoding or "ascii", "ignore"):
+        return "en"
+    names = [*os.environ.get("LANGUAGE", "").split(":"), locale]
+    preferred = next((name for name in names if name.startswith(("en", "zh"))), "en")
+    return "zh" if preferred.startswith("zh") else "en"
 
 
 def _suggest(name: str) -> str:

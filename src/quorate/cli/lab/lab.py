@@ -18,8 +18,9 @@ import click
 
 from quorate.lab.demos.api import DEMO_NAMES
 from quorate.lab.interactive.actions import InvalidLink
-from quorate.lab.interactive.link import PROTOCOLS, Link, parse_link, split_fields
+from quorate.lab.interactive.link import Link, parse_link, split_fields
 from quorate.lab.interactive.session import Session
+from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.laboratory import Laboratory
 from quorate.lab.server import LabServer
 from quorate.lab.stories import resolve_story

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from quorate.lab.interactive.link import PROTOCOLS
+from quorate.lab.interactive.systems import PROTOCOLS
 from tests.support.cli.runner import invoke_cli, spawn_cli
 from tests.support.deadlines import scaled
 
