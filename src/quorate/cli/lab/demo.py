@@ -6,9 +6,7 @@ import os
 import shutil
 import sys
 from difflib import get_close_matches
-from functools import partial
 from pathlib import Path
-from typing import TextIO
 
 import click
 
@@ -52,13 +50,20 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
 
     The output is in Chinese if the locale is, as with LANG=zh_CN.UTF-8.
     """
-    language = _language_for(sys.stdout)
-    say = partial(translate, language=language)
+    encoding = sys.stdout.encoding or "ascii"
+    language = _language_for(encoding)
+
+    def say(text: Text) -> str:
+        return translate(text, language).encode(encoding, "replace").decode(encoding)
+
     if name is None:
         if broken or svg is not None:
             raise click.UsageError("--broken and --svg need the NAME of a demo. Run 'quorate demo' to list the demos.")
-        headers = (Text("demo"), Text("title"), Text("description"))
-        rows = [(each, say(title), say(load_demo(each).summary)) for each, title in DEMO_TITLES.items()]
+        headers = (Text("demo"), Text("description"))
+        rows = [
+            (each, say(Text("{name}: {text}", name=title, text=load_demo(each).summary)))
+            for each, title in DEMO_TITLES.items()
+        ]
         click.echo(render_table([*map(say, headers)], rows))
         return
     if name not in DEMO_NAMES:
@@ -81,13 +86,13 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
         click.echo(say(Text("Saved the diagram to {file}.", file=svg)), err=True)
 
 
-def _language_for(stream: TextIO) -> Language:
-    """Return the language that the locale asks for, or English if the stream cannot encode Chinese.
+def _language_for(encoding: str) -> Language:
+    """Return the language that the locale asks for, or English if `encoding` cannot represent Chinese.
 
     The variables have the same precedence as in GNU gettext, but the locale need not be installed.
     """
     locale = os.environ.get("LC_ALL") or os.environ.get("LC_MESSAGES") or os.environ.get("LANG", "")
-    if locale in ("C", "POSIX") or not "节".encode(stream.encoding or "ascii", "ignore"):
+    if locale in ("C", "POSIX") or not "节".encode(encoding, "ignore"):
         return "en"
     names = [*os.environ.get("LANGUAGE", "").split(":"), locale]
     preferred = next((name for name in names if name.startswith(("en", "zh"))), "en")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from pathlib import Path
 
@@ -20,8 +19,8 @@ def demo(*arguments: str, encoding: str = "utf-8", **variables: str) -> Result:
 
 
 def test_demos_are_listed_in_course_order() -> None:
-    rows = [re.split("  +", line) for line in demo().stdout.splitlines()[1:]]
-    assert rows == [[name, str(DEMO_TITLES[name]), str(load_demo(name).summary)] for name in DEMO_NAMES]
+    rows = [line.split(maxsplit=1) for line in demo().stdout.splitlines()[1:]]
+    assert rows == [[name, f"{DEMO_TITLES[name]}: {load_demo(name).summary}"] for name in DEMO_NAMES]
 
 
 @pytest.mark.parametrize("options", [(), ("--broken",)])
@@ -87,10 +86,14 @@ def test_language_follows_the_locale_if_it_can_be_encoded(
     assert load_demo("logical-clocks").run(False).digest() in output
 
 
+def test_quotation_marks_do_not_crash_a_latin_1_terminal() -> None:
+    assert demo("cap", encoding="latin-1").exit_code == 0
+
+
 def test_chinese_list_has_aligned_columns() -> None:
     header, *lines = demo(LANG="zh_CN").stdout.splitlines()
     starts = {
-        cell_len(line[: line.index(load_demo(name).summary.in_chinese())])
+        cell_len(line[: line.index(DEMO_TITLES[name].in_chinese())])
         for name, line in zip(DEMO_NAMES, lines, strict=True)
     }
     assert starts == {cell_len(header.removesuffix("说明"))}

@@ -1,4 +1,4 @@
-"""Figure 8 of the Raft paper: an entry of an earlier term can be overwritten although a majority has it.
+"""In Raft, an entry of an earlier term can be overwritten although a majority has it.
 
 Three nodes are enough. Nodes 1, 2 and 3 play the paper's S1, S3 and S5, and the captions name its panels.
 The entries of the later terms are the no-ops that new leaders append. The diagram omits the elections.
