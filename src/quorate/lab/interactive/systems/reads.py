@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Final
 
 from quorate.consensus.api.records import Entry
@@ -28,11 +29,13 @@ FINISHED_READS_SHOWN: Final = 4
 READ_INDEX: Final = Rule("read-index", Text("Confirm a strong read with a quorum"), "cap")
 SESSION_TOKEN: Final = Rule("session-token", Text("Check the client's token in a session read"), "consistency-models")
 
-_LEVEL_NAMES: Final = {
-    "strong": Text("strong read"),
-    "session": Text("session read"),
-    "eventual": Text("eventual read"),
-}
+_LEVEL_NAMES: Final = MappingProxyType(
+    {
+        "strong": Text("strong read"),
+        "session": Text("session read"),
+        "eventual": Text("eventual read"),
+    }
+)
 
 
 @dataclass(slots=True)
