@@ -148,8 +148,8 @@ def main() -> None:
         create_page_server(cluster, options.page) as server,
     ):
         fill_shop(cluster)
-        print(f"{cluster.console} is the cluster's console.")
-        print(f"http://localhost:{server.server_port} shows the shop. Press Ctrl-C to stop.", flush=True)
+        print(f"http://localhost:{server.server_port} shows the shop. Press Ctrl-C to stop.")
+        print(f"{cluster.console} is the cluster's console.", flush=True)
         server.serve_forever()
 
 

@@ -174,6 +174,7 @@ class Cluster:
         self._port = port
         self._data_dir = data_dir
         self._process: asyncio.subprocess.Process | None = None
+        self.console = ""
 
     async def start(self) -> None:
         command = (sys.executable, "-m", "quorate", "serve", str(HERE / "shop.py"))
@@ -183,7 +184,7 @@ class Cluster:
             if not line:
                 sys.exit("the cluster did not start")
             if line.startswith("Console: "):
-                print(f"{line.split()[1]} is the cluster's console.")
+                self.console = line.split()[1]
 
     async def monitor(self) -> None:
         """Collect the cluster's output and poll the status of its nodes, until cancelled."""
@@ -273,7 +274,8 @@ async def run_demo(state: DemoState, options: argparse.Namespace, data_dir: Path
     cluster = Cluster(state, options.port, data_dir)
     await cluster.start()
     server = serve_page(state, cluster, options.page)
-    print(f"http://localhost:{options.page} shows the shop. Press Ctrl-C to stop.", flush=True)
+    print(f"http://localhost:{options.page} shows the shop. Press Ctrl-C to stop.")
+    print(f"{cluster.console} is the cluster's console.", flush=True)
     try:
         async with quorate.AsyncObjects(f"http://localhost:{options.port}", timeout=30) as client:
             with suppress(TimeoutError):

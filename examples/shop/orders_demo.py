@@ -60,9 +60,9 @@ def main() -> None:
         with quorate.Objects(cluster.objects, timeout=60) as shop:
             shop.call(Stock.add, "apples", 20, price=150)
 
+        print(f"{origins[0]} shows the shop. Press Ctrl-C to stop.")
         print(f"{os.environ['PAYMENTS_URL']}/ledger lists the payments.")
-        print(f"{cluster.console} is the cluster's console.")
-        print(f"{origins[0]} shows the shop. Press Ctrl-C to stop.", flush=True)
+        print(f"{cluster.console} is the cluster's console.", flush=True)
         server.serve_forever()
 
 

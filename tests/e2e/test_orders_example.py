@@ -80,7 +80,7 @@ def buy(page: Page, customer: str, count: int, card: str) -> None:
 def test_page_follows_orders_and_a_late_charge_is_refused(tmp_path: Path) -> None:
     errors: list[object] = []
     with start("orders_demo.py", "--page", "0") as urls, chromium() as browser:
-        ledger_url, console_url, url = next(urls), next(urls), next(urls)
+        url, ledger_url, console_url = next(urls), next(urls), next(urls)
         buyer, observer = browser.new_page(), browser.new_page()
         for page in (buyer, observer):
             page.on("pageerror", lambda error: errors.append(error))
