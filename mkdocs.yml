@@ -97,6 +97,8 @@ nav:
       - getting-started/objects.md
       - getting-started/two-databases.md
       - getting-started/replace-etcd-or-zookeeper.md
+  # scripts/docs/source_pages.py publishes the READMEs of examples/ under this name.
+  - Examples: examples.md
   - Guides:
       - guides/index.md
       - Python client:
@@ -260,6 +262,7 @@ nav:
           - zh/getting-started/objects.md
           - zh/getting-started/two-databases.md
           - zh/getting-started/replace-etcd-or-zookeeper.md
+      - 示例: zh/examples.md
       - 概念:
           - zh/concepts/index.md
           - zh/concepts/consistency-models.md

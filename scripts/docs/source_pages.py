@@ -31,6 +31,8 @@ LINK = re.compile(r"(?<=\]\()[\w.][\w./-]*(?=[)#])")
 DOCSTRING_SUMMARY = re.compile(r'r?"""(.+?)(?:"""|\n\n)', re.DOTALL)
 FRONT_MATTER = "---\ntitle: '{name}'\nsource: '{name}'\nsearch:\n  exclude: true\nhide: [navigation, toc]\n---\n"
 FORMATTER = HtmlFormatter(linenos="table", wrapcode=True)
+NAVIGATION_PAGES = {ROOT / "examples/README.md": "examples.md", ROOT / "examples/README.zh-CN.md": "zh/examples.md"}
+"""Files outside `docs/` that become ordinary pages, with an entry in the navigation and in the search index."""
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -40,6 +42,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         for target in linked_paths(DOCS / file.src_uri, file.content_string)
     ]
     pending += [ROOT / reading_links(name).source[1:] for name in (*SOURCES, *DEMO_NAMES)]  # The laboratory's links.
+    pending += NAVIGATION_PAGES
     published: set[Path] = set()
     while pending:
         path = pending.pop()
@@ -49,7 +52,11 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
                 pending += list_directory(path)
             elif path.suffix == ".md":
                 pending += linked_paths(path, path.read_text(encoding="utf-8"))
-    for path in sorted(published):
+    for path, uri in NAVIGATION_PAGES.items():
+        front_matter = f"---\nsource: '{path.relative_to(ROOT).as_posix()}'\nhide: [navigation, toc]\n---\n"
+        content = front_matter + rewrite_links(path, path.read_text(encoding="utf-8"))
+        files.append(File.generated(config, uri, content=content))
+    for path in sorted(published - NAVIGATION_PAGES.keys()):
         content = FRONT_MATTER.format(name=path.relative_to(ROOT).as_posix()) + render(path, published)
         files.append(File.generated(config, page_uri(path), content=content, inclusion=InclusionLevel.NOT_IN_NAV))
     return files
@@ -101,6 +108,8 @@ def list_directory(path: Path) -> list[Path]:
 
 
 def page_uri(path: Path) -> str:
+    if path in NAVIGATION_PAGES:
+        return NAVIGATION_PAGES[path]
     if path.is_relative_to(DOCS):
         return path.relative_to(DOCS).as_posix()
     # MkDocs omits hidden directories, such as .github. The URL of a directory's own page ends with index.html.

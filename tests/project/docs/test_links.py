@@ -55,7 +55,8 @@ def test_relative_links_resolve() -> None:
 def test_navigation_lists_exactly_the_existing_pages() -> None:
     navigation = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:\n")[2]
     listed = set(re.findall(r"\S+\.md$", navigation, re.MULTILINE))
-    assert listed == {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")}
+    generated = {"examples.md", "zh/examples.md"}  # See scripts/docs/source_pages.py.
+    assert listed == generated | {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")}
 
 
 def test_pages_cited_in_code_exist() -> None:

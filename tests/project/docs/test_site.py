@@ -71,6 +71,7 @@ def assert_usable_on_phone_and_desktop(page: Page) -> None:
         "index.html",
         "getting-started/replace-etcd-or-zookeeper/",
         "guides/service-discovery/",
+        "examples/",
         "concepts/cap/",
         "zh/concepts/replication/",
         "reference/python/crdt/",
