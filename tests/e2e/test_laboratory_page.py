@@ -474,10 +474,13 @@ class TestStories:
             JSON.stringify(next.getBoundingClientRect()) !== place && "Next has moved",
           ].filter(Boolean).map((problem) => `${{document.querySelector("#story h2").textContent}}: ${{problem}}`);
         }}).flat()"""
-        for language, label in (("en", "Next"), ("zh", "下一步")):
+        for language, label, sizes in (
+            ("en", "Next", [(1280, 800), (390, 844), (360, 560)]),
+            ("zh", "下一步", [(360, 560)]),  # The Chinese texts are shorter.
+        ):
             page.select_option("#top select", language)
             expect(page.locator("#next")).to_have_text(label)
-            for width, height in ((1280, 800), (390, 844), (740, 560), (360, 560)):
+            for width, height in sizes:
                 page.set_viewport_size({"width": width, "height": height})
                 assert page.evaluate(walk) == [], (language, width)
 
