@@ -417,7 +417,7 @@ class TestStories:
         page.emulate_media(reduced_motion="no-preference")
         is_moving = page.evaluate("""() => new Promise((done) => {
           onhashchange = () => {
-            done(document.querySelector(".qp-message").getAnimations().length > 0);
+            done(document.querySelector(".qp-message")?.getAnimations().length > 0);
             for (const _ of [1, 2, 3]) document.querySelector("#next").click();
           };
           location.hash = "story=raft";
