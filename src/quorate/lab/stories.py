@@ -103,6 +103,10 @@ def _raft(script: Script) -> Iterator[Narration]:
         Text("Node 1 restarts with x=1 still on its disk. It hears of the newer term, and follows node 2."),
         Callout(1, Text("Follows node 2")),
     )
+    yield from _raft_partition(script)
+
+
+def _raft_partition(script: Script) -> Iterator[Narration]:
     script.do("partition:3,timeout:2")
     script.settle()
     yield Narration(
@@ -187,6 +191,10 @@ def _paxos(script: Script) -> Iterator[Narration]:
         ),
         Callout(3, Text("Pizza is chosen"), "good"),
     )
+    yield from _paxos_second_proposer(script)
+
+
+def _paxos_second_proposer(script: Script) -> Iterator[Narration]:
     script.do("crash:3,heal")
     yield Narration(
         Text("The proposer crashes"),
@@ -277,6 +285,10 @@ def _zab(script: Script) -> Iterator[Narration]:
         Text("Node 3 saves x=3 and crashes, and its messages are lost. Now each node has a different history."),
         Callout(3, Text("Only copy of x=3"), "bad"),
     )
+    yield from _zab_recovery(script)
+
+
+def _zab_recovery(script: Script) -> Iterator[Narration]:
     script.do("heal,timeout:2,timeout:1")
     _run_until_sent(script, NewEpoch)
     yield Narration(
@@ -368,6 +380,10 @@ def _two_phase_commit(script: Script) -> Iterator[Narration]:
         ),
         Callout(1, Text("Aborted"), "bad"),
     )
+    yield from _two_phase_commit_crash(script)
+
+
+def _two_phase_commit_crash(script: Script) -> Iterator[Narration]:
     script.do("write:1:pie=8")
     _run_until_sent(script, Vote, 2)
     yield Narration(
