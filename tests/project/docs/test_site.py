@@ -30,8 +30,10 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The site, built in strict mode. A broken link or anchor, or a page without a navigation entry, is an error."""
     require_program("npm")
     directory = tmp_path_factory.mktemp("www") / "project"
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(directory)]
-    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    # As in a release, set `site_url`: 404.html can appear at any depth, so its links are absolute.
+    config = "site_url: http://localhost/project/\n" + (ROOT / "mkdocs.yml").read_text(encoding="utf-8")
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--config-file", "-", "--site-dir", str(directory)]
+    result = subprocess.run(command, cwd=ROOT, input=config, capture_output=True, encoding="utf-8", check=False)
     assert result.returncode == 0, result.stderr
     return directory
 
