@@ -161,7 +161,7 @@ def source_archive(scenarios: Sequence[str]) -> bytes:
 
 
 def licenses() -> bytes:
-    """Return the licenses of the runtime. Pyodide's package contains none, so the repository has those."""
+    """Return the licenses of the runtime. Pyodide's package contains none, so a notice links to those."""
     with zipfile.ZipFile(download(MSGSPEC)) as wheel:
         (name,) = (name for name in wheel.namelist() if name.endswith("/LICENSE"))
         texts = {b"msgspec": wheel.read(name), b"Quorate": (ROOT / "LICENSE").read_bytes()}
