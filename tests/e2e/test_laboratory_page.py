@@ -193,8 +193,10 @@ def test_keyboard_controls_the_run(page: Page) -> None:
 
 def test_reads_from_the_panel_and_a_node_menu_take_over_a_scenario(page: Page) -> None:
     paste(page, "scenario=cap&at=8")
+    page.set_viewport_size({"width": 390, "height": 667})
     page.get_by_role("button", name="Read from node 2").press("Enter")
     press(page, "ArrowDown", "Enter")
+    expect(page.locator(".qp-read")).to_be_in_viewport(ratio=0.9)
     expect(page.get_by_role("button", name="Read from node 2")).to_be_focused()
     press(page, "3", "ArrowUp", "Enter", "3")
     page.get_by_role("button", name="Strong read").click()

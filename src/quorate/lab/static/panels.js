@@ -234,10 +234,16 @@ function rulesPanel(view, protocol) {
 
 // --- Menus ---
 
+/** On a phone or in the home page's frame, a read's explanation and card can be outside the window. */
+function revealRead() {
+  const card = document.querySelector(".qp-read");
+  for (const part of [card?.parentElement.previousElementSibling, card]) part?.scrollIntoView({ block: "nearest" });
+}
+
 const readChoices = (node) =>
   READ_LEVELS.map((level) => [
     [t(`read.${level}`), make("small", { className: "quiet" }, t(`read.${level}.hint`))],
-    () => act(`read:${node.id}:${level}`),
+    () => act(`read:${node.id}:${level}`, revealRead),
   ]);
 
 export function openNodeMenu(node, anchor) {

@@ -60,13 +60,14 @@ export function change(fieldsOf) {
   enqueue({ kind: "change", isNewEntry: true, request: (view) => ({ link: formatLink(fieldsOf(view)) }) });
 }
 
-/** Apply an action, which is a string or a function of the view. */
-export function act(action) {
+/** Apply an action, which is a string or a function of the view, and call `onShown` once its result is drawn. */
+export function act(action, onShown) {
   const hasLeader = state.view?.frames[0].nodes.some((node) => node.state.emphasis === "leader");
   const isLeaderlessWrite = typeof action === "string" && action.startsWith("write") && !hasLeader;
   state.isPlaying ||= autoplay === "always" || (autoplay === "leaderless-write" && isLeaderlessWrite);
   enqueue({
     kind: "act",
+    onShown,
     request: (view) =>
       view.settings &&
       !hasViolation(view) && { link: view.link, action: typeof action === "string" ? action : action(view) },
@@ -128,14 +129,15 @@ async function enqueue(command) {
   let durationMs;
   while (isBusy()) {
     durationMs = await execute(queue[0]);
-    queue.shift();
+    const { onShown } = queue.shift();
     page.render(durationMs);
+    onShown?.();
   }
   if (state.isPlaying && state.view?.can_step) playTimer = setTimeout(step, durationMs, { keepsPlaying: true });
 }
 
 /** Update the state, and return how long to show the step, or 0 after a jump. */
-async function execute({ kind, isNewEntry, request }) {
+async function execute({ kind, isNewEntry, request, onShown }) {
   postpone(null);
   const before = kind === "open" ? null : state.view;
   const body = (before || kind === "open") && request(before);
@@ -153,7 +155,7 @@ async function execute({ kind, isNewEntry, request }) {
     if (queue[0].isCancelled) return 0;
     // The waiting commands assumed that this one would succeed, unless they open another run.
     while (queue.length > 1 && queue[1].kind !== "open") queue.splice(1, 1);
-    const retry = () => enqueue({ kind, isNewEntry, request });
+    const retry = () => enqueue({ kind, isNewEntry, request, onShown });
     Object.assign(state, { view: before, isPlaying: false, error: null });
     if (error instanceof NotReady) postpone(retry);
     else state.error = { status: error.status ?? 0, text: error.message, retry };
