@@ -38,7 +38,9 @@ DOWNLOADS = ROOT / "build" / "pyodide"
 LABORATORY = Laboratory()
 FRAME_MARKER = "<!-- laboratory -->"
 FRAME = """<iframe class="laboratory" src="{url}index.html" title="The laboratory"></iframe>
-<p class="laboratory-caption"><a href="{url}">Open the laboratory on its own page</a></p>"""
+<p class="laboratory-caption"><a href="{url}"
+onclick="this.hash = document.querySelector('.laboratory').contentWindow.location.hash"
+>Open the laboratory on its own page</a></p>"""
 
 
 @dataclass(frozen=True)

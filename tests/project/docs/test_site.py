@@ -163,6 +163,13 @@ def test_home_page_shows_the_story_on_its_first_screen(page: Page, site_url: str
     expect(page.frame_locator(".laboratory").locator("#next")).to_be_in_viewport(ratio=0.99)
 
 
+def test_laboratory_keeps_its_position_when_it_leaves_the_home_page(page: Page, site_url: str) -> None:
+    page.goto(site_url)
+    page.frame_locator(".laboratory").locator("#next").click()
+    page.get_by_role("link", name="on its own page").click()
+    expect(page.locator("#story-text")).to_contain_text("A client writes x=1")
+
+
 def test_laboratory_has_its_runtime_and_its_links_lead_to_pages(site: Path) -> None:
     assert (site / "lab/-/runtime/pyodide.asm.wasm").exists()
     assert b"Mozilla Public License" in (site / "lab/licenses.txt").read_bytes()
