@@ -111,7 +111,7 @@ def _raft_partition(script: Script) -> Iterator[Narration]:
     script.settle()
     yield Narration(
         Text("The network splits"),
-        Text("Node 3 is still running, but no message can reach it or leave it. This is called a partition."),
+        Text("Node 3 is still running, but the other nodes cannot reach it. This is called a partition."),
         Callout(3, Text("Cut off"), "bad"),
     )
     script.do("write:2:x=2")
@@ -198,7 +198,10 @@ def _paxos_second_proposer(script: Script) -> Iterator[Narration]:
     script.do("crash:3,heal")
     yield Narration(
         Text("The proposer crashes"),
-        Text("Node 3 stops just as the network heals. Node 1 is connected again, but has never heard of pizza."),
+        Text(
+            "Node 3 stops, and its disk records only that it accepted pizza. Then the network heals, but node 1 has "
+            "never heard of pizza."
+        ),
         Callout(3, Text("Down"), "bad"),
     )
     script.do("write:1:sushi,step:2")
@@ -320,7 +323,8 @@ def _zab_recovery(script: Script) -> Iterator[Narration]:
     yield Narration(
         Text("The old leader returns"),
         Text(
-            "Nodes 1 and 2 commit x=4. Then node 3 restarts with x=3, a leftover of epoch 1 that was never committed."
+            "Nodes 1 and 2 commit x=4, and node 3 restarts, unsure which of its writes are final. Its x=3 is a "
+            "leftover of epoch 1 that was never committed."
         ),
         Callout(3, Text("Still has x=3"), "warn"),
     )
@@ -362,7 +366,7 @@ def _two_phase_commit(script: Script) -> Iterator[Narration]:
             "All votes are yes, so the coordinator saves the decision to commit and announces it. Both participants "
             "finish and unlock, and Ann has $15 left."
         ),
-        Callout(1, Text("Committed"), "good"),
+        Callout(3, Text("$15 left"), "good"),
     )
     script.do("write:1:cake=30")
     _run_until_sent(script, Vote, 2)
@@ -427,7 +431,7 @@ def _two_phase_commit_crash(script: Script) -> Iterator[Narration]:
             "Both participants commit, and Ann has $7 left. No order was left half done, but a single crash blocked "
             "both participants."
         ),
-        Callout(3, Text("Committed"), "good"),
+        Callout(3, Text("$7 left"), "good"),
     )
 
 

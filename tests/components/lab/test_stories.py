@@ -154,6 +154,7 @@ CHECKS: Mapping[str, list[Mapping[str, Callable[[State], object]]]] = {
             "3: Pizza is chosen": lambda s: 3 in s.committed("pizza"),
         },
         {
+            "only that it accepted pizza": lambda s: s.holders("pizza", "durable") == {3},
             "the network heals": lambda s: not s.cut_off,
             "never heard of pizza": lambda s: not s.nodes[1].log,
             "3: Down": lambda s: s.down == {3},
@@ -228,7 +229,7 @@ CHECKS: Mapping[str, list[Mapping[str, Callable[[State], object]]]] = {
         },
         {
             "Nodes 1 and 2 commit x=4": lambda s: s.committed("x=4") == {1, 2},
-            "node 3 restarts": lambda s: not s.down,
+            "node 3 restarts, unsure": lambda s: not s.down and s.holders("x=1", "durable") == {3},
             "epoch 1 that was never committed": lambda s: s.nodes[3].log[-1].term == "1" and not s.committed("x=3"),
             "3: Still has x=3": lambda s: s.saved("x=3") == {3},
         },
@@ -252,7 +253,7 @@ CHECKS: Mapping[str, list[Mapping[str, Callable[[State], object]]]] = {
         {
             "announces it": lambda s: s.sent(1, "Commit tea=5") == {2, 3},
             "unlock, and Ann has $15": lambda s: not s.locked and s.table(3)[ACCOUNT] == 15,
-            "1: Committed": lambda s: s.committed("tea=5") == ALL,
+            "3: $15 left": lambda s: s.committed("tea=5") == ALL,
         },
         {
             "cake for $30": lambda s: s.sent(1, "Prepare cake=30"),
@@ -287,7 +288,7 @@ CHECKS: Mapping[str, list[Mapping[str, Callable[[State], object]]]] = {
         {
             "Ann has $7": lambda s: s.table(3)[ACCOUNT] == 7,
             "No order was left half done": lambda s: s.table(2).keys() == s.table(3).keys() - {ACCOUNT},
-            "3: Committed": lambda s: s.committed("pie=8") == ALL and not s.locked,
+            "3: $7 left": lambda s: s.committed("pie=8") == ALL and not s.locked,
         },
     ],
 }
