@@ -28,7 +28,8 @@ async function parse(response) {
 
 /** Return a scenario's view from the site's build, or null if the request is one for Python. */
 async function precomputedView({ link, action = "", transcript_from }, catalog) {
-  const { scenario, broken = "0", at = "0", ...others } = Object.fromEntries(new URLSearchParams(link));
+  const fields = new URLSearchParams(link.split("#").at(-1)); // Python also accepts a whole URL.
+  const { scenario, broken = "0", at = "0", ...others } = Object.fromEntries(fields);
   if (!Object.hasOwn(catalog.scenarios, scenario)) return null;
   const path = `-/scenarios/${scenario}-${Number(broken === "1")}.json`;
   if (!scenarioViews.has(path)) scenarioViews.set(path, await load(path));
