@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import cache
 from http.server import SimpleHTTPRequestHandler
 from pathlib import Path
 from typing import Any
@@ -62,9 +63,36 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@cache
+def compressed(path: Path) -> bytes:
+    return gzip.compress(path.read_bytes(), 6)
+
+
 @pytest.fixture(scope="module")
-def url(directory: Path) -> Iterator[str]:
-    with serve_below_subpath(directory) as url:
+def served() -> list[Path]:
+    """The files that the server has sent."""
+    return []
+
+
+@pytest.fixture(scope="module")
+def url(directory: Path, served: list[Path]) -> Iterator[str]:
+    class CompressingHandler(SimpleHTTPRequestHandler):
+        """Responds with the headers of GitHub Pages."""
+
+        def do_GET(self) -> None:
+            if not (path := Path(self.translate_path(self.path))).is_file():
+                return super().do_GET()
+            served.append(path)
+            self.send_response(200)
+            self.send_header("Content-Type", self.guess_type(path))
+            self.send_header("Content-Encoding", "gzip")
+            self.send_header("Content-Length", str(len(compressed(path))))
+            self.send_header("Cache-Control", "max-age=600")
+            self.end_headers()
+            self.wfile.write(compressed(path))
+            return None
+
+    with serve_below_subpath(directory, CompressingHandler) as url:
         yield url
 
 
@@ -82,20 +110,18 @@ def page(browser: Browser) -> Iterator[Page]:
 
 
 @pytest.fixture(scope="module")
-def requests() -> list[str]:
-    """The URLs that `loaded_page` and its worker have requested."""
-    return []
-
-
-@pytest.fixture(scope="module")
-def loaded_page(browser: Browser, url: str, requests: list[str]) -> Iterator[Page]:
+def loaded_page(browser: Browser, directory: Path, url: str, served: list[Path]) -> Iterator[Page]:
     """A page whose Python is ready. Tests share it, because starting Python takes seconds."""
     errors: list[object] = []
+    requests: list[str] = []
+    served.clear()
     with browser.new_page(locale="en-GB", reduced_motion="reduce") as page:
         page.context.on("request", lambda request: requests.append(request.url))
         page.on("pageerror", lambda error: errors.append(error))
         page.goto(url)
         expect(page.locator("#runtime")).to_have_attribute("data-phase", "ready", timeout=1000 * TIMEOUT_S)
+        runtime = [path for path in served if path.parent.name == "runtime"]
+        assert sorted(runtime) == sorted(directory.glob("-/runtime/*")), "each is downloaded once"
         yield page
     assert not errors
     assert [each for each in requests if not each.startswith((url, "blob:", "data:"))] == []
@@ -144,7 +170,15 @@ def test_full_controls_continue_the_story(loaded_page: Page, url: str, name: str
 
 
 @pytest.mark.parametrize(
-    "link", ["protocol=x", "scenario=x", "scenario=raft&at=999", "scenario=leases&at=999", "scenario=leases&broken=01"]
+    "link",
+    [
+        "protocol=x",
+        "scenario=x",
+        "scenario=raft&at=999",
+        "scenario=leases&at=999",
+        "scenario=leases&broken=01",
+        "x#scenario=leases&at=999",
+    ],
 )
 def test_invalid_link_is_refused(loaded_page: Page, link: str) -> None:
     assert "This link is not valid" in loaded_page.evaluate(OPEN_LINK, link)
@@ -157,11 +191,8 @@ def test_story_and_full_controls_are_accessible(loaded_page: Page, url: str) -> 
         assert_accessible(loaded_page)
 
 
-@pytest.mark.usefixtures("loaded_page")
-def test_download_is_small(directory: Path, url: str, requests: list[str]) -> None:
-    runtime = [each.rpartition("/")[2] for each in requests if each.startswith(f"{url}-/runtime/")]
-    assert sorted(runtime) == sorted(path.name for path in directory.glob("-/runtime/*")), "each is downloaded once"
-    sizes = [len(gzip.compress(path.read_bytes(), 6)) for path in directory.rglob("*") if path.is_file()]
+def test_download_is_small(directory: Path) -> None:
+    sizes = [len(compressed(path)) for path in directory.rglob("*") if path.is_file()]
     assert sum(sizes) <= MAX_DOWNLOAD_BYTES
 
 
@@ -196,6 +227,12 @@ def test_missing_or_truncated_file_is_named(page: Page, url: str, name: str, sta
     page.goto(url)
     expect(page.locator("#runtime").get_by_role("alert")).to_contain_text(name)
     expect(page.get_by_role("button", name="Try again")).to_be_in_viewport()
+
+
+def test_wrong_content_type_is_named(page: Page, url: str) -> None:
+    page.context.route(f"**/{WASM}", lambda route: route.fulfill(content_type="text/plain", body=""))
+    page.goto(url)
+    expect(page.locator("#runtime").get_by_role("alert")).to_contain_text("application/wasm")
 
 
 def test_stories_and_scenarios_play_without_webassembly(page: Page, url: str) -> None:

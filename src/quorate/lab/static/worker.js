@@ -22,6 +22,9 @@ async function download(name, onBytes = (_) => {}) {
   // Revalidate cached files, so that they all belong to one build of the site.
   const response = await fetch(`runtime/${name}`, { cache: "no-cache" });
   if (!response.ok) throw new Error(`${name}: HTTP ${response.status}`);
+  const type = response.headers.get("content-type");
+  const expected = { wasm: "application/wasm", mjs: "javascript" }[name.split(".").at(-1)];
+  if (expected && !type?.includes(expected)) throw new Error(`${name}: Content-Type ${type} ≠ ${expected}`);
   const reader = response.body.getReader();
   const chunks = [];
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
@@ -53,16 +56,10 @@ async function start() {
   if (!WebAssembly.validate(await files["pyodide.asm.wasm"].arrayBuffer())) {
     return postMessage({ phase: "failed", reason: "unsupported" });
   }
-  const url = (name, type) => URL.createObjectURL(new Blob([files[name]], { type }));
-  const { loadPyodide } = await import(url("pyodide.mjs", "text/javascript"));
-  const python = await loadPyodide({
-    // Pyodide appends the name of its WebAssembly file, which becomes part of the fragment.
-    indexURL: `${url("pyodide.asm.wasm", "application/wasm")}#`,
-    createPyodideModule: (await import(url("pyodide.asm.mjs", "text/javascript"))).default,
-    stdLibURL: url("python_stdlib.zip", "application/zip"),
-    lockFileContents: await files["pyodide-lock.json"].text(),
-    packageBaseUrl: new URL("runtime/", import.meta.url).href, // The default is a CDN.
-  });
+  // Pyodide finds its files in the HTTP cache.
+  const indexURL = new URL("runtime/", import.meta.url).href;
+  const { loadPyodide } = await import(`${indexURL}pyodide.mjs`);
+  const python = await loadPyodide({ indexURL, packageBaseUrl: indexURL }); // Packages would come from a CDN.
   for (const name of ["msgspec.zip", "quorate.zip"]) python.unpackArchive(await files[name].arrayBuffer(), "zip");
   const respond = python.runPython(RESPOND);
   // An exception reaches the worker's `onerror` in runtime.js, and a retry then starts a new interpreter.
