@@ -8,10 +8,11 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
+from examples.replicated_sqlite import Notes
 
 import quorate
 from tests.support.deadlines import scaled
@@ -96,6 +97,16 @@ def test_short_program_survives_its_fault_and_cleans_up(example: str, tmp_path: 
         output = finish(process)
     assert FAULT_EFFECTS[example] in output and output.splitlines()[-1].startswith("OK: "), output
     assert [*tmp_path.iterdir()] == []
+
+
+def test_sqlite_snapshot_replaces_all_rows() -> None:
+    """The example may not reach `restore`: on a slow disk, it kills the leader before the first snapshot is durable."""
+    source, target = Notes(), Notes()
+    with closing(source.db), closing(target.db):
+        source.db.executescript("INSERT INTO notes VALUES (1, 'new', 7)")
+        target.db.executescript("INSERT INTO notes VALUES (2, 'old', 5)")
+        target.restore(source.snapshot())
+        assert target.dump()[0] == [(1, "new", 7)]
 
 
 @pytest.mark.integration
