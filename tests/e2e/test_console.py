@@ -189,6 +189,28 @@ def test_history_lists_each_outage_once(operator: Page) -> None:
     assert describe_history(operator, {"0": twice, "1": twice}) == expected
 
 
+@pytest.mark.parametrize(
+    ("protocol", "followers", "leader_count"),
+    [("raft", [1, 2], 1), ("raft", [1, 5], 0), ("paxos:4+2", [1], 1), ("paxos:2+4", [1, 2], 0)],
+)
+def test_leader_needs_a_write_quorum_of_voters(
+    operator: Page, protocol: str, followers: list[int], leader_count: int
+) -> None:
+    """Node 0 claims to lead five voters. Node 5 is a learner."""
+    script = """async ([protocol, followers]) => {
+        const [{ state, localReport }, view] = await Promise.all([import("/-/state.js"), import("/-/cluster.js")]);
+        const { reports, hello } = state, real = localReport();
+        const group = { ...real.groups[0], protocol, leader: 0, voters: [0, 1, 2, 3, 4] };
+        const report = (node) => [node, { ...real, groups: [{ ...group, role: node ? "follower" : "leader" }] }];
+        state.hello = { ...hello, node: 0 };
+        state.reports = Object.fromEntries([0, ...followers].map(report));
+        const sections = view.showCluster().filter(Boolean);
+        Object.assign(state, { reports, hello });
+        return sections.flatMap((section) => [...section.querySelectorAll(".machine .led")]).length;
+    }"""
+    assert operator.evaluate(script, [protocol, followers]) == leader_count
+
+
 def test_cluster_of_100_nodes_is_summarized(operator: Page) -> None:
     """Copies of a real node's report stand in for the data nodes."""
     real = operator.evaluate("async () => (await import('/-/state.js')).state")

@@ -83,10 +83,14 @@ function replicasOf(name) {
  */
 function leaderOf(name) {
   const groups = replicasOf(name);
-  const followersOf = (leader) =>
-    groups.filter((group) => group.leader === leader.leader && group.term === leader.term);
   const [newest] = groups.filter((group) => group.role === "leader").sort((a, b) => b.term - a.term);
-  return newest && followersOf(newest).length * 2 > newest.voters.length ? newest : null;
+  if (!newest) return null;
+  const followers = newest.voters
+    .map((node) => state.reports[node] && groupOf(state.reports[node], name))
+    .filter((group) => group?.leader === newest.leader && group.term === newest.term);
+  // Flexible Paxos has its write quorum in its name, as in "paxos:4+2".
+  const quorum = Number(newest.protocol.split("+")[1] ?? Math.floor(newest.voters.length / 2) + 1);
+  return followers.length >= quorum ? newest : null;
 }
 
 /**
