@@ -29,7 +29,9 @@ from tests.support.paths import DOCS
 Test = TypeVar("Test", bound=Callable[..., None])
 
 GUIDE = "guides/laboratory.md"
-INVITATION = re.compile(r"Your turn|轮到你了|\b[Ii]n\s`quorate lab`,|在 `quorate lab` 中|\b[Ee]xperiment\b[^.]*:$")
+INVITATION = re.compile(
+    r"Your turn|轮到你了|\b[Ii]n\s`quorate lab`,|在 `quorate lab` 中|\b[Ee]xperiment\b[^.]*:$|做个实验"
+)
 """Matches a paragraph that asks the reader to perform an experiment."""
 LONGER_THAN_AN_ELECTION_MS = 1_500
 EXPERIMENTS: Counter[str] = Counter()
