@@ -1,1 +1,1 @@
-"""One test with real node processes for each server feature in the README. They need no external programs."""
+"""One test with real node processes for each server feature. They need no external programs."""

@@ -1,4 +1,4 @@
-"""Tests that kazoo's unmodified recipes keep working while leaders are killed, as the README guarantees."""
+"""Tests that kazoo's unmodified recipes keep working while leaders are killed."""
 
 from __future__ import annotations
 

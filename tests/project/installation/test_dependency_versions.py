@@ -18,7 +18,7 @@ from scripts.install_venv import LOCK_FILE
 from tests.support.installation import smoke_check
 from tests.support.installation.resolver import create_venv, uv_pip
 from tests.support.paths import ROOT
-from tests.support.programs import require_namespaces
+from tests.support.programs import require_namespaces, require_program
 
 pytestmark = [pytest.mark.integration, pytest.mark.processes]
 
@@ -71,6 +71,7 @@ def test_every_command_prints_its_help(python: Path) -> None:
 @pytest.mark.needs("unshare")
 def test_readme_examples_run(python: Path) -> None:
     require_namespaces()
+    require_program("etcdctl")
     run(python, "-m", "tests.support.doc_pages", "README.md")
 
 

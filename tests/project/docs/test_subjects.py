@@ -1,4 +1,4 @@
-"""Tests the READMEs' table that maps each subject to its lesson, a command and its source.
+"""Tests the course's table that maps each subject to its lesson, a command and its source.
 
 `test_links.py` checks the links, and `tests/e2e` runs the example programs.
 """
@@ -13,9 +13,9 @@ import pytest
 from click.testing import CliRunner
 
 from quorate.cli.main import main
-from tests.support.paths import ROOT
+from tests.support.paths import DOCS, ROOT
 
-ROW = re.compile(r"^\| \[.+?\]\(docs/(?:zh/)?concepts/([\w-]+)\.md\S*\) \| `(.+?)` \| (.+) \|$", re.MULTILINE)
+ROW = re.compile(r"^\| \[.+?\]\(([\w-]+)\.md\S*\) \| `(.+?)` \| (.+) \|$", re.MULTILINE)
 
 
 class Subject(NamedTuple):
@@ -24,17 +24,17 @@ class Subject(NamedTuple):
     sources: list[str]
 
 
-def read_subjects(readme: str) -> list[Subject]:
-    rows = ROW.findall((ROOT / readme).read_text(encoding="utf-8"))
+def read_subjects(page: str) -> list[Subject]:
+    rows = ROW.findall((DOCS / page).read_text(encoding="utf-8"))
     return [Subject(lesson, command, re.findall(r"\]\((.+?)\)", sources)) for lesson, command, sources in rows]
 
 
-SUBJECTS = read_subjects("README.md")
+SUBJECTS = read_subjects("concepts/index.md")
 
 
-def test_both_readmes_have_the_same_subjects() -> None:
+def test_both_languages_have_the_same_subjects() -> None:
     assert SUBJECTS
-    assert read_subjects("README.zh-CN.md") == SUBJECTS
+    assert read_subjects("zh/concepts/index.md") == SUBJECTS
 
 
 @pytest.mark.parametrize("command", [subject.command for subject in SUBJECTS])
