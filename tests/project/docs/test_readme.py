@@ -31,7 +31,7 @@ def test_simulation_is_part_of_the_tested_guide() -> None:
 def test_laboratory_example_violates_agreement() -> None:
     command, _ = find_command("quorate lab")
     result = CliRunner().invoke(main, [*shlex.split(command)[1:], "--replay"])
-    assert "VIOLATION: agreement" in result.output
+    assert "agreement: two values were chosen" in result.output
 
 
 @pytest.mark.parametrize(("name", "heading"), [("README.md", "Performance"), ("README.zh-CN.md", "性能")])

@@ -26,7 +26,7 @@ class Subject(NamedTuple):
 
 def read_subjects(page: str) -> list[Subject]:
     rows = ROW.findall((DOCS / page).read_text(encoding="utf-8"))
-    return [Subject(lesson, command, re.findall(r"\]\((.+?)\)", sources)) for lesson, command, sources in rows]
+    return [Subject(lesson, command, re.findall(r"\]\([./]+(.+?)\)", sources)) for lesson, command, sources in rows]
 
 
 SUBJECTS = read_subjects("concepts/index.md")
