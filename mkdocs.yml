@@ -251,7 +251,8 @@ nav:
       - internals/http2.md
       - internals/simulator.md
       - internals/bugs.md
-      - internals/evidence.md
+      - Test evidence: internals/evidence.md
+      - internals/evidence-history.md
       - internals/add-a-service.md
       - internals/dependencies.md
       - internals/releasing.md

@@ -1,5 +1,5 @@
-"""Implements `make soak`, which runs the long checks on one commit, and generates the evidence page.
+"""Implements `make soak`, which runs the long checks, and generates the evidence pages.
 
-`catalog` lists the steps. `run` executes them and records `results`, from which `page` generates a part of
-docs/internals/evidence.md. The procedure is in docs/internals/releasing.md.
+`catalog` lists the steps. `run` executes them and records `results`, from which `page` generates parts of
+docs/internals/evidence.md and evidence-history.md. The procedure is in docs/internals/releasing.md.
 """

@@ -1,12 +1,15 @@
-"""The steps of `make soak`, and the outside programs that the evidence page lists."""
+"""The steps of `make soak`, and the guarantees, faults and outside programs that the evidence page lists."""
 
 from __future__ import annotations
 
 import math
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias, get_args
 
-FIRST_SEED = 100_000
-"""Seeds from here on are reserved for recorded runs. Add 100,000 for each release, so that its seeds are unused."""
+from quorate.simulation.runtime.plan import OutageKind
+
+FIRST_SEED = 200_000
+"""The first seed of the recorded runs. It also identifies the release candidate: a run of any step counts only if it
+was recorded with this value. Add 100,000 for each candidate, so that its seeds are unused."""
 SEED_STRIDE = 1000
 """The distance between the first seeds of two campaigns, so that a seed identifies its campaign."""
 SOAK_SEEDS = 104
@@ -62,21 +65,25 @@ CAMPAIGNS = {
     "twophase": Campaign("--service twophase --clients 4 --rate 14 --duration 21 --no-liveness", 3),
 }
 SEEDS = {name: CAMPAIGNS[name].seeds(FIRST_SEED + SEED_STRIDE * i, SOAK_SEEDS) for i, name in enumerate(CAMPAIGNS)}
+FAILED_BEFORE = ("all-services", "shards", "eventual", "releases", "etcd-paxos")
+"""The campaigns that failed on the previous candidate. They run first."""
+CAMPAIGN_STEPS = {name: Step(name, "campaign", campaign.command(SEEDS[name])) for name, campaign in CAMPAIGNS.items()}
 
 STEPS = (
+    *(CAMPAIGN_STEPS[name] for name in FAILED_BEFORE),
     Step("crash", "tests", "make crash QUORATE_CRASH_SECONDS=120"),
     Step("compat", "tests", "make integration ARGS=tests/compat"),
     Step("soak-tests", "tests", "make soak-tests"),
     Step("deployment", "tests", "make deployment"),
     Step("leader-stability", "plain", "make leader-stability SOAK_MINUTES=30"),
-    *(Step(name, "campaign", campaign.command(SEEDS[name])) for name, campaign in CAMPAIGNS.items()),
+    *(step for name, step in CAMPAIGN_STEPS.items() if name not in FAILED_BEFORE),
     # A survivor uses all of its seeds. Search for it separately, and record the seed that finds it.
     Step("mutants", "mutants", "make mutants ARGS='--minutes=1440 --seeds=30'"),
 )
 
 OUTSIDE_SUITES = (
-    ("kazoo's own suite", "compat", "zookeeper/test_kazoo_suite.py"),
-    ("py-consul's own suite, modules for supported APIs", "compat", "consul/test_py_consul_suite.py"),
+    ("kazoo's own suite, patched", "compat", "zookeeper/test_kazoo_suite.py"),
+    ("py-consul's own suite for supported APIs, patched", "compat", "consul/test_py_consul_suite.py"),
     ("python-etcd3's own suite", "soak-tests", "etcd/test_python_etcd3.py"),
     ("Apache Curator", "compat", "zookeeper/test_curator.py"),
     ("zkCli", "compat", "zookeeper/test_zkcli.py"),
@@ -89,11 +96,73 @@ OUTSIDE_SUITES = (
 )
 """The title, the step, and the file in tests/compat."""
 
+OUTAGES = tuple(f"{kind} outages" for kind in get_args(OutageKind))
+"""The coverage counters of the lasting faults of the liveness phase."""
+FAULTS = (
+    *("delay", "packet-loss", "connection-reset", "message-loss", "duplication", "reordering", "partition-halves"),
+    *("partition-isolation", "partition-one-way", "partition-bridge", "partition-flapping", "partition-client"),
+    *("crash", "crash-during-reconfig", "crash-during-read", "pause", "leader-churn", "clock-skew", "clock-jump"),
+    *("power-loss", "power-loss-during-io", "power-loss-after-dir-change", "corruption", "wipe"),
+    *("slow-disk", "full-disk", "failing-disk", "hung-disk", "persistent-hung-disk", "persistent-slow-disk"),
+    *("interrupt-shard-step", "shard-recovery", "zone-loss"),
+    *OUTAGES,
+)
+ROUTINE_OPERATIONS = (
+    *("snapshot", "backup", "leader-transfer", "graceful-stop", "rollout", "group-churn", "write-burst", "split-reads"),
+    *("add-member", "remove-member", "replace-member", "reshard", "move-replica", "drain-node", "consul-agents"),
+)
+"""The names of `quorate simulate --list-faults` whose events, or some of them, also occur in a healthy cluster."""
 
-def rerun_steps(name: str, seed: int) -> list[Step]:
-    """Return the steps that check a fix: the seed that failed, and the first tenth of its campaign."""
-    tenth = SEEDS[name][: math.ceil(len(SEEDS[name]) / 10)]
-    return [
-        Step(f"{name}-seed-{seed}", "campaign", CAMPAIGNS[name].command(range(seed, seed + 1))),
-        Step(f"{name}-tenth", "campaign", CAMPAIGNS[name].command(tenth)),
-    ]
+KEY_CAMPAIGNS = ("all-services", *(name for name in CAMPAIGNS if name.startswith(("etcd", "zookeeper"))))
+GUARANTEES = (
+    (
+        "**No acknowledged write is lost** while a majority of the replicas keep their disks.",
+        "Writes must survive simulated power and disk failures, and kills of real nodes and a virtual machine",
+        (*CAMPAIGNS, "crash", "virtual-machines"),
+    ),
+    (
+        "**Reads see every completed write** (linearizability), at the default level. ZooKeeper reads may lag.",
+        "Simulated histories must fit a sequential model",
+        (*KEY_CAMPAIGNS, "consul", "objects"),
+    ),
+    (
+        "**An etcd watch gets each change once, in order**, unless it was compacted.",
+        "Simulated events must match the writes",
+        tuple(name for name in KEY_CAMPAIGNS if not name.startswith("zookeeper")),
+    ),
+    (
+        "**A lock has one holder at a time**, if clocks run at similar rates. "
+        "Only its fencing token stops a paused holder's late write.",
+        "Holders and tokens are compared under simulated pauses and clock drift",
+        (*KEY_CAMPAIGNS, "consul", "recipes"),
+    ),
+    (
+        "**An accepted job is delivered at least once**, if a worker runs.",
+        "Every simulated job is accounted for",
+        ("recipes", "small-quota"),
+    ),
+    (
+        "**A successful object call takes effect once**, despite automatic retries. "
+        "Object transactions are strictly serializable, also across shards.",
+        "Simulated histories must have no lost or repeated call, and no dependency cycle",
+        ("all-services", "objects", "shards", "30-nodes", "releases"),
+    ),
+    (
+        "**Eventually consistent objects converge** once replicas reconnect. The rows above do not apply to them: "
+        "by default, reads may be stale, and one lost disk can lose a write.",
+        "Simulated replicas must end up equal",
+        ("eventual",),
+    ),
+    (
+        "**A SQL transaction commits in all its databases or in none.** "
+        "After a crash, a running transaction manager must finish it.",
+        "Crashes at each step, with simulated and real databases",
+        ("twophase", "soak-tests"),
+    ),
+    (
+        "**A client is served** if it reaches a healthy, connected majority of each shard or service that it needs.",
+        "Calls must succeed within seconds while simulated network and disk faults last",
+        tuple(name for name, campaign in CAMPAIGNS.items() if "--no-liveness" not in campaign.options),
+    ),
+)
+"""The guarantee with its condition, how it is checked, and the steps that must all pass."""

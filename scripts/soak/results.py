@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
+
+from scripts.soak.catalog import FIRST_SEED, Step
 
 RESULTS_DIR = "tests/soak-results"
 
@@ -18,7 +21,7 @@ class Outcome(msgspec.Struct, omit_defaults=True):
     failures: dict[str, str] = {}
     """The reason for each seed, test or mutant that failed."""
     details: dict[str, dict[str, int]] = {}
-    """Further counts: those of each test file, or a campaign's under the key "faults"."""
+    """Further counts: those of each test file, or a campaign's faults and routine operations under the key "faults"."""
 
 
 class Run(msgspec.Struct):
@@ -27,6 +30,7 @@ class Run(msgspec.Struct):
     step: str
     command: str
     date: str
+    """When the command was last started or resumed, in UTC."""
     directory: str
     """Holds the journal, the log and the files of failed seeds. It is not committed."""
     machines: list[str] = []
@@ -35,6 +39,13 @@ class Run(msgspec.Struct):
     """One for each start of the command. `None` means that its end was not observed."""
     source_changed: bool = False
     outcome: Outcome = msgspec.field(default_factory=Outcome)
+    journal: list[str] = []
+    """The lines of an unfinished campaign's journal, from which another clone resumes it."""
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a check or the command failed, even in an incomplete run. An end by a signal is no failure."""
+        return bool(self.outcome.failures) or 0 < (self.exit_codes[-1] or 0) < 128
 
     @property
     def is_complete(self) -> bool:
@@ -45,7 +56,7 @@ class Run(msgspec.Struct):
         if self.source_changed:
             return "invalid, because the source changed"
         if not self.is_complete:
-            return "incomplete, with failures" if self.outcome.failures else "incomplete"
+            return "incomplete, with failures" if self.has_failed else "incomplete"
         return "failed" if self.outcome.failures or self.exit_codes[-1] else "passed"
 
 
@@ -54,6 +65,8 @@ class Results(msgspec.Struct):
 
     commit: str
     runs: list[Run] = []
+    first_seed: int | None = None
+    """The commit's `FIRST_SEED`, which identifies its release candidate."""
 
     def latest(self, step: str) -> Run | None:
         return next((run for run in reversed(self.runs) if run.step == step), None)
@@ -73,3 +86,18 @@ def load_results(root: Path) -> dict[str, Results]:
     """Return the results in a checkout, by commit."""
     files = [msgspec.json.decode(path.read_bytes(), type=Results) for path in (root / RESULTS_DIR).glob("*.json")]
     return {results.commit: results for results in files}
+
+
+def runs_by_date(history: Iterable[Results]) -> list[tuple[str, Run]]:
+    """Return all runs with their commits, oldest first."""
+    return sorted(((each.commit, run) for each in history for run in each.runs), key=lambda pair: pair[1].date)
+
+
+def current_runs(history: Iterable[Results], steps: Iterable[Step]) -> dict[str, tuple[str, Run]]:
+    """Return the commit and the run that count for each step: this candidate's latest complete or failed one."""
+    commands = {step.name: step.command for step in steps}
+    return {
+        run.step: (commit, run)
+        for commit, run in runs_by_date(each for each in history if each.first_seed == FIRST_SEED)
+        if run.command == commands.get(run.step) and (run.is_complete or run.has_failed)
+    }

@@ -14,17 +14,19 @@ import uuid
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from scripts.benchmarks.run import RunError, describe_machine, output_of
-from scripts.soak.catalog import Kind, Step
-from scripts.soak.results import RESULTS_DIR, Outcome, Results, Run, load_results
+from scripts.soak.catalog import FIRST_SEED, OUTAGES, Kind, Step
+from scripts.soak.results import RESULTS_DIR, Outcome, Results, Run, current_runs, load_results
 
 WORK_DIR = "build/soak"
 JOURNAL = "journal.jsonl"
-OUTPUT_PATHS = (RESULTS_DIR, "tests/mutation/seeds.*", "docs/internals/evidence.md")
+OUTPUT_PATHS = (RESULTS_DIR, "tests/mutation/seeds.*", "docs/internals/evidence*.md")
 """The procedure itself changes these paths, so they may differ from the commit."""
+SOURCE_PATHSPEC = ("--", ".", *(f":!{path}" for path in OUTPUT_PATHS))
 SAVE_INTERVAL_S = 15
 
 
@@ -34,17 +36,21 @@ def read_journal(directory: Path) -> list[Any]:
     return [json.loads(line) for line in path.read_bytes().split(b"\n")[:-1]] if path.exists() else []
 
 
+def portable_journal(directory: Path) -> list[str]:
+    """Return the lines of a campaign's journal without the error messages, which may contain local paths."""
+    return [json.dumps({key: entry[key] for key in entry if key != "text"}) + "\n" for entry in read_journal(directory)]
+
+
 def campaign_outcome(directory: Path, exit_code: int | None) -> Outcome:
     if not (entries := read_journal(directory)):
         return Outcome()
     header, *runs = entries
-    faults = {name: sum(run["coverage"].get(name, 0) for run in runs) for name in header["faults"]}
+    faults = {name: sum(run["coverage"].get(name, 0) for run in runs) for name in (*header["faults"], *OUTAGES)}
     return Outcome(
         is_complete=len(runs) == header["seeds"] and exit_code in (0, 1),
         counts={
             "seeds": len(runs),
             "simulated seconds": int(sum(run["simulated_s"] for run in runs)),
-            "faults": sum(faults.values()),
         },
         failures={f"seed {run['seed']}": run["check"] for run in runs if run["check"]},
         details={"faults": faults},
@@ -111,15 +117,15 @@ def local_scheduler() -> Iterator[str]:
 
 
 class Recorder:
-    """Runs steps in a checkout, and attributes their results to its current commit."""
+    """Runs steps in a checkout, and attributes their results to the last commit that changed more than results."""
 
     def __init__(self, root: Path, scheduler: str | None = None) -> None:
         self._root = root
         self._scheduler = scheduler
-        self.commit = self._git("rev-parse", "HEAD")
+        self.commit = self._git("rev-list", "-1", "HEAD", *SOURCE_PATHSPEC)
 
     def run(self, steps: Sequence[Step], again: bool = False) -> bool:
-        """Run or resume each step that lacks a complete run, or start all `again`. Return whether all have passed."""
+        """Run or resume each step that still needs a run, or start all `again`. Return whether all have passed."""
         (self._root / WORK_DIR).mkdir(parents=True, exist_ok=True)
         with (self._root / WORK_DIR / "lock").open("w") as lock:
             try:
@@ -128,17 +134,25 @@ class Recorder:
                 raise RunError(
                     f"an earlier run or its command still holds {lock.name}; wait for it or end it"
                 ) from None
-            results = load_results(self._root).get(self.commit, Results(self.commit))
-            print(f"Commit {self.commit[:12]} has {len(results.runs)} recorded runs. Those of others are not reused.")
+            history = load_results(self._root)
+            results = history.get(self.commit, Results(self.commit, first_seed=FIRST_SEED))
+            current = current_runs(history.values(), steps)
+            ancestors = self._git("rev-list", "HEAD").split()
             has_passed = True
             for step in steps:
                 if changes := self._source_changes():
                     raise RunError(f"the checkout differs from commit {self.commit[:12]}:\n{changes}")
                 run = results.latest(step.name)
+                if step.name in current and not again and (run is None or run.is_complete):
+                    commit, latest = current[step.name]
+                    if latest.status == "passed" and commit in ancestors:
+                        print(f"{step.name}: passed on {commit[:12]}", flush=True)
+                        continue
+                    if commit != self.commit:
+                        run = None
                 if run is None or again or not (run.is_complete or self._can_resume(run)):
                     directory = f"{WORK_DIR}/{self.commit[:12]}/{step.name}-{uuid.uuid4().hex[:6]}"
-                    (self._root / directory).mkdir(parents=True)
-                    run = Run(step.name, step.command, time.strftime("%F %T", time.gmtime()), directory)
+                    run = Run(step.name, step.command, "", directory)
                     results.runs.append(run)
                 if not run.is_complete:
                     print(f"{time.strftime('%X')} {step.command} > {run.directory}/log", flush=True)
@@ -148,9 +162,14 @@ class Recorder:
             return has_passed
 
     def _can_resume(self, run: Run) -> bool:
-        return not run.source_changed and (self._root / run.directory).exists()
+        return not run.source_changed and (bool(run.journal) or (self._root / run.directory).exists())
 
     def _execute(self, kind: Kind, run: Run, results: Results, lock_fd: int) -> None:
+        directory = self._root / run.directory
+        directory.mkdir(parents=True, exist_ok=True)
+        if len(run.journal) > len(read_journal(directory)):
+            (directory / JOURNAL).write_text("".join(run.journal), encoding="utf-8")
+        run.date = datetime.now(UTC).strftime("%F %T.%f")
         machine = f"{describe_machine()}, {platform.system()}, Python {platform.python_version()}"
         if kind == "campaign" and self._scheduler:
             machine += ", as the client of a Dask cluster"
@@ -163,7 +182,7 @@ class Recorder:
                 command_line(run.command, self._journal_options(kind, run.directory, stack)),
                 cwd=self._root,
                 env={**os.environ, "MAKEFLAGS": "", "PYTEST_ADDOPTS": "", "PYTHONUNBUFFERED": "1"},
-                stdout=stack.enter_context((self._root / run.directory / "log").open("ab")),
+                stdout=stack.enter_context((directory / "log").open("ab")),
                 stderr=subprocess.STDOUT,
                 pass_fds=[lock_fd],  # If only this process is killed, the command must not be started a second time.
             )
@@ -176,9 +195,10 @@ class Recorder:
                     if self._source_changes():
                         run.source_changed = True
                         process.terminate()
-                    outcome = read_outcome(kind, self._root / run.directory, run.exit_codes[-1])
+                    outcome = read_outcome(kind, directory, run.exit_codes[-1])
                     outcome.failures = run.outcome.failures | outcome.failures
                     run.outcome, run.duration_s = outcome, round(time.monotonic() - started_s, 1)
+                    run.journal = portable_journal(directory) if kind == "campaign" and not outcome.is_complete else []
                     results.save(self._root)
 
     def _journal_options(self, kind: Kind, directory: str, stack: ExitStack) -> list[str]:
@@ -190,8 +210,7 @@ class Recorder:
         return {"tests": [resume], "mutants": [output]}.get(kind, [])
 
     def _source_changes(self) -> str:
-        paths = ["--", ".", *(f":!{path}" for path in OUTPUT_PATHS)]
-        changed = self._git("diff", "--name-only", self.commit, *paths)
+        changed = self._git("diff", "--name-only", self.commit, *SOURCE_PATHSPEC)
         return changed or self._git("ls-files", "--others", "--exclude-standard", "--", "*.py")
 
     def _git(self, *arguments: str) -> str:

@@ -8,15 +8,18 @@ from pathlib import Path
 
 import pytest
 
+from quorate.simulation.faults import FAULTS
 from quorate.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
 from quorate.simulation.runner.fault_generator import RARE_SCENARIO_MIN_RUN_S
 from quorate.simulation.runner.run import FAULTS_START_S
+from quorate.simulation.workloads.registry import SERVICES
 from scripts.benchmarks.run import RunError
+from scripts.soak import catalog
 from scripts.soak.__main__ import main
-from scripts.soak.catalog import CAMPAIGNS, OUTSIDE_SUITES, SEEDS, Campaign, Step
-from scripts.soak.page import MISSING, PAGE
-from scripts.soak.results import Outcome, Results, Run, load_results
-from scripts.soak.run import Recorder, command_line
+from scripts.soak.catalog import CAMPAIGNS, FIRST_SEED, GUARANTEES, OUTSIDE_SUITES, SEEDS, STEPS, Campaign, Step
+from scripts.soak.page import HISTORY_PAGE, MISSING, PAGE
+from scripts.soak.results import RESULTS_DIR, Outcome, Results, Run, load_results
+from scripts.soak.run import Recorder, command_line, portable_journal, read_journal
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 
@@ -51,15 +54,23 @@ def runs(root: Path) -> list[Run]:
     return load_results(root)[Recorder(root).commit].runs
 
 
-def page(root: Path, candidate: str) -> str:
-    main(["page", candidate], root)
-    return (root / PAGE).read_text()
+def page(root: Path, name: str = PAGE) -> str:
+    main(["page"], root)
+    return (root / name).read_text()
+
+
+def record(root: Path, name: str, outcome: Outcome, exit_code: int | None = 0, first_seed: int = FIRST_SEED) -> None:
+    """Record a run of a step on the next of the commits c0, c1 and so on."""
+    number, command = len(load_results(root)), next(step.command for step in STEPS if step.name == name)
+    run = Run(name, command, str(2000 + number), "build", exit_codes=[exit_code], outcome=outcome)
+    Results(f"c{number}", [run], first_seed).save(root)
 
 
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    commit(tmp_path, {PAGE: (ROOT / PAGE).read_text(), "resume.py": (ROOT / "tests/support/resume.py").read_text()})
+    pages = {name: (ROOT / name).read_text() for name in (PAGE, HISTORY_PAGE)}
+    commit(tmp_path, {**pages, "resume.py": (ROOT / "tests/support/resume.py").read_text()})
     return tmp_path
 
 
@@ -81,19 +92,20 @@ def test_options_are_appended_to_the_arguments_of_a_make_target() -> None:
 
 
 @pytest.mark.integration
-def test_killed_tests_resume_and_their_failure_stays_on_record(root: Path) -> None:
-    first = commit(root, {"tests/compat/zookeeper/test_kazoo_suite.py": SUITE, "tests/z/test_z.py": FAIL_AND_DIE_ONCE})
+def test_killed_tests_resume_and_their_failure_stays_on_record(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scripts.soak.page.STEPS", [TESTS])
+    commit(root, {"tests/compat/zookeeper/test_kazoo_suite.py": SUITE, "tests/z/test_z.py": FAIL_AND_DIE_ONCE})
     assert not Recorder(root).run([TESTS])
-    assert f"| compat | {MISSING}" in page(root, first)
+    assert "| compat | incomplete, with failures" in page(root)
     for _ in range(2):
         assert not Recorder(root).run([TESTS])
         assert [run.exit_codes for run in runs(root)] == [[-9, 1]]
     (root / "ran").unlink()
     assert Recorder(root).run([TESTS], again=True)
     assert runs(root)[0].outcome.counts == {"passed": 2, "failed": 1}
-    text = page(root, first)
-    assert "passed in the last of 2 runs" in text and "test_flaky`: failed" in text
-    assert "1 passed, 7 upstream passed" in text and f"| Nomad | {MISSING}" in text and "## Defects found" in text
+    text = page(root)
+    assert "| compat | passed on" in text and "test_flaky`: failed" in page(root, HISTORY_PAGE)
+    assert "1 passed, 7 upstream passed" in text and f"| Nomad | {MISSING}" in text
 
 
 @pytest.mark.integration
@@ -112,32 +124,74 @@ def test_skipped_tests_and_changed_source_are_no_evidence(root: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.processes
-def test_rerun_on_a_later_commit_is_listed_but_not_counted(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    campaign = Campaign("--duration 1 --rate 5 --faults crash --no-liveness")
-    monkeypatch.setitem(CAMPAIGNS, "consul", campaign)
-    monkeypatch.setitem(SEEDS, "consul", range(2))
-    first = Recorder(root)
-    assert first.run([Step("consul", "campaign", campaign.command(range(2)))])
-    later = commit(root, {"fix": ""})
-    assert main(["run", "--rerun", "1"], root) == 0
-    assert [run.command for run in runs(root)] == [campaign.command(range(1, 2)), campaign.command(range(1))]
-    assert f"The campaigns have {MISSING}" in page(root, later)
-    text = page(root, first.commit)
-    assert "They total 2 seeds" in text and text.count(later[:12]) == 4
+def test_campaign_resumes_from_its_committed_record(root: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    step = Step("consul", "campaign", Campaign("--duration 1 --rate 5 --faults crash").command(range(2)))
+    assert Recorder(root).run([step])
+    ((source, results),) = load_results(root).items()
+    (run,) = results.runs
+    expected = run.outcome
+    assert expected.details["faults"]["silent-nodes outages"]
+    run.journal, run.outcome, run.exit_codes = portable_journal(root / run.directory)[:2], Outcome(), [None]
+    results.save(root)
+    name = f"{RESULTS_DIR}/{source[:12]}.json"
+    assert commit(root, {name: (root / name).read_text()}) == source
+    clone = tmp_path_factory.mktemp("clone")
+    subprocess.run(["git", "clone", root, clone], check=True)
+    assert Recorder(clone).run([step])
+    assert [(each.exit_codes, each.outcome, each.journal) for each in runs(clone)] == [([None, 0], expected, [])]
+    assert read_journal(clone / run.directory)[1]["real_s"] == read_journal(root / run.directory)[1]["real_s"]
 
 
-def test_page_shows_the_latest_rerun_even_if_it_failed(root: Path) -> None:
-    failed = Outcome(True, {"survived": 6}, dict.fromkeys("abcdef", "survived"))
-    for name, step, date, outcome in (
-        ("earlier", "crash", "2001", Outcome(True)),
-        ("candidate", "mutants", "2002", failed),
-        ("fix", "mutants", "2003", Outcome(True)),
-        ("another-fix", "mutants", "2004", failed),
-    ):
-        Results(name, [Run(step, "make", date, "build", exit_codes=[0], outcome=outcome)]).save(root)
-    reruns, history = page(root, "candidate").split("## Reruns after fixes")[1].split("## All recorded runs")
-    assert reruns.strip().endswith("--- |\n| mutants | `another-fix` | failed | 6 survived |")
-    assert "[6 failures](../../tests/soak-results/candidate.json)" in history
+@pytest.mark.integration
+def test_only_a_current_pass_on_an_ancestor_is_skipped(root: Path) -> None:
+    steps = [Step("good", "plain", "good"), Step("bad", "plain", "bad")]
+    first = commit(root, {"good.py": "", "bad.py": "raise SystemExit(1)"})
+    assert not Recorder(root).run(steps)
+    for fix in ("", "# A sibling of the first fix."):
+        subprocess.run(["git", "checkout", first], cwd=root, check=True)
+        commit(root, {"bad.py": fix})
+        assert Recorder(root).run(steps)
+        assert [run.step for run in runs(root)] == ["bad"]
+    commit(root, {"good.py": "raise SystemExit(1)"})
+    assert not Recorder(root).run(steps[:1], again=True)
+    commit(root, {"good.py": ""})
+    assert Recorder(root).run([steps[0], Step("bad", "plain", "bad --longer")])
+    assert [run.step for run in runs(root)] == ["good", "bad"]
+
+
+@pytest.mark.parametrize(
+    ("outcome", "exit_code", "expected"),
+    [
+        (Outcome(True, details={"faults": {}}), 1, "| **failed**: eventual on `c2` |"),
+        (Outcome(failures={"seed 1": "stall"}), None, "| **failed**: eventual on `c2` |"),
+        (Outcome(), 1, "| **failed**: eventual on `c2` |"),
+        (Outcome(), 130, "equal | passed on `c1` |"),
+    ],
+)
+def test_page_shows_the_latest_result(root: Path, outcome: Outcome, exit_code: int | None, expected: str) -> None:
+    passed = Outcome(True, details={"faults": {"crash": 2, "isolation outages": 1, "snapshot": 7}})
+    record(root, "eventual", passed, first_seed=FIRST_SEED - 100_000)
+    assert "passed on `" not in page(root) and "| c0, " in page(root, HISTORY_PAGE)
+    record(root, "eventual", passed)
+    assert "They total 3 faults, 7 routine operations" in page(root) and "| only 1 of " in page(root)
+    record(root, "eventual", outcome, exit_code)
+    assert expected in page(root)
+
+
+def test_evidence_page_matches_the_records(root: Path) -> None:
+    shutil.copytree(ROOT / RESULTS_DIR, root / RESULTS_DIR)
+    assert page(root) == (ROOT / PAGE).read_text(), "run `python -m scripts.soak page`"
+
+
+def test_every_injected_event_is_either_a_fault_or_a_routine_operation() -> None:
+    assert sorted([*catalog.FAULTS, *catalog.ROUTINE_OPERATIONS]) == sorted([*FAULTS, *catalog.OUTAGES])
+
+
+def test_steps_cover_every_workload_and_guarantee() -> None:
+    workloads = {campaign.options.split("--service ")[1].split()[0] for campaign in CAMPAIGNS.values()}
+    assert workloads == {"all", *SERVICES}
+    for _, _, names in GUARANTEES:
+        assert names and {*names} <= {"virtual-machines", *(step.name for step in STEPS)}
 
 
 def test_campaigns_that_require_every_fault_are_long_enough_for_rare_scenarios() -> None:

@@ -1,8 +1,8 @@
 """A pytest plugin that runs kazoo's own test suite on Quorate.
 
 kazoo's tests start and stop their servers through the module `kazoo.testing.common`. This plugin replaces that module
-with one that manages Quorate nodes, and translates ZooKeeper's settings. The tests are not changed, and the client
-only in the order of its threads in two places (see the fixtures):
+with one that manages Quorate nodes, and translates ZooKeeper's settings. No assertion is changed. The fixtures
+patch the order of the client's threads in two places, and the barrier of one test:
 
     pytest -p tests.support.zookeeper.kazoo_plugin --pyargs kazoo.tests.test_sasl
 """
