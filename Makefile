@@ -49,6 +49,7 @@ help:
 	@echo "make peers        install etcd, ZooKeeper, Consul, Chromium and the other programs for tests; uses sudo"
 	@echo "make wine         install Wine, under which make soak tests the support for Windows; uses sudo"
 	@echo "make firefox      install Firefox, in which make soak runs the laboratory; uses sudo"
+	@echo "make qemu         install QEMU for make virtual-machines, a part of make soak; uses sudo"
 	@echo
 	@echo "make lint         run only ruff, import-linter and mypy"
 	@echo "make format       format the code and apply ruff's fixes"
@@ -109,6 +110,10 @@ firefox:
 	command -v firefox || scripts/install-peers.sh firefox-esr
 	scripts/install-from-conda.sh geckodriver 0.37 geckodriver
 
+.PHONY: qemu
+qemu:
+	scripts/install-peers.sh e2fsprogs mmdebstrap qemu-system-arm qemu-system-x86
+
 .PHONY: mysql
 mysql:
 	scripts/install-from-conda.sh mysql-server 8.4 mysqld soak
@@ -142,7 +147,11 @@ soak: $(VENV)/.stamp-integration compile compile-simulator
 .PHONY: soak-tests
 soak-tests: $(VENV)/.stamp-integration compile compile-simulator mysql $(if $(CI),peers wine firefox)
 	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak \
-		--ignore=tests/deployment $(ARGS)
+		--ignore=tests/deployment --ignore=tests/virtual_machines $(ARGS)
+
+.PHONY: virtual-machines
+virtual-machines: $(VENV)/.stamp-dev $(if $(CI),qemu)
+	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -n 0 tests/virtual_machines $(ARGS)
 
 .PHONY: deployment
 deployment: $(VENV)/.stamp-dev $(if $(CI),deployment-programs)

@@ -75,6 +75,7 @@ STEPS = (
     Step("compat", "tests", "make integration ARGS=tests/compat"),
     Step("soak-tests", "tests", "make soak-tests"),
     Step("deployment", "tests", "make deployment"),
+    Step("virtual-machines", "tests", "make virtual-machines"),
     Step("leader-stability", "plain", "make leader-stability SOAK_MINUTES=30"),
     *(step for name, step in CAMPAIGN_STEPS.items() if name not in FAILED_BEFORE),
     # A survivor uses all of its seeds. Search for it separately, and record the seed that finds it.

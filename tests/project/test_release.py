@@ -57,8 +57,8 @@ def test_soak_jobs_together_run_all_of_make_soak() -> None:
     job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["soak"]
     parts = " ".join(job["strategy"]["matrix"]["part"])
     targets = {"campaigns" if step.kind == "campaign" else step.command.split()[1] for step in STEPS}
-    # GitHub's runners lack cgroup v1, and the integration tests have their own job.
-    assert targets - set(parts.split()) <= {"deployment", "integration"}
+    # GitHub's runners are not Debian with cgroup v1, and the integration tests have their own job.
+    assert targets - set(parts.split()) <= {"deployment", "virtual-machines", "integration"}
     assert sum(map(int, re.findall(r"SEEDS=(\d+)", parts))) == SOAK_SEEDS
 
 

@@ -191,7 +191,7 @@ def test_steps_cover_every_workload_and_guarantee() -> None:
     workloads = {campaign.options.split("--service ")[1].split()[0] for campaign in CAMPAIGNS.values()}
     assert workloads == {"all", *SERVICES}
     for _, _, names in GUARANTEES:
-        assert names and {*names} <= {"virtual-machines", *(step.name for step in STEPS)}
+        assert names and {*names} <= {step.name for step in STEPS}
 
 
 def test_campaigns_that_require_every_fault_are_long_enough_for_rare_scenarios() -> None:

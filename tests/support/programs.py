@@ -19,7 +19,8 @@ from tests.support.paths import ROOT
 
 MISSING_PREFIX: Final = "not installed: "
 INSTALL_HINT: Final = (
-    "`make peers` installs the programs that the tests need (for tests/deployment: `make deployment-programs`)"
+    "`make peers` installs the programs that the tests need "
+    "(for tests/deployment: `make deployment-programs`; for tests/virtual_machines: `make qemu`)"
 )
 
 
