@@ -18,6 +18,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import math
 import random
 import statistics
 import tempfile
@@ -26,11 +27,13 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import TypeAlias
 
 import uvloop
 
+from bank.cases import LatencyStats
 from bank.raw_clients import Exchange, HttpClient, run_load
 from etcd import etcd_version, tls_settings
 from etcd_auth import create_users, set_auth
@@ -45,7 +48,7 @@ from harness.cluster import (
     wait_idle,
 )
 from harness.consul_cluster import ConsulCluster, consul_mode
-from harness.etcd_cluster import EtcdCluster, UnaryClient, etcd_mode, translate_rpc_errors
+from harness.etcd_cluster import EtcdCluster, UnaryClient, etcd_mode, get_status, translate_rpc_errors
 from harness.report import memory_mib
 from loadgen.etcdload import VALUE_BYTES, EtcdLoadGenerator
 from quorate.net.wire.etcd import etcd_pb2 as pb
@@ -57,6 +60,7 @@ ETCD_OPTIONS = (f"--quota-backend-bytes={QUOTA_BYTES}", "--snapshot-count=10000"
 ETCD_CASES: dict[str, dict[str, object]] = {
     "get": {"op": "get", "connections": 8, "streams": 32},
     "list": {"op": "list", "connections": 4},
+    "list-uncached": {"op": "list", "connections": 4},
     "put-500x1": {"op": "put", "connections": 500},
     "txn": {"op": "txn", "connections": 8, "streams": 32, "watchers": 3},
     "txn-follower": {"op": "txn", "connections": 8, "streams": 32, "watchers": 3},
@@ -71,6 +75,7 @@ ZOOKEEPER_CASES: dict[str, dict[str, object]] = {
     "setData-1x1": {"op": "setData"},
 }
 CONSUL_SERVICES = 500
+INSTANCES_PER_HOST = 10
 
 Nodes: TypeAlias = QuorateNodes | EtcdCluster | ZooKeeperCluster | ConsulCluster
 Figures: TypeAlias = dict[str, dict[str, float]]
@@ -95,8 +100,12 @@ class Round:
     def record(self, case: str, **figures: float) -> None:
         self.figures[case] = figures
         print(
-            f"{self.nodes.name:<10}{case:<14}", *(f"{unit}={value:,.1f}" for unit, value in figures.items()), flush=True
+            f"{self.nodes.name:<10}{case:<16}", *(f"{unit}={value:,.1f}" for unit, value in figures.items()), flush=True
         )
+
+    def record_latencies(self, case: str, per_second: float, latencies_s: list[float]) -> None:
+        percentiles_ms = [1000 * latency_s for latency_s in statistics.quantiles(latencies_s, n=100)]
+        self.record(case, per_second=per_second, p50_ms=percentiles_ms[49], p99_ms=percentiles_ms[98])
 
     def measure_memory_and_restart(self) -> None:
         process_ids = [process.pid for process in self.nodes.processes]
@@ -122,15 +131,17 @@ def measure_etcd(run: Round) -> None:
         run.record(case, per_second=result.per_second, p50_ms=result.p50_ms, p99_ms=result.p99_ms, failed=result.failed)
         watched_bytes = int(str(options.get("watchers", 0))) * result.succeeded * run.options.value_bytes
         if result.watched_bytes < 0.9 * watched_bytes:
-            print(f"{'':24}the watchers had received only {result.watched_bytes / watched_bytes:.0%} of the events")
+            print(f"{'':26}the watchers had received only {result.watched_bytes / watched_bytes:.0%} of the events")
 
     measure("fill", run.endpoint(), op="fill", connections=8, streams=32)
     run.measure_memory_and_restart()
     for case, options in ETCD_CASES.items():
         if run.wants(case):
             endpoint = run.endpoint("follower" if case.endswith("follower") else "leader")
+            # Quorate caches only the current revision. Kubernetes reads an earlier one when it continues a list.
+            revision = get_status(endpoint).header.revision - 1 if case == "list-uncached" else 0
             with etcd_credentials(endpoint, run.options.secure) as credentials:
-                measure(case, endpoint, **options, **credentials)
+                measure(case, endpoint, revision=revision, **options, **credentials)
 
 
 @contextmanager
@@ -167,12 +178,12 @@ def measure_zookeeper(run: Round) -> None:
 def consul_instance(number: int, port: int) -> dict[str, object]:
     service = {"ID": f"instance-{number}", "Service": f"service-{number % CONSUL_SERVICES}", "Port": port}
     check = {"CheckID": f"check-{number}", "Name": "alive", "Status": "passing", "ServiceID": service["ID"]}
-    return {"Node": f"host-{number // 10}", "Address": "192.0.2.1", "Service": service, "Check": check}
+    return {"Node": f"host-{number // INSTANCES_PER_HOST}", "Address": "192.0.2.1", "Service": service, "Check": check}
 
 
-def http_exchange(method: str, path: str, body: str = "") -> list[Exchange]:
+def http_exchange(method: str, path: str, body: str = "", expected: str = "HTTP/1.1 200") -> list[Exchange]:
     request = f"{method} /v1/{path} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {len(body)}\r\n\r\n{body}"
-    return [(request.encode(), b"HTTP/1.1 200")]
+    return [(request.encode(), expected.encode())]
 
 
 def measure_consul(run: Round) -> None:
@@ -205,7 +216,7 @@ def measure_consul(run: Round) -> None:
     cases: dict[str, tuple[int, Callable[[], list[Exchange]]]] = {
         "get": (64, lambda: http_exchange("GET", f"kv/k/{random.randrange(keys)}?consistent")),
         "health": (64, health),
-        # Both systems ignore the parameter, but it makes Quorate build each response, as it does after a change.
+        # Both systems ignore the parameter, but it makes Quorate assemble each response from its cached instances.
         "health-cold": (64, lambda: health(f"?unique={next(sequence)}")),
         "put": (64, put),
         "register": (64, update_instance),
@@ -215,8 +226,33 @@ def measure_consul(run: Round) -> None:
         if run.wants(case):
             ports = [int(run.endpoint().rpartition(":")[2])]
             stats = uvloop.run(run_load(HttpClient, ports, build_request, [], connections, run.options.seconds))
-            percentiles_ms = [1000 * latency_s for latency_s in statistics.quantiles(stats.latencies_s, n=100)]
-            run.record(case, per_second=stats.per_second(), p50_ms=percentiles_ms[49], p99_ms=percentiles_ms[98])
+            run.record_latencies(case, stats.per_second(), stats.latencies_s)
+    if run.wants("health-uncached"):
+        measure_uncached_health(run)
+
+
+def measure_uncached_health(run: Round) -> None:
+    """Change the address of every host, then time one health query for each service, and repeat.
+
+    The address is a part of each instance's JSON, so Quorate can reuse neither a response nor an instance.
+    """
+
+    def send_once(requests: Iterator[list[Exchange]]) -> LatencyStats:
+        ports = [int(run.endpoint().rpartition(":")[2])]
+        return uvloop.run(run_load(HttpClient, ports, lambda: next(requests, []), [], 64, math.inf))
+
+    hosts = range(math.ceil(run.options.instances / INSTANCES_PER_HOST))
+    services = range(min(CONSUL_SERVICES, run.options.instances))
+    address, elapsed_s, latencies_s = IPv4Address("198.18.0.0"), 0.0, list[float]()
+    while elapsed_s < run.options.seconds:
+        address += 1
+        nodes = (json.dumps({"Node": f"host-{host}", "Address": str(address)}) for host in hosts)
+        send_once(http_exchange("PUT", "catalog/register", node) for node in nodes)
+        wait_idle()
+        stats = send_once(http_exchange("GET", f"health/service/service-{n}", "", f'"{address}"') for n in services)
+        elapsed_s += stats.last_response_s - stats.started_s
+        latencies_s += stats.latencies_s
+    run.record_latencies("health-uncached", len(latencies_s) / elapsed_s, latencies_s)
 
 
 def cluster_factories(service: str, certificates: Path | None) -> list[Callable[[Path], Nodes]]:
@@ -249,10 +285,10 @@ def medians(rounds: list[Figures]) -> Figures:
 
 def print_comparison(results: dict[str, Figures]) -> None:
     (peer_name, peer), (_, quorate) = results.items()
-    print(f"\n{'case':<14}{'unit':<15}{'Quorate':>10}{peer_name:>11}{'ratio':>8}")
+    print(f"\n{'case':<16}{'unit':<15}{'Quorate':>10}{peer_name:>11}{'ratio':>8}")
     for case, figures in quorate.items():
         unit, value = next(iter(figures.items()))
-        print(f"{case:<14}{unit:<15}{value:>10,.1f}{peer[case][unit]:>11,.1f}{value / peer[case][unit]:>8.2f}")
+        print(f"{case:<16}{unit:<15}{value:>10,.1f}{peer[case][unit]:>11,.1f}{value / peer[case][unit]:>8.2f}")
 
 
 MEASURES = {"etcd": measure_etcd, "zookeeper": measure_zookeeper, "consul": measure_consul}

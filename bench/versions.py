@@ -33,6 +33,7 @@ def main() -> None:
         "Consul": [consul_program(), "version"],
         "PostgreSQL": [f"{BIN_DIRS[-1]}/postgres" if BIN_DIRS else "postgres", "--version"],
         "Redis": ["redis-server", "--version"],
+        "Celery": package_command("celery"),
         "DBOS": package_command("dbos"),
         "asyncpg": package_command("asyncpg"),
         "psycopg": package_command("psycopg"),

@@ -20,7 +20,7 @@ class RawClient(asyncio.Protocol):
     def __init__(self, build_request: Callable[[], list[Exchange]], stats: LatencyStats, setup: list[Exchange]) -> None:
         """Create a client that first runs the `setup` exchanges.
 
-        `build_request` returns the exchanges of one measured request, in reverse order.
+        `build_request` returns the exchanges of one measured request, in reverse order, or none to stop.
         """
         self._build_request = build_request
         self._stats = stats
@@ -37,11 +37,11 @@ class RawClient(asyncio.Protocol):
 
     def start_request(self) -> None:
         self._sent_s = time.perf_counter()
-        if self._sent_s >= self._stats.deadline_s:
-            self._transport.close()
-        else:
-            self._remaining = self._build_request()
+        self._remaining = self._build_request() if self._sent_s < self._stats.deadline_s else []
+        if self._remaining:
             self._advance()
+        else:
+            self._transport.close()
 
     def _advance(self) -> None:
         if self._remaining:

@@ -43,7 +43,7 @@ static const char *methods[] = {"Put", "Put", "Range", "Txn", "Range"};
 
 static operation op = PUT;
 static int connections = 1, streams = 1, watchers = 0, value_size = 1024;
-static long keys = 1000, lease = 0;
+static long keys = 1000, lease = 0, revision = 0;
 static double seconds = 5, rate = 0;
 static const char *token = "";
 
@@ -235,6 +235,7 @@ static void start_call(connection *c) {
     sent++;
     byte *end = put_bytes(request, 1, key, strlen(key));
     if (op == LIST) end = put_integer(put_bytes(end, 2, "/registry0", 10), 3, PAGE_KEYS);
+    if (op == LIST && revision) end = put_integer(end, 4, revision);
     if (op != LIST && op != GET) {
         memcpy(value, &sent, sizeof sent);
         end = put_bytes(end, 2, value, value_size);
@@ -338,7 +339,8 @@ static void print_result(double elapsed_s) {
 
 static void usage(void) {
     fputs("usage: etcdload [--op fill|put|get|txn|list] [--connections N] [--streams N] [--watchers N] [--keys N]\n"
-          "                [--size BYTES] [--seconds S] [--rate PER_SECOND] [--lease ID] [--token TOKEN] PORT\n",
+          "                [--size BYTES] [--seconds S] [--rate PER_SECOND] [--lease ID] [--token TOKEN]\n"
+          "                [--revision OF_LISTS] PORT\n",
           stderr);
     exit(2);
 }
@@ -347,7 +349,7 @@ static void parse_arguments(int argc, char **argv) {
     static const struct option options[] = {
         {"op", 1, 0, 'o'},    {"connections", 1, 0, 'c'}, {"streams", 1, 0, 'm'}, {"watchers", 1, 0, 'w'},
         {"keys", 1, 0, 'k'},  {"size", 1, 0, 'v'},        {"seconds", 1, 0, 's'}, {"rate", 1, 0, 'r'},
-        {"lease", 1, 0, 'l'}, {"token", 1, 0, 't'},       {0, 0, 0, 0}};
+        {"lease", 1, 0, 'l'}, {"token", 1, 0, 't'},       {"revision", 1, 0, 'e'}, {0, 0, 0, 0}};
     for (int o; (o = getopt_long(argc, argv, "", options, NULL)) != -1;) {
         switch (o) {
         case 'o':
@@ -361,6 +363,7 @@ static void parse_arguments(int argc, char **argv) {
         case 's': seconds = atof(optarg); break;
         case 'r': rate = atof(optarg); break;
         case 'l': lease = atol(optarg); break;
+        case 'e': revision = atol(optarg); break;
         case 't': token = optarg; break;
         default: usage();
         }

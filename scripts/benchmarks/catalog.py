@@ -1,7 +1,4 @@
-"""The commands that `make bench` runs, and the rows that the table shows for each.
-
-The whole run should take less than 30 minutes on two cores. Filling the clusters takes half of that time.
-"""
+"""The commands that `make bench` runs, and the rows that the table shows for each."""
 
 from __future__ import annotations
 
@@ -9,6 +6,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 PER_SECOND = "/s"
+ROUNDS = 3
+"""Every step runs this often with each of its builds. A row with fewer rounds has no verdict."""
 
 
 class Row(NamedTuple):
@@ -35,8 +34,7 @@ class Step(NamedTuple):
     trial_options: str
     """Overrides the command's sizes in a trial run."""
     sections: Sequence[Section]
-    rounds: int = 3
-    has_uncompiled_round: bool = False
+    has_uncompiled_rounds: bool = False
 
 
 FILL = Row("fill", "Fill")
@@ -44,6 +42,10 @@ RESTART = Row("restart", "Restart of all nodes", "s")
 MEMORY = Row("memory", "Anonymous memory per node", "MiB")
 GET = Row("get", "Linearizable get, 256 in flight")
 LIST = Row("list", "Page of 500 keys with a count, 4 in flight")
+SMALL_LISTS = (
+    Row("list", "Page of 500 keys with a count, cached"),
+    Row("list-uncached", "Page of 500 keys with a count, uncached"),
+)
 TXN = Row("txn", "Compare and put, 256 in flight, 3 watchers")
 WATCH = Row("watch-200", "Put, 200 watchers")
 SEQUENTIAL_PUT = Row("put-1x1", "Put, one sequential client")
@@ -55,8 +57,9 @@ ZOOKEEPER_ROWS = (
 )
 CONSUL_ROWS = (
     Row("get", "Consistent get, 64 in flight"),
-    Row("health", "Health of 20 instances, repeated query"),
-    Row("health-cold", "Health of 20 instances, unique query"),
+    Row("health", "Health of 20 instances, cached response"),
+    Row("health-cold", "Health of 20 instances, cached instances"),
+    Row("health-uncached", "Health of 20 instances, uncached"),
     Row("put", "Put, 64 in flight"),
     SEQUENTIAL_PUT,
 )
@@ -65,6 +68,14 @@ CLIENT_ROWS = (
     Row("put-64", "Put, 64 callers"),
     Row("lock-1", "Lock and release, 1 caller"),
     Row("lock-64", "Lock and release, 64 callers"),
+)
+QUEUE_ROWS = (
+    Row("enqueue-1", "Enqueue, 1 producer"),
+    Row("enqueue-4", "Enqueue, 4 producers"),
+    Row("drain-1", "Process a backlog, 1 worker"),
+    Row("drain-4", "Process a backlog, 4 workers"),
+    Row("end-to-end-1", "End to end, 1 producer and 1 worker"),
+    Row("end-to-end-4", "End to end, 4 producers and 4 workers"),
 )
 FAILOVER_ROWS = (Row("SIGKILL", "Leader killed", "ms"), Row("SIGSTOP", "Leader frozen", "ms"))
 ROUND_TRIP_ROWS = (
@@ -83,21 +94,21 @@ def object_rows(clients: str) -> list[Row]:
     ]
 
 
-def production_step(options: str, section: Section, rounds: int = 3, has_uncompiled_round: bool = False) -> Step:
+def production_step(options: str, section: Section, has_uncompiled_rounds: bool = False) -> Step:
     command = f"production.py {options} --rounds 1 --only {' '.join(row.case for row in section.rows)}"
-    return Step(command, "--keys 1000 --instances 500 --seconds 0.3", [section], rounds, has_uncompiled_round)
+    return Step(command, "--keys 1000 --instances 500 --seconds 0.3", [section], has_uncompiled_rounds)
 
 
 STEPS = {
     "etcd": production_step(
         "etcd --keys 500000 --seconds 3",
         Section("etcd, 500,000 keys of 1 KiB", "etcd", [FILL, GET, LIST, TXN, SEQUENTIAL_PUT, RESTART, MEMORY]),
-        has_uncompiled_round=True,
+        has_uncompiled_rounds=True,
     ),
     "etcd-small": production_step(
         "etcd --keys 5000 --seconds 2",
-        Section("etcd, 5,000 keys of 1 KiB", "etcd", [LIST, TXN, WATCH, SEQUENTIAL_PUT, RESTART, MEMORY]),
-        has_uncompiled_round=True,
+        Section("etcd, 5,000 keys of 1 KiB", "etcd", [*SMALL_LISTS, TXN, WATCH, SEQUENTIAL_PUT, RESTART, MEMORY]),
+        has_uncompiled_rounds=True,
     ),
     "etcd-large-values": production_step(
         "etcd --keys 150000 --value-bytes 3500 --seconds 4",
@@ -107,18 +118,15 @@ STEPS = {
         "round_trips.py --protocols raft --services etcd",
         "--samples 1",
         [Section("etcd, round trips between zones", "etcd", ROUND_TRIP_ROWS)],
-        rounds=1,
     ),
     "zookeeper": production_step(
         "zookeeper --keys 100000 --seconds 4",
         Section("ZooKeeper, 100,000 znodes of 1 KiB", "ZooKeeper", [FILL, *ZOOKEEPER_ROWS, RESTART, MEMORY]),
-        rounds=1,
     ),
     "failover": Step(
         "failover.py --only processes --loads moderate --kills 3 --zookeeper-stops 1 --rolling 0",
         "--kills 1",
         [Section("ZooKeeper, longest write outage", "ZooKeeper", FAILOVER_ROWS)],
-        rounds=1,
     ),
     "consul": production_step(
         "consul --keys 100000 --seconds 2",
@@ -131,13 +139,13 @@ STEPS = {
             Section("PostgreSQL, 64 tasks of one asyncio client", "PostgreSQL", object_rows("libraries")),
             Section("PostgreSQL, 64 blocking clients", "PostgreSQL", object_rows("blocking")),
         ],
-        has_uncompiled_round=True,
+        has_uncompiled_rounds=True,
     ),
     "workflows": Step(
         "objects.py --workflows --seconds 3",
         "--seconds 0.3",
         [Section("DBOS on PostgreSQL", "DBOS", [Row("workflow", "Completed workflows, 64 callers")])],
-        has_uncompiled_round=True,
+        has_uncompiled_rounds=True,
     ),
     "clients": Step(
         "client.py --only put,lock --rounds 1 --seconds 1.5",
@@ -148,6 +156,10 @@ STEPS = {
             Section("kazoo on ZooKeeper", "kazoo", CLIENT_ROWS, "quorate"),
             Section("redis-py on one Redis server with fsync", "redis-py, synced", CLIENT_ROWS, "quorate"),
         ],
-        rounds=1,
+    ),
+    "queue": Step(
+        "job_queue.py --jobs 3000",
+        "--jobs 50",
+        [Section("Celery on one Redis server with fsync, against a queue with three replicas", "Celery", QUEUE_ROWS)],
     ),
 }

@@ -10,9 +10,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from quorate.cli.common.plots import render_figure
-from scripts.benchmarks.catalog import PER_SECOND, STEPS
+from scripts.benchmarks.catalog import PER_SECOND, ROUNDS, STEPS
 from scripts.benchmarks.results import ROOT, Results
-from scripts.benchmarks.tables import format_number, median_value
+from scripts.benchmarks.tables import format_number, format_rounds, median_value
 
 CHARTED_STEPS = ("etcd", "zookeeper", "consul", "objects", "clients", "failover")
 OUTPUT_DIR = ROOT / "docs" / "images" / "benchmarks"
@@ -31,13 +31,19 @@ class Panel(NamedTuple):
 
 
 def step_panels(results: Results, step: str) -> list[Panel]:
-    """Return a panel for each row of the step's first section, with the medians of all systems that ran."""
+    """Return a panel for each measured row of the step's first section, with the medians of all systems that ran."""
     panels = []
     for row in STEPS[step].sections[0].rows:
         systems = results.rounds_of(step, "compiled")[0].measurements
-        values = {system: median_value(results.samples(step, system, row.case)) for system in systems}
-        if uncompiled := results.samples(step, "Quorate", row.case, "uncompiled"):
-            values["Quorate, uncompiled"] = median_value(uncompiled)
+        samples = {system: results.samples(step, system, row.case) for system in systems}
+        samples["Quorate, uncompiled"] = results.samples(step, "Quorate", row.case, "uncompiled")
+        values = {
+            system if len(rounds) >= ROUNDS else f"{system} ({format_rounds(len(rounds))})": median_value(rounds)
+            for system, rounds in samples.items()
+            if rounds
+        }
+        if not values:
+            continue
         unit = "per second" if row.unit == PER_SECOND else f"{row.unit}, lower is better"
         panels.append(Panel(f"{row.title}\n({unit})", dict(sorted(values.items(), key=lambda bar: is_peer(bar[0])))))
     return panels

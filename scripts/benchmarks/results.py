@@ -14,14 +14,13 @@ Build: TypeAlias = Literal["compiled", "uncompiled"]
 
 
 class Setup(msgspec.Struct, frozen=True):
-    """Everything that all measurements of one table must have in common."""
+    """Everything that all measurements of one step must have in common."""
 
     commit: str
     machine: str
     host_digest: str
     """Distinguishes machines of the same model without publishing their names."""
     versions: dict[str, str]
-    is_trial: bool
 
 
 class Measurement(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -39,22 +38,29 @@ Measurements: TypeAlias = dict[str, dict[str, Measurement]]
 class Round(msgspec.Struct, frozen=True):
     """One execution of a step's command."""
 
-    step: str
     build: Build
     command: str
     duration_s: int
     measurements: Measurements
 
 
-class Results(msgspec.Struct):
-    """The completed rounds of one run of `make bench`."""
+class StepRecord(msgspec.Struct):
+    """The completed rounds of one step, with the commit and the machine on which they ran."""
 
     setup: Setup
     date: str
     rounds: list[Round] = []
 
+
+class Results(msgspec.Struct):
+    """The latest record of each step."""
+
+    steps: dict[str, StepRecord] = {}
+
     @classmethod
     def load(cls, path: Path) -> Results:
+        if not path.exists():
+            return cls()
         return msgspec.json.decode(path.read_bytes(), type=cls)
 
     def save(self, path: Path) -> None:
@@ -65,8 +71,9 @@ class Results(msgspec.Struct):
         temporary.replace(path)
 
     def rounds_of(self, step: str, build: Build) -> list[Round]:
-        return [done for done in self.rounds if (done.step, done.build) == (step, build)]
+        return [done for done in self.steps[step].rounds if done.build == build] if step in self.steps else []
 
     def samples(self, step: str, system: str, case: str, build: Build = "compiled") -> list[Measurement]:
-        """Return the measurement of a case in each round."""
-        return [done.measurements[system][case] for done in self.rounds_of(step, build)]
+        """Return the measurement of a case in each round that has one."""
+        rounds = [done.measurements.get(system, {}) for done in self.rounds_of(step, build)]
+        return [cases[case] for cases in rounds if case in cases]

@@ -19,8 +19,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from scripts.benchmarks.catalog import STEPS
-from scripts.benchmarks.results import ROOT, Build, Measurement, Measurements, Results, Round, Setup
+from scripts.benchmarks.catalog import ROUNDS, STEPS
+from scripts.benchmarks.results import ROOT, Build, Measurement, Measurements, Results, Round, Setup, StepRecord
 
 MEASURED_PATHS = ("src", "bench", "scripts/benchmarks", ":!bench/results")
 
@@ -44,30 +44,27 @@ def describe_machine() -> str:
     return f"{model[1] if model else platform.machine()}, {cores} cores, {memory_gib:.0f} GiB"
 
 
-def current_setup(is_trial: bool) -> Setup:
+def current_setup() -> Setup:
     return Setup(
         commit=output_of("git", "rev-parse", "HEAD"),
         machine=describe_machine(),
         host_digest=hashlib.sha256(platform.node().encode()).hexdigest()[:8],
         versions=json.loads(output_of(sys.executable, "bench/versions.py")),
-        is_trial=is_trial,
     )
 
 
-def resume(progress_file: Path, setup: Setup) -> Results:
-    """Return the unfinished run, or a new one if there is none. Raise `RunError` if it had another setup."""
-    if not progress_file.exists():
-        return Results(setup, datetime.date.today().isoformat())
-    results = Results.load(progress_file)
-    for field in Setup.__struct_fields__:
-        if (before := getattr(results.setup, field)) != (now := getattr(setup, field)):
-            raise RunError(f"the unfinished run has {field} {before}, not {now}; delete {progress_file} to start again")
-    return results
+def resume(progress_file: Path, setup: Setup, names: Iterable[str]) -> Results:
+    """Return the saved progress. Each of these steps starts again if its rounds had another setup."""
+    progress = Results.load(progress_file)
+    for name in names:
+        if name not in progress.steps or progress.steps[name].setup != setup:
+            progress.steps[name] = StepRecord(setup, datetime.date.today().isoformat())
+    return progress
 
 
 def check_source(setup: Setup) -> None:
     """Raise `RunError` if the code differs from the commit to which the results are attributed."""
-    if not setup.is_trial and (changed := output_of("git", "diff", "--name-only", setup.commit, "--", *MEASURED_PATHS)):
+    if changed := output_of("git", "diff", "--name-only", setup.commit, "--", *MEASURED_PATHS):
         raise RunError(f"these files differ from commit {setup.commit[:9]}; commit or restore them:\n{changed}")
 
 
@@ -78,10 +75,9 @@ def pending_rounds(results: Results, names: Iterable[str]) -> list[tuple[str, Bu
     """
     pending: list[tuple[int, str, Build]] = []
     for name in names:
-        counts: dict[Build, int] = {"compiled": STEPS[name].rounds, "uncompiled": STEPS[name].has_uncompiled_round}
-        for build, count in counts.items():
-            wanted = min(count, 1) if results.setup.is_trial else count
-            pending += [(number, name, build) for number in range(len(results.rounds_of(name, build)), wanted)]
+        builds: list[Build] = ["compiled", "uncompiled"] if STEPS[name].has_uncompiled_rounds else ["compiled"]
+        for build in builds:
+            pending += [(number, name, build) for number in range(len(results.rounds_of(name, build)), ROUNDS)]
     return [(name, build) for _, name, build in sorted(pending, key=lambda item: item[0])]
 
 
@@ -114,7 +110,7 @@ def check_complete(name: str, build: Build, measurements: Measurements) -> None:
                     raise RunError(f"{system} has no valid result for {row.case!r}: {measurement}")
 
 
-def run_round(name: str, build: Build, is_trial: bool) -> Round:
+def run_round(name: str, build: Build, is_trial: bool = False) -> Round:
     """Run a step's script once. Its harness checks that the nodes run the build that BENCH_BUILD names."""
     step, started_s = STEPS[name], time.monotonic()
     arguments = shlex.split(f"bench/{step.command} {step.trial_options if is_trial else ''}")
@@ -124,6 +120,8 @@ def run_round(name: str, build: Build, is_trial: bool) -> Round:
             source_dir = shutil.copytree(source_dir, Path(directory, "src"), ignore=shutil.ignore_patterns("built"))
             arguments.append("--skip-peer")
         environment = {**os.environ, "BENCH_BUILD": build, "PYTHONPATH": str(source_dir)}
+        if is_trial:
+            del environment["BENCH_BUILD"]  # A trial records nothing, so either build can run it.
         environment.pop("PYTHONDONTWRITEBYTECODE", None)  # Every restart would include compiling the source.
         process = subprocess.Popen([sys.executable, *arguments, f"--json={output}"], cwd=ROOT, env=environment)
         try:
@@ -135,19 +133,25 @@ def run_round(name: str, build: Build, is_trial: bool) -> Round:
             raise RunError(f"{arguments[0]} exited with code {process.returncode} and wrote no results")
         measurements = parse_output(json.loads(output.read_text()))
     check_complete(name, build, measurements)
-    return Round(name, build, shlex.join(arguments), round(time.monotonic() - started_s), measurements)
+    return Round(build, shlex.join(arguments), round(time.monotonic() - started_s), measurements)
 
 
-def run_pending(results: Results, names: Iterable[str], progress_file: Path) -> None:
-    """Add the missing rounds of these steps to `results`. A round that fails is reported, and remains pending."""
-    pending = pending_rounds(results, names)
+def run_pending(progress: Results, names: Iterable[str], progress_file: Path, results_file: Path) -> None:
+    """Run the missing rounds of these steps, and replace a step's record in `results_file` when it has all rounds.
+
+    A round that fails is reported, and remains pending.
+    """
+    pending = pending_rounds(progress, names)
     for number, (name, build) in enumerate(pending, 1):
         print(f"\n=== {time.strftime('%X')}, round {number} of {len(pending)}: {name}, {build}", flush=True)
         try:
-            done = run_round(name, build, results.setup.is_trial)
+            done = run_round(name, build)
         except RunError as error:
             print(f"error: {error}", file=sys.stderr)
             continue
-        check_source(results.setup)
-        results.rounds.append(done)
-        results.save(progress_file)
+        record = progress.steps[name]
+        check_source(record.setup)
+        record.rounds.append(done)
+        if not pending_rounds(progress, [name]):
+            Results(Results.load(results_file).steps | {name: record}).save(results_file)
+        progress.save(progress_file)

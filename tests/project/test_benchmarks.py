@@ -27,7 +27,7 @@ def run_benchmark(script: str, *arguments: str) -> str:
 def test_production_benchmark_measures_every_etcd_case(tmp_path: Path) -> None:
     run_benchmark("production.py", "etcd", "--rounds=1", "--seconds=0.3", "--skip-peer", f"--json={tmp_path}/out.json")
     cases = json.loads((tmp_path / "out.json").read_text())["Quorate"]
-    assert cases.keys() >= {"fill", "memory", "restart", "get", "list", "txn", "watch-200", "put-1x1"}
+    assert cases.keys() >= {"fill", "memory", "restart", "get", "list", "list-uncached", "txn", "watch-200", "put-1x1"}
 
 
 def test_benchmark_refuses_nodes_of_another_build(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from scripts.benchmarks import run
-from scripts.benchmarks.results import RESULTS_FILE, Build, Measurement, Results, Round, Setup
+from scripts.benchmarks.results import RESULTS_FILE, Build, Measurement, Results, Round, Setup, StepRecord
 from scripts.benchmarks.tables import Comparison, page_table, updated_pages
 
-SETUP = Setup("commit", "machine", "host", {"etcd": "3.5.16"}, is_trial=False)
+SETUP = Setup("commit", "machine", "host", {"etcd": "3.5.16"})
 
 
 def test_pages_show_the_recorded_results() -> None:
@@ -24,14 +24,17 @@ def test_pages_show_the_recorded_results() -> None:
     [
         ("/s", [200, 900, 300], "3.0 (2.0–9.0)", "win"),
         ("MiB", [200, 900, 300], "3.0 (2.0–9.0)", "**loss**"),
-        ("/s", [70, 120, 80], "0.80 (0.70–1.20)", "**loss**, varies"),
-        ("s", [50], "0.50", "win"),
-        ("/s", [104], "1.04", "tie"),
+        ("/s", [70, 120, 80], "0.80 (0.70–1.20)", "tie"),
+        ("/s", [100, 150, 150], "1.50 (1.00–1.50)", "tie"),
+        ("s", [50, 50, 100], "0.50 (0.50–1.00)", "tie"),
+        ("s", [50, 50, 99.9], "0.50 (0.50–0.9990)", "win"),
+        ("s", [50], "0.50", "no verdict (1 round)"),
+        ("/s", [200, 400], "3.0 (2.0–4.0)", "no verdict (2 rounds)"),
     ],
 )
 def test_ratio_and_verdict(unit: str, values: list[float], ratio: str, verdict: str) -> None:
     comparison = Comparison(unit, [Measurement(value) for value in values], [Measurement(100)] * len(values))
-    assert (comparison.ratio_cell(), comparison.verdict_cell()) == (ratio, verdict)
+    assert (comparison.ratio_cell(), comparison.verdict()) == (ratio, verdict)
 
 
 def test_failed_requests_are_shown() -> None:
@@ -39,32 +42,34 @@ def test_failed_requests_are_shown() -> None:
     assert Comparison("/s", [measurement], [Measurement(1)]).page_cells()[0] == "12,300/s, **7 failed** (4.0 ms)"
 
 
-def test_failed_step_loses_no_other_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def run_round(name: str, build: Build, is_trial: bool) -> Round:
-        if name == "consul":
+def test_only_a_complete_step_replaces_its_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_round(name: str, build: Build) -> Round:
+        if name == "consul" and progress.rounds_of(name, build):
             raise run.RunError("no leader")
-        return Round(name, build, "", 1, run.parse_output({"Quorate": {"workflow": 2}, "DBOS": {"workflow": 1}}))
+        return Round(build, "", 1, run.parse_output({"Quorate": {"workflow": 2}, "DBOS": {"workflow": 1}}))
 
     monkeypatch.setattr(run, "run_round", run_round)
     monkeypatch.setattr(run, "check_source", lambda setup: None)
-    progress_file, steps = tmp_path / "progress.json", ["consul", "workflows"]
-    run.run_pending(run.resume(progress_file, SETUP), steps, progress_file)
+    progress_file, results_file, steps = tmp_path / "progress.json", tmp_path / "results.json", ["consul", "workflows"]
+    earlier = StepRecord(replace(SETUP, commit="earlier"), "date")
+    Results(dict.fromkeys([*steps, "etcd"], earlier)).save(results_file)
+    progress = run.resume(progress_file, SETUP, steps)
+    run.run_pending(progress, steps, progress_file, results_file)
 
-    results = run.resume(progress_file, SETUP)
-    assert run.pending_rounds(results, steps) == [("consul", "compiled")] * 3
+    assert run.pending_rounds(run.resume(progress_file, SETUP, steps), steps) == [("consul", "compiled")] * 2
+    results = Results.load(results_file)
+    assert results.steps["consul"] == results.steps["etcd"] == earlier
     table = "\n".join(page_table(results))
-    assert "instances** (not measured)" in table
-    assert "**DBOS on PostgreSQL** (3 rounds)" in table
+    assert "instances, uncached |  |  |  | not measured |" in table
+    assert "**DBOS on PostgreSQL** (3 rounds, commit `commit`)" in table
+    assert "| win | 2.0/s (2.0), win |" in table
 
 
-@pytest.mark.parametrize(
-    ("field", "value"),
-    [("commit", "other"), ("machine", "other"), ("host_digest", "other"), ("versions", {}), ("is_trial", True)],
-)
-def test_run_is_not_resumed_with_another_setup(field: str, value: object, tmp_path: Path) -> None:
-    Results(SETUP, "date").save(tmp_path / "progress.json")
-    with pytest.raises(run.RunError, match=f"unfinished run has {field}"):
-        run.resume(tmp_path / "progress.json", replace(SETUP, **{field: value}))
+@pytest.mark.parametrize("change", [{"commit": "other"}, {"machine": "other"}, {"host_digest": "x"}, {"versions": {}}])
+def test_step_is_not_resumed_with_another_setup(change: dict[str, object], tmp_path: Path) -> None:
+    Results({"queue": StepRecord(SETUP, "date", [Round("compiled", "", 1, {})])}).save(tmp_path / "progress.json")
+    progress = run.resume(tmp_path / "progress.json", replace(SETUP, **change), ["queue"])
+    assert run.pending_rounds(progress, ["queue"]) == [("queue", "compiled")] * 3
 
 
 def test_failover_without_recovery_fails_the_round() -> None:
