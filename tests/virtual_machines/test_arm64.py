@@ -11,11 +11,12 @@ from tests.virtual_machines.machine import TEST_TIMEOUT_S, Machine
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
-PYTEST = "python3 -m pytest -p no:cacheprovider --disable-plugin-autoload --tb=short -m 'not soak'"
+PYTEST = "python3 -m pytest -p no:cacheprovider --disable-plugin-autoload --tb=short"
 FROZEN = f"{PYTEST} tests/e2e/operations/test_frozen_data.py"
 COMMANDS = {
     "smoke-check": "python3 tests/support/installation/smoke_check.py",
     "frozen-backup": f"{FROZEN}::test_frozen_backup_is_restored",
+    "frozen-directory": f"{FROZEN}::test_one_node_recovers_a_frozen_data_directory",
 }
 
 

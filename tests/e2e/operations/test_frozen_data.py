@@ -38,6 +38,20 @@ def batches(request: pytest.FixtureRequest, tmp_path: Path) -> list[contents.Bat
     return msgspec.json.decode((tmp_path / BATCHES).read_bytes(), type=list[contents.Batch])
 
 
+@pytest.fixture
+def directories(batches: list[contents.Batch], tmp_path: Path) -> dict[int, Path]:
+    """Return the extracted data directory of each node."""
+    directories = {node: tmp_path / f"node-{node}" / "data" for node in range(3)}
+    with pytest.MonkeyPatch.context() as earlier_release:  # Earlier upgrades of an idle node change only this file.
+        earlier_release.setattr("quorate.common.runtime.format_version.OLDEST", readable()[0])
+        for directory in directories.values():
+            with closing(PosixDisk(directory)) as disk:
+                identity = read_identity(disk, IDENTITY_FILE_NAME)
+                assert identity is not None
+                identity.upgrade_format(OLDEST)
+    return directories
+
+
 @pytest.fixture(scope="module")
 def renamed_source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("renamed")
@@ -54,21 +68,33 @@ def check_still_works(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("classes", ["original", *soak("renamed")])
 def test_nodes_start_on_frozen_data_directories(
-    make_cluster: MakeCluster, batches: list[contents.Batch], tmp_path: Path, classes: str, renamed_source: Path
+    make_cluster: MakeCluster,
+    batches: list[contents.Batch],
+    directories: dict[int, Path],
+    tmp_path: Path,
+    classes: str,
+    renamed_source: Path,
 ) -> None:
-    directories = {node: tmp_path / f"node-{node}" / "data" for node in range(3)}
-    with pytest.MonkeyPatch.context() as earlier_release:  # Earlier upgrades of an idle node change only this file.
-        earlier_release.setattr("quorate.common.runtime.format_version.OLDEST", readable()[0])
-        for directory in directories.values():
-            with closing(PosixDisk(directory)) as disk:
-                identity = read_identity(disk, IDENTITY_FILE_NAME)
-                assert identity is not None
-                identity.upgrade_format(OLDEST)
     cluster = make_cluster(3, contents.cluster_settings(tmp_path), data_directories=directories, **CLUSTER_OPTIONS)
     if classes == "renamed":
         for node in cluster.nodes[:2]:  # The third node shows that the two versions understand each other.
             node.source = renamed_source
     wait_until_healthy(cluster.start())
+    contents.check_batches(cluster, batches)
+    check_still_works(cluster)
+
+
+@pytest.mark.soak
+def test_one_node_recovers_a_frozen_data_directory(
+    make_cluster: MakeCluster, batches: list[contents.Batch], directories: dict[int, Path], tmp_path: Path
+) -> None:
+    """Reads the snapshots and the WAL with a single node, so that an emulated arm64 machine can run this test too."""
+    cluster = make_cluster(1, contents.cluster_settings(tmp_path), data_directories=directories, **CLUSTER_OPTIONS)
+    [node] = cluster.nodes
+    options = ("--data", str(node.data), "--peer", node.peer, "--bump-revision", "0")
+    succeed(quorate("recover", *options, "--accept-partial-transactions", "--yes"))
+    wait_until_healthy(cluster.start())
+    succeed(cluster.command("task", "resume-outbound"))
     contents.check_batches(cluster, batches)
     check_still_works(cluster)
 
