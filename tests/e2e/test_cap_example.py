@@ -68,6 +68,7 @@ def test_minority_rejects_purchases_and_carts_merge_after_healing(tmp_path: Path
         try:
             assert demo.stdout is not None
             url = next(line for line in demo.stdout if "Ctrl-C" in line).split()[0]
+            assert "console" in demo.stdout.readline()
             with chromium() as browser:
                 page = browser.new_page()
                 page.on("pageerror", lambda error: errors.append(error))
