@@ -122,7 +122,7 @@ GUARANTEES = (
         (*CAMPAIGNS, "crash", "virtual-machines"),
     ),
     (
-        "**Reads see every completed write** (linearizability), at the default level. ZooKeeper reads may lag.",
+        "**Reads see every completed write** (linearizability), at the default level. ZooKeeper and DNS reads may lag.",
         "Simulated histories must fit a sequential model",
         (*KEY_CAMPAIGNS, "consul", "objects"),
     ),
@@ -132,13 +132,13 @@ GUARANTEES = (
         tuple(name for name in KEY_CAMPAIGNS if not name.startswith("zookeeper")),
     ),
     (
-        "**A lock has one holder at a time**, if clocks run at similar rates. "
+        "**A lock has one holder at a time**, if clocks run at similar rates and no client forces a release. "
         "Only its fencing token stops a paused holder's late write.",
         "Holders and tokens are compared under simulated pauses and clock drift",
         (*KEY_CAMPAIGNS, "consul", "recipes"),
     ),
     (
-        "**An accepted job is delivered at least once**, if a worker runs.",
+        "**An accepted job is delivered at least once**, if a worker runs. Repeated failures make it a dead letter.",
         "Every simulated job is accounted for",
         ("recipes", "small-quota"),
     ),
@@ -155,7 +155,7 @@ GUARANTEES = (
         ("eventual",),
     ),
     (
-        "**A SQL transaction commits in all its databases or in none.** "
+        "**A SQL transaction commits in all its databases or in none**, unless a restore or failover loses data. "
         "After a crash, a running transaction manager must finish it.",
         "Crashes at each step, with simulated and real databases",
         ("twophase", "soak-tests"),

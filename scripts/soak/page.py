@@ -31,7 +31,7 @@ def format_counts(counts: Mapping[str, int]) -> str:
 
 def figures(outcome: Outcome) -> dict[str, int]:
     if (events := outcome.details.get("faults")) is None:
-        return outcome.counts
+        return {**outcome.counts, **sum((Counter(file) for file in outcome.details.values()), Counter[str]())}
     return outcome.counts | {kind: sum(events.get(name, 0) for name in names) for kind, names in EVENT_CLASSES.items()}
 
 
@@ -44,7 +44,8 @@ def verdict(names: Sequence[str], current: Current) -> str:
         return MISSING
     commits = ", ".join(dict.fromkeys(f"`{commit[:9]}`" for commit, _ in runs))
     share = "" if len(runs) == len(names) else f"only {len(runs)} of {len(names)} steps have run; "
-    return f"{share}passed on {commits}"
+    skipped = {f"skipped in {run.step}": count for _, run in runs if (count := run.outcome.counts.get("skipped"))}
+    return f"{share}passed on {commits}" + (f", **except {format_counts(skipped)}**" if skipped else "")
 
 
 def summary_blocks(current: Current) -> Iterator[str]:

@@ -181,7 +181,7 @@ class Recorder:
             process = subprocess.Popen(
                 command_line(run.command, self._journal_options(kind, run.directory, stack)),
                 cwd=self._root,
-                env={**os.environ, "MAKEFLAGS": "", "PYTEST_ADDOPTS": "", "PYTHONUNBUFFERED": "1"},
+                env={**os.environ, "MAKEFLAGS": "", "PYTEST_ADDOPTS": "", "PYTHONPATH": "", "PYTHONUNBUFFERED": "1"},
                 stdout=stack.enter_context((directory / "log").open("ab")),
                 stderr=subprocess.STDOUT,
                 pass_fds=[lock_fd],  # If only this process is killed, the command must not be started a second time.

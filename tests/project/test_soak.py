@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 import shutil
 import subprocess
 from pathlib import Path
@@ -176,6 +177,29 @@ def test_page_shows_the_latest_result(root: Path, outcome: Outcome, exit_code: i
     assert "They total 3 faults, 7 routine operations" in page(root) and "| only 1 of " in page(root)
     record(root, "eventual", outcome, exit_code)
     assert expected in page(root)
+
+
+def test_guarantee_does_not_hide_skipped_tests(root: Path) -> None:
+    record(root, "twophase", Outcome(True, details={"faults": {}}))
+    record(root, "soak-tests", Outcome(True, {"passed": 600, "skipped": 2}))
+    assert "real databases | passed on `c0`, `c1`, **except 2 skipped in soak-tests** |" in page(root)
+
+
+def test_page_shows_the_figures_that_tests_recorded(root: Path) -> None:
+    files = {"a.py": {"passed": 3}, "b.py": {"passed": 4, "machine kills": 5}}
+    record(root, "virtual-machines", Outcome(True, {"passed": 7}, details=files))
+    assert "| 7 passed, 5 machine kills |" in page(root)
+
+
+def test_step_cannot_import_from_another_checkout(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    commit(root, {"other/check.py": ""})
+    monkeypatch.setenv("PYTHONPATH", str(root / "other"))
+    assert not Recorder(root).run([Step("check", "plain", "check")])
+
+
+def test_smoke_check_allows_for_an_emulated_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QUORATE_TEST_TIME_SCALE", "10")
+    assert runpy.run_path(str(ROOT / "tests/support/installation/smoke_check.py"))["TIMEOUT_S"] == 600
 
 
 def test_evidence_page_matches_the_records(root: Path) -> None:

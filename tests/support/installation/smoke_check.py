@@ -29,8 +29,9 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     WatchResponse,
 )
 
-TIMEOUT_S = 60
-REQUEST_TIMEOUT_S = 10.0
+TIME_SCALE = float(os.environ.get("QUORATE_TEST_TIME_SCALE") or 1)
+TIMEOUT_S = 60 * TIME_SCALE
+REQUEST_TIMEOUT_S = 10 * TIME_SCALE
 
 
 def free_ports(count: int) -> list[int]:
