@@ -209,10 +209,10 @@ class JobConsumer:
             return []
         if taken:
             self.last_move_s = asyncio.get_running_loop().time()
-            was_first = taken[0].id == decode_key(job_id_of(jobs[0]))
-            self._candidate_count = (
-                max(self._candidate_count - 1, 1) if was_first else min(self._candidate_count + 1, MAX_CANDIDATES)
-            )
+            # A claim contains the payload of every candidate, so keep only one more than this take needed.
+            skipped = [decode_key(job_id_of(job)) for job in jobs].index(taken[0].id)
+            wanted = min(skipped + 2, MAX_CANDIDATES) if skipped else 1
+            self._candidate_count = max(self._candidate_count - 1, wanted)
         no_job = None if 0 < len(taken) < waiting_count else revision
         return [*taken, *[no_job] * (count - len(taken))]
 

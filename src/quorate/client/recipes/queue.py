@@ -19,7 +19,8 @@ the job is removed. `job.id` is the same for all attempts, and `job.token` incre
 **Clocks.** Only delays depend on wall clocks. The producer's clock determines when a job is due, and the workers'
 clocks determine whether that time has come. If they differ by a minute, the job is delivered a minute early or late.
 
-**Cost.** A put and a take each need one read and one write, regardless of the number of jobs and workers. A
+**Cost.** A put and a take each need one read and one write, regardless of the number of jobs. While other clients
+take jobs too, a take's write contains up to 16 candidate jobs, and the take is repeated if all of them are gone. A
 deduplication ID adds one lease request. Concurrent calls from one client are batched. Workers that wait on an empty
 queue form a wait queue, so a new job wakes only the first one. A take first moves all delayed jobs that are due
 to the waiting state, up to 64 per write. After many thousands have become due at once, that can outlast its timeout.

@@ -191,3 +191,24 @@ def test_backoff_above_its_cap_is_rejected() -> None:
     """Celery silently shortens such a backoff to ten minutes (hypothesis/lms#5511)."""
     with pytest.raises(ValueError, match="above maximum=3600"):
         Backoff(timedelta(days=1))
+
+
+def test_take_sends_only_as_many_jobs_as_its_contention_requires(address: str) -> None:
+    async def scenario() -> None:
+        async with quorate.AsyncClient(address) as client, quorate.AsyncClient(address) as rival:
+            jobs, etcd = client.queue("contended"), client._context.etcd
+            txn, payload_counts = etcd.txn, list[int]()
+            ids = await jobs.put_many(["payload"] * 40)
+
+            async def lose_first_candidate(request: TxnRequest) -> TxnResponse:
+                if count := request.SerializeToString().count(b"payload"):
+                    payload_counts.append(count)
+                    await rival.queue("contended").get(timeout=TIMEOUT_S)
+                return await txn(request)
+
+            etcd.txn = lose_first_candidate  # type: ignore[method-assign]
+            assert [(await jobs.get(timeout=TIMEOUT_S)).id for _ in range(8)] == ids[2:18:2]
+            assert len(payload_counts) == 9, "only the first take needs a second write"
+            assert max(payload_counts) == 3
+
+    asyncio.run(scenario())
