@@ -1,5 +1,5 @@
 """Fixtures for the client tests."""
 
-from tests.support.fixtures.client_servers import address, start
+from tests.support.fixtures.client_servers import address, cancels_transactions, start
 
-__all__ = ["address", "start"]
+__all__ = ["address", "cancels_transactions", "start"]

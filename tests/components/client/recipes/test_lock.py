@@ -132,9 +132,8 @@ async def cancel_a_waiter(address: str) -> None:
         assert await client.lock("queue").acquire(timeout=TIMEOUT_S)
 
 
-def test_cancelled_waiter_leaves_wait_queue(address: str, request: pytest.FixtureRequest) -> None:
-    if "etcd-3.5" in request.node.name:
-        pytest.skip("the shared etcd 3.5.1 can panic when a transaction is cancelled")
+@pytest.mark.usefixtures("cancels_transactions")
+def test_cancelled_waiter_leaves_wait_queue(address: str) -> None:
     asyncio.run(cancel_a_waiter(address))
 
 

@@ -261,6 +261,7 @@ async def work_under_contention(address: str) -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("cancels_transactions")
 def test_each_job_runs_once_despite_lost_responses(address: str) -> None:
     asyncio.run(work_under_contention(address))
 
@@ -285,6 +286,7 @@ async def cancel_get_at_every_step(address: str) -> None:
                     await job.requeue()
 
 
+@pytest.mark.usefixtures("cancels_transactions")
 def test_cancelled_get_does_not_keep_job(address: str) -> None:
     asyncio.run(cancel_get_at_every_step(address))
 
