@@ -51,6 +51,8 @@ OUTCOME_WAIT_S: Final = 2.25
 """A request that cannot be repeated waits at least this long for its response."""
 MAX_UNSERVED_S: Final = 5.0
 """A node that passes its probes is left nevertheless once all its calls have failed for this long."""
+DEMOTION_S: Final = 30.0
+"""For this long afterwards, the client prefers the other nodes, even if they respond to their probes later."""
 REDIAL_INTERVAL_S: Final = 1.0
 """How often a client tries a new connection while the only address that responds has no leader."""
 AVOID_FULL_NODE_S: Final = 10.0
@@ -90,6 +92,8 @@ class Node(ABC):
         self.served_at_s = -inf
         self.unserved_since_s = inf
         """Since when calls have waited in vain, without a served one in between."""
+        self.demoted_until_s = -inf
+        """See `DEMOTION_S`."""
 
     def on_served(self, now_s: float | None = None) -> None:
         """Record that the node has served a call (see `Failover.report_unserved`). Other threads pass the time."""
@@ -263,7 +267,9 @@ class Failover(Generic[N]):
         """Record that a call has waited in vain. A node can know a leader and serve nothing, if it is far behind."""
         if node.health is Health.HEALTHY:
             node.unserved_since_s = min(node.unserved_since_s, max(started_s, node.served_at_s))
-            if asyncio.get_running_loop().time() - node.unserved_since_s >= MAX_UNSERVED_S:
+            now_s = asyncio.get_running_loop().time()
+            if now_s - node.unserved_since_s >= MAX_UNSERVED_S:
+                node.demoted_until_s = now_s + DEMOTION_S
                 self.report_failure(node, f"no call has succeeded for {MAX_UNSERVED_S:g} s")
 
     async def leave_full_node(self, node: N, deadline_s: float = inf) -> bool:
@@ -330,8 +336,9 @@ class Failover(Generic[N]):
             health, problem = Health.FAILED, str(error) or "no response"
         if self._probes.get(node) is asyncio.current_task():
             del self._probes[node]
-            self._set_health(node, health, problem, is_confirmed=True)
-            self._move_if_better(node)
+            if health is Health.FAILED or not self._awaits_better_node(node):
+                self._set_health(node, health, problem, is_confirmed=True)
+                self._move_if_better(node)
 
     def _cancel_probe(self, node: N) -> None:
         if (task := self._probes.pop(node, None)) is not None:
@@ -399,6 +406,19 @@ class Failover(Generic[N]):
         # The caller may be inside an attempt, and must not cancel its own task.
         asyncio.get_running_loop().call_soon(self._abandon_attempts)
         self._wake_waiters()
+
+    def _awaits_better_node(self, probed: N) -> bool:
+        """Return whether a failover ignores a demoted node's response, because a better node may still respond.
+
+        Otherwise, the fastest probe would win, and the client could alternate between nearby nodes that serve nothing.
+        Among demoted nodes, the one that the client left first is best.
+        """
+        return (
+            self.current is not None
+            and self.current.health is Health.FAILED
+            and probed.demoted_until_s > asyncio.get_running_loop().time()
+            and any(not node.problem and node.demoted_until_s < probed.demoted_until_s for node in self.nodes)
+        )
 
     def _move_if_better(self, probed: N) -> None:
         current, alternative = self.current, self._alternative

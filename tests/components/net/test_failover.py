@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from quorate.net.failover import OUTCOME_WAIT_S, AbandonedError, Failover, Node
+from quorate.net.failover import MAX_UNSERVED_S, OUTCOME_WAIT_S, AbandonedError, Failover, Node
 from tests.support.zookeeper.frontend_cluster import on_simulated_loop
 
 
@@ -83,6 +83,39 @@ def test_cancelled_calls_leave_node_whose_probes_arrive_just_too_late() -> None:
                 await asyncio.wait_for(asyncio.Event().wait(), 0.9)
             failover.report_unserved(first, started_s)
         assert failover.current is not first
+
+    on_simulated_loop(scenario)
+
+
+async def leave_unserving_node(failover: Failover[ScriptedNode]) -> str:
+    """Let a call wait in vain for the current node, and return the name of the next one."""
+    node, started_s = failover.current, now_s()
+    assert node is not None
+    await asyncio.sleep(MAX_UNSERVED_S + 0.1)
+    failover.report_unserved(node, started_s)
+    for each in failover.nodes:  # The objects client also probes its nodes without staggering.
+        failover.probe(each)
+    chosen = await failover.choose(now_s() + 5)
+    assert chosen is not None
+    return chosen.name
+
+
+def test_nearby_nodes_that_serve_nothing_do_not_hide_distant_ones() -> None:
+    async def scenario() -> None:
+        failover, _ = await connect()
+        for node, probe_s in zip(failover.nodes, (0.001, 0.002, 0.08, 0.09, 0.1), strict=True):
+            node.probe_s = probe_s
+        assert [await leave_unserving_node(failover) for _ in range(4)] == [*"bcde"]
+
+    on_simulated_loop(scenario)
+
+
+def test_demoted_node_is_used_if_the_others_are_silent() -> None:
+    async def scenario() -> None:
+        failover, first = await connect()
+        for node in failover.nodes:
+            node.is_silent = node is not first
+        assert await leave_unserving_node(failover) == first.name
 
     on_simulated_loop(scenario)
 

@@ -11,6 +11,7 @@ therefore takes no lock, and changes shared state only with single assignments a
 from __future__ import annotations
 
 import ssl
+import time
 import traceback
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from functools import partial
@@ -104,7 +105,7 @@ class InlineSender(RequestSender):
 
     def _is_healthy(self, node: ObjectsNode) -> bool:
         if node.health is Health.HEALTHY:
-            return True
+            return node.demoted_until_s <= time.monotonic()  # the clock of every loop that supports inline requests
         self._portal.call_soon(partial(self._nodes.check, node))
         return False
 

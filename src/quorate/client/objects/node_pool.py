@@ -158,7 +158,7 @@ class NodePool:
         if read_index is not None:
             if check(node := nearby[read_index % len(nearby)]):
                 return node
-            if healthy := [node for node in nearby if node.health is Health.HEALTHY]:
+            if healthy := [node for node in nearby if node.health is Health.HEALTHY and check(node)]:
                 return healthy[read_index // len(nearby) % len(healthy)]
         return current if current.health is Health.HEALTHY else None
 
@@ -184,10 +184,10 @@ class NodePool:
         self._eventual_nodes[level] = node
 
     def check(self, node: ObjectsNode, required: Health = Health.HEALTHY) -> bool:
-        """Return whether a node is healthy enough. If not, probe it now and then, so that requests can return to it."""
-        if node.health >= required:
-            return True
+        """Return whether a node is healthy enough and not demoted. Probe an unhealthy one now and then."""
         now_s = asyncio.get_running_loop().time()
+        if node.health >= required:
+            return node.demoted_until_s <= now_s
         if now_s >= node.next_recheck_s and node in self.failover.nodes and not self.is_closed:
             node.next_recheck_s = now_s + node.rechecks.next_delay_s()
             self.failover.probe(node)
