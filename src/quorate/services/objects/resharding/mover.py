@@ -29,7 +29,7 @@ from quorate.services.api import STORAGE_SHORTAGES, Group, RejectReason
 from quorate.services.common.shard_map import MoveObstacle, ShardId, SlotMove
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.quota import Quota
-from quorate.services.objects.resharding.slot_index import SlotIndex
+from quorate.services.objects.resharding.slot_index import BATCH_BYTES, SlotIndex
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import OfferOutcome, OfferSlots, SubmitCommand
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
@@ -47,6 +47,8 @@ BLOCKED_DELAY_S: Final = 0.5
 LOCK_POLL_INTERVAL_S: Final = 0.005
 PATIENCE_S: Final = 2.0
 """A wait for the target or for locks counts as an obstacle after this time."""
+USAGE_DELAY_S: Final = 0.75
+"""The time until this node knows of a change in a healthy peer's usage, which peers report every half second."""
 COUNTERS: Final = ("moved_slots", "moved_rows", "moved_bytes", "moves_delayed_by_locks")
 
 
@@ -92,6 +94,8 @@ class SlotMover:
         self._blocked_target = 0
         self._delayed_version = 0
         """The version of the last move that had to wait for a lock."""
+        self._unreported_version = 0
+        """The version of the first move, to any shard, that the known usage of the nodes may not include."""
         self._counts: Final = Counter(dict.fromkeys(COUNTERS, 0))
 
     @property
@@ -288,8 +292,8 @@ class SlotMover:
 
     async def on_offer(self, offer: OfferSlots) -> OfferOutcome | None:
         """Check the quota and the disks, and log an empty part to find out whether the shard has a quorum."""
-        receivers = {*self._host.replicas(offer.move.target)} - {*self._host.replicas(offer.move.source)}
-        if not self._shard.quota.has_room_for(offer.size_bytes, receivers, self._host.node_id):
+        await self._wait_for_usage_reports(offer)
+        if not self._shard.quota.has_room_for(offer.size_bytes, self._receivers(offer.move), self._host.node_id):
             return OfferOutcome(MoveObstacle.QUOTA)
         # Clients keep writing until the rows arrive, so the disks need more space than the rows alone.
         if not self._shard.group.has_space_for(max(1, 2 * offer.size_bytes)):
@@ -297,6 +301,24 @@ class SlotMover:
         outcome = await self._shard.submit(msgspec.msgpack.encode(Adopt(offer.move)), self._shard.group.leadership.term)
         obstacle = _obstacle_of(outcome)
         return OfferOutcome(obstacle) if obstacle or isinstance(outcome, int) else None
+
+    async def _wait_for_usage_reports(self, offer: OfferSlots) -> None:
+        """Wait until the nodes have reported the earlier batches, if those could have used the room for this one.
+
+        Batches follow each other faster than reports, and a node may have received them through its other shards.
+        The cluster moves one batch at a time, so no other arrives during the wait.
+        """
+        receivers, batch_count = self._receivers(offer.move), offer.move.version - self._unreported_version
+        if not receivers or not offer.size_bytes or batch_count <= 0:
+            return
+        unreported_bytes = batch_count * max(offer.size_bytes, BATCH_BYTES // self._store.move_size_divisor)
+        if not self._shard.quota.has_room_for(offer.size_bytes + unreported_bytes, receivers, self._host.node_id):
+            await asyncio.sleep(USAGE_DELAY_S)
+            self._unreported_version = offer.move.version
+
+    def _receivers(self, move: SlotMove) -> set[int]:
+        """Return the nodes whose usage a move increases."""
+        return {*self._host.replicas(move.target)} - {*self._host.replicas(move.source)}
 
 
 def _obstacle_of(outcome: ApplyResult | RejectReason | None) -> MoveObstacle:

@@ -17,7 +17,7 @@ from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, Task
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.task_scheduler import MAX_CONCURRENT_CALLS
-from tests.support.objects.resharding import MOVING, STAYING
+from tests.support.objects.resharding import CELLS, MOVING, STAYING
 from tests.support.objects_cluster import APPLES, PEARS, Cell, ObjectsCluster, SynchronizedCluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
@@ -252,6 +252,27 @@ def test_slots_do_not_move_to_a_full_follower() -> None:
     sources = cluster.replicas(1).values()
     cluster.wait_until(lambda: any(source.stats()["move_obstacle"] == MoveObstacle.QUOTA for source in sources), 10)
     quota.measure = lambda: 0
+    cluster.wait_until(lambda: cluster.is_resharded(1))
+
+
+def test_consecutive_batches_of_slots_do_not_overfill_a_follower() -> None:
+    """The follower has room for either of the two shards that it lacks, but not for both."""
+    cluster = sharded_cluster(6, 4, quota_bytes=1_000_000)
+    for cell in CELLS:
+        assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 1000}')).problem is None
+    cluster.sleep(2)
+    follower = max(cluster.replicas(0).keys() - {cluster.leader_of(0)})
+    quota = cluster.shard(follower).context.config.quota
+    measure, other_bytes = quota.measure, quota.limit_bytes - quota.measure() - 12_000
+    quota.measure = lambda: measure() + other_bytes
+    cluster.sleep(1)
+    cluster.start_reshard(1)
+    sources = [replica for shard in (1, 2, 3) for replica in cluster.replicas(shard).values()]
+    cluster.wait_until(
+        lambda: cluster.is_resharded(1) or any(s.mover.stats()["move_obstacle"] == MoveObstacle.QUOTA for s in sources)
+    )
+    assert 0 < quota.limit_bytes - quota.measure() < 12_000
+    quota.measure = measure
     cluster.wait_until(lambda: cluster.is_resharded(1))
 
 
