@@ -171,10 +171,12 @@ class ShardOperations:
         frontend = await self._current_frontend()
         for _ in range(MAX_ATTEMPTS):
             try:
-                command = plan(frontend.store)
-                if command is None:
-                    return
                 async with asyncio.timeout(TIMEOUT_S):
+                    while self.health().is_awaiting_sizes:  # noqa: ASYNC110
+                        await asyncio.sleep(0.05)
+                    command = plan(frontend.store)
+                    if command is None:
+                        return
                     problem = (await frontend.submit(command)).problem
             except (InvalidChangeError, PlacementError, ChangeRejectedError) as error:
                 problem = str(error)

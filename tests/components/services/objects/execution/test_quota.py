@@ -276,12 +276,17 @@ def test_consecutive_batches_of_slots_do_not_overfill_a_follower() -> None:
     cluster.wait_until(lambda: cluster.is_resharded(1))
 
 
-def test_replica_that_does_not_fit_into_the_quota_is_not_moved() -> None:
+@pytest.mark.parametrize("has_reports", [True, False])
+def test_replica_that_does_not_fit_into_the_quota_is_not_moved(has_reports: bool) -> None:
     cluster = sharded_cluster(6, 2, quota_bytes=100_000)
     cluster.wait_until(lambda: cluster.replicas(0).keys().isdisjoint(cluster.replicas(1)))
     for cell in (STAYING[0], MOVING[0]):
         assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 68000}')).problem is None
     cluster.sleep(2)
+    if not has_reports:  # A node forgets both while it is cut off.
+        controller = cluster.nodes.nodes[0]._admin.placement
+        controller.reports.clear()
+        controller.live_since_ms.clear()
     with pytest.raises(Exception, match="has no room for the shard"):
         cluster.run(0, cluster.nodes.nodes[0].shard_operations.move(1, cluster.leader_of(1), cluster.leader_of(0)))
 
