@@ -104,6 +104,7 @@ def test_killed_tests_resume_and_their_failure_stays_on_record(root: Path, monke
     (root / "ran").unlink()
     assert Recorder(root).run([TESTS], again=True)
     assert runs(root)[0].outcome.counts == {"passed": 2, "failed": 1}
+    assert "def test_flaky" in (root / runs(root)[0].directory / "journal.jsonl").read_text()
     text = page(root)
     assert "| compat | passed on" in text and "test_flaky`: failed" in page(root, HISTORY_PAGE)
     assert "1 passed, 7 upstream passed" in text and f"| Nomad | {MISSING}" in text

@@ -1,7 +1,8 @@
 """A pytest plugin that journals each result with `--resume FILE`, and skips the files that an earlier run finished.
 
 An unfinished file starts again, because its tests may build on each other. `make soak` gives each commit its own
-journal, and reads the results from there. They include the counts that a test passes to `record_property`.
+journal, and reads the results from there. They include the counts that a test passes to `record_property`, and the
+text of each failure, which pytest itself prints only at the end of a run.
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ class Journal:
         if report.when == "call" or not report.passed:
             self._running[test] = report.outcome
         if (report.failed or report.when == "teardown") and test in self._running:
-            self._append(test=test, outcome=self._running.pop(test), figures=dict(report.user_properties))
+            outcome, figures = self._running.pop(test), dict(report.user_properties)
+            self._append(test=test, outcome=outcome, figures=figures, text=report.longreprtext)
 
     def pytest_sessionfinish(self, session: pytest.Session, exitstatus: int) -> None:
         is_nothing_left = self.earlier and exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED

@@ -148,8 +148,16 @@ def reference_client(directory: Path, server: Agent) -> Iterator[Agent]:
     command.append(f"-retry-join=127.0.0.1:{server.get('agent/self')['Member']['Port']}")
     with contextlib.ExitStack() as stack:
         stack.callback(reservation.release)
-        stack.enter_context(background(command, directory / "consul.log"))
-        yield Agent(f"127.0.0.1:{ports['http']}", ports["dns"], server.token)
+        process = stack.enter_context(background(command, directory / "consul.log"))
+        agent = Agent(f"127.0.0.1:{ports['http']}", ports["dns"], server.token)
+
+        def has_started() -> bool:
+            if not process.is_running():  # On a busy machine, Consul 1.7.3 can panic in `monitorACLMode` at startup.
+                process.spawn(command)
+            return bool(agent.get("status/leader"))
+
+        eventually(has_started, "Consul's client has started")
+        yield agent
 
 
 def create_tokens(server: Agent) -> None:

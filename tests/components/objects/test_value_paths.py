@@ -141,6 +141,9 @@ class Journey:
         try:
             yield
         except quorate.QuorateError as error:
+            # An `array_like` Struct has no field names, so a client of another release refuses a different length.
+            has_other_length = isinstance(error, quorate.VersionMismatch) and "values for Record" in str(error)
+            may_be_refused |= has_other_length and path.endswith(("a new client", "an old client"))
             if not may_be_refused and not self.case.may_be_refused:
                 self.failures.append((f"{path} is refused", f"{error!r} from {error.__cause__!r}"))
 
@@ -218,7 +221,8 @@ class Journey:
         try:
             return self.client.run(self.new.give)
         except quorate.VersionMismatch as error:  # A client cannot tell a field that it added from a removed one.
-            assert "was renamed, removed or not yet added" in str(error)
+            if "was renamed, removed or not yet added" not in str(error):
+                raise
             return self.old.value()
 
     def check_reads(self) -> None:
@@ -295,6 +299,7 @@ def failures_of(case: Case) -> list[tuple[str, str]]:
 @example(record("pydantic_dataclass", record("dataclass", EVERY_TYPE)))
 @example(record("model", REPEATED_HOUR, "unset", "union"))
 @example(record("struct", constrained("Meta"), "omit_defaults"))
+@example(record("struct", REPEATED_HOUR, "array_like"))
 @example(record("dataclass", record("model", REPEATED_HOUR)))
 @example(record("dataclass", Case("int", "1", 1), "subclass", "transform"))
 def test_value_arrives_unchanged_or_is_refused(case: Case) -> None:

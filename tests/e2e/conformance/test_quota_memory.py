@@ -38,7 +38,9 @@ CASES = [
 @pytest.mark.parametrize(("service", "shape"), CASES)
 def test_full_quota_needs_less_than_twice_as_much_memory(start_driver: StartDriver, service: str, shape: str) -> None:
     quota_bytes = LARGE_QUOTA_BYTES if shape.startswith(("long", "large")) else QUOTA_BYTES
-    driver = start_driver(quota_settings(quota_bytes))
+    # With automatic compaction, old versions and tombstones would never fill the quota.
+    history = {"etcd": {"auto_compaction_retention_s": 0}} if service == "etcd" else {}
+    driver = start_driver(quota_settings(quota_bytes) | history)
     client, write = driver.connect(driver.root), {**COMMON_SHAPES, **SHAPES.get(service, {})}[shape]
     for batch in range(WARM_UP_BATCHES):
         write(client, batch)

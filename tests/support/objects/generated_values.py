@@ -160,7 +160,7 @@ def record(kind: str, inner: Case, *features: str) -> Case:
         violation=inner.violation and f"with_inner({case.value}, {inner.violation})",
         invalid_json=case.invalid_json + (("an unknown field", to_json(inner.json, x=1)),) * ("extra" not in features),
         may_be_refused=inner.may_be_refused or "subclass" in features or "transform" in features,
-        is_hashable=inner.is_hashable and "frozen" in features,
+        is_hashable=inner.is_hashable and "frozen" in features and "unset" not in features,  # That adds a list.
     )
 
 
