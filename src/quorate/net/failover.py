@@ -52,7 +52,9 @@ OUTCOME_WAIT_S: Final = 2.25
 MAX_UNSERVED_S: Final = 5.0
 """A node that passes its probes is left nevertheless once all its calls have failed for this long."""
 DEMOTION_S: Final = 30.0
-"""For this long afterwards, the client prefers the other nodes, even if they respond to their probes later."""
+"""For at least this long afterwards, the client prefers the other nodes, even if they respond to their probes later.
+
+If its calls wait long, the demotion lasts until one such call could have waited for each node."""
 REDIAL_INTERVAL_S: Final = 1.0
 """How often a client tries a new connection while the only address that responds has no leader."""
 AVOID_FULL_NODE_S: Final = 10.0
@@ -269,7 +271,7 @@ class Failover(Generic[N]):
             node.unserved_since_s = min(node.unserved_since_s, max(started_s, node.served_at_s))
             now_s = asyncio.get_running_loop().time()
             if now_s - node.unserved_since_s >= MAX_UNSERVED_S:
-                node.demoted_until_s = now_s + DEMOTION_S
+                node.demoted_until_s = now_s + max(DEMOTION_S, len(self.nodes) * (now_s - started_s))
                 self.report_failure(node, f"no call has succeeded for {MAX_UNSERVED_S:g} s")
 
     async def leave_full_node(self, node: N, deadline_s: float = inf) -> bool:

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from random import Random
+from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 
 from quorate.client.objects.node_pool import NodePool, ObjectsNode
+from quorate.client.objects.sender import RequestSender
+from quorate.errors import Unavailable
 from quorate.net.failover import DEMOTION_S, MAX_UNSERVED_S
+from quorate.net.http1.client import ClientResponse, HttpClient
 from tests.support.zookeeper.frontend_cluster import on_simulated_loop
 
 
@@ -31,5 +36,36 @@ def test_weak_reads_avoid_demoted_nodes_for_a_while(monkeypatch: pytest.MonkeyPa
         await asyncio.sleep(DEMOTION_S + 0.1)
         assert {pool.choose(None, index) for index in range(9)} == {*nodes}
         await pool.close()
+
+    on_simulated_loop(scenario)
+
+
+@pytest.mark.parametrize(("timeout_s", "responds"), [(10, True), (60, True), (30, False)])
+def test_calls_try_each_node_once_until_one_serves(timeout_s: float, responds: bool) -> None:
+    """Two nearby nodes pass their probes but serve no call, and the distant third node works."""
+    round_trips_s, called = {"a": 0.001, "b": 0.002, "c": 0.08}, []
+    success = ClientResponse(200, {}, b'{"nodes": []}')
+    refusal = ClientResponse(503, {"content-type": "application/problem+json"}, b'{"code": "unavailable"}')
+
+    class ScriptedClient(HttpClient):
+        async def probe(self, *_: Any, **__: Any) -> ClientResponse:
+            await asyncio.sleep(round_trips_s[self.host[0]])
+            self.last_received_s = asyncio.get_running_loop().time()
+            return success
+
+        async def request(self, method: str, path: str, headers: Any, *_: Any, **__: Any) -> ClientResponse:
+            called.append(self.host[0])
+            if called[-1] == "c":
+                return await self.probe()
+            await asyncio.sleep(float(headers["quorate-timeout"]) if responds else 2 * timeout_s)
+            return refusal
+
+    async def scenario() -> None:
+        sender = RequestSender(NodePool(["a,b,c"], None, {}, Random(0), ScriptedClient), timeout_s, "one")
+        for _ in range(3):
+            with suppress(Unavailable):
+                await sender.read("/cell/x", "x", "strong")
+        assert called[:3] == ["a", "b", "c"]
+        await sender.close()
 
     on_simulated_loop(scenario)

@@ -171,7 +171,7 @@ class NodeRotation(Generic[N]):
         loop, failover = asyncio.get_running_loop(), self._failover
         required = Health.HEALTHY if self._needs_leader else Health.LEADERLESS
         nodes = [node for node in failover.nodes if node not in self._tried]
-        nodes.sort(key=lambda node: (node is not failover.current, -node.health))
+        nodes.sort(key=lambda node: (node is not failover.current, node.demoted_until_s > loop.time(), -node.health))
         for count, node in enumerate(nodes, 1):
             # The search probes a reported node after the others. Otherwise, a nearby one would never be left.
             is_reported = node is failover.current and node.health is Health.FAILED and not node.is_confirmed
