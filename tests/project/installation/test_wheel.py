@@ -93,7 +93,8 @@ def test_examples_run_as_documented(path: Path, python: Path) -> None:
 
 def test_examples_pass_strict_type_checking(python: Path, tmp_path: Path) -> None:
     # The README takes these names from the reader's application. This environment has no SQLAlchemy.
-    (tmp_path / "README.py").write_text("from typing import Any\nstock_engine: Any\npayments_engine: Any\ntext: Any\n")
+    (tmp_path / "README.py").write_text("from typing import Any\nstock_engine: Any\npayments_engine: Any\n")
+    (tmp_path / "sqlalchemy.pyi").write_text("from typing import Any\ntext: Any\n")
     for path in WHEEL_PAGES:
         for block in Page(path).blocks:
             if block.language == "python":
