@@ -117,23 +117,24 @@ ROUTINE_OPERATIONS = (
 KEY_CAMPAIGNS = ("all-services", *(name for name in CAMPAIGNS if name.startswith(("etcd", "zookeeper"))))
 GUARANTEES = (
     (
-        "**No acknowledged write is lost** while a majority of the replicas keep their disks.",
-        "Writes must survive simulated power and disk failures, and kills of real nodes and a virtual machine",
+        "**No acknowledged write is lost** while a majority of the replicas keep their disks. "
+        "Eventually consistent objects are the exception.",
+        "Writes must survive simulated power and disk failures, and kills of node processes and a virtual machine",
         (*CAMPAIGNS, "crash", "virtual-machines"),
     ),
     (
-        "**Reads see every completed write** (linearizability), at the default level. ZooKeeper and DNS reads may lag.",
+        "**Reads see every completed write** (linearizability) by default. ZooKeeper and DNS reads may lag.",
         "Simulated histories must fit a sequential model",
         (*KEY_CAMPAIGNS, "consul", "objects"),
     ),
     (
-        "**An etcd watch gets each change once, in order**, unless it was compacted.",
+        "**An etcd watch gets each change once, in order**, or an error if the history was compacted.",
         "Simulated events must match the writes",
         tuple(name for name in KEY_CAMPAIGNS if not name.startswith("zookeeper")),
     ),
     (
         "**A lock has one holder at a time**, if clocks run at similar rates and no client forces a release. "
-        "Only its fencing token stops a paused holder's late write.",
+        "To stop a paused holder's late write, your storage must check the fencing token.",
         "Holders and tokens are compared under simulated pauses and clock drift",
         (*KEY_CAMPAIGNS, "consul", "recipes"),
     ),
@@ -156,8 +157,8 @@ GUARANTEES = (
     ),
     (
         "**A SQL transaction commits in all its databases or in none**, unless a restore or failover loses data. "
-        "After a crash, a running transaction manager must finish it.",
-        "Crashes at each step, with simulated and real databases",
+        "After a crash, one of your processes finishes it.",
+        "Crashes throughout the commit, with simulated and real databases",
         ("twophase", "soak-tests"),
     ),
     (

@@ -43,7 +43,7 @@ def verdict(names: Sequence[str], current: Current) -> str:
     if not runs:
         return MISSING
     commits = ", ".join(dict.fromkeys(f"`{commit[:9]}`" for commit, _ in runs))
-    share = "" if len(runs) == len(names) else f"only {len(runs)} of {len(names)} steps have run; "
+    share = "" if len(runs) == len(names) else f"**incomplete**: only {len(runs)} of {len(names)} steps have "
     skipped = {f"skipped in {run.step}": count for _, run in runs if (count := run.outcome.counts.get("skipped"))}
     return f"{share}passed on {commits}" + (f", **except {format_counts(skipped)}**" if skipped else "")
 
@@ -59,7 +59,7 @@ def summary_blocks(current: Current) -> Iterator[str]:
     yield f"**{state}** The [history](evidence-history.md) has all earlier runs, including every failure."
     rows = ((guarantee, check, verdict(names, current)) for guarantee, check, names in GUARANTEES)
     yield table(("Guarantee and its condition", "How it is checked", "Latest full result"), rows)
-    subjects = "power cuts with a real kernel and ext4, a real memory limit, and arm64"
+    subjects = "a killed machine with Linux and ext4, a real memory limit, and arm64"
     if (run := passed.get("virtual-machines")) and not run.outcome.counts.get("skipped"):
         yield f"**Tested only on one emulated node:** {subjects} ({verdict([run.step], current)})."
     else:

@@ -175,7 +175,7 @@ def test_page_shows_the_latest_result(root: Path, outcome: Outcome, exit_code: i
     record(root, "eventual", passed, first_seed=FIRST_SEED - 100_000)
     assert "passed on `" not in page(root) and "| c0, " in page(root, HISTORY_PAGE)
     record(root, "eventual", passed)
-    assert "They total 3 faults, 7 routine operations" in page(root) and "| only 1 of " in page(root)
+    assert "They total 3 faults, 7 routine operations" in page(root) and "**incomplete**: only 1 of " in page(root)
     record(root, "eventual", outcome, exit_code)
     assert expected in page(root)
 
