@@ -567,17 +567,18 @@ class ReplicatedGroup:
         self.snapshot_bytes = info.size_bytes
         self.time_ms = header.time_ms
         self._formats.record(header.format)
-        if info.index < self._installing_index:
-            # On a slow disk, a newer snapshot can arrive before the WAL has durably recorded this one. The entries
-            # committed since then follow the newer snapshot, so keep waiting for it.
+        if not self._installing_index:
             return
-        if self._installing_index:
+        # On a slow disk, a newer snapshot can arrive before the WAL has durably recorded this one. The entries
+        # committed since then follow the newer snapshot, so keep waiting for it. Clients can already read this state,
+        # however, so the frontend must learn of it now.
+        if info.index >= self._installing_index:
             self._installing_index = 0
-            # The entries that the snapshot covers may have contained this node's batches, whose results are now lost.
-            self.proposals.abandon_in_flight()
-            self.corruption_checker.on_store_replaced()
-            self.frontend.on_restored()
-            self._driver.schedule()
+        # The entries that the snapshot covers may have contained this node's batches, whose results are now lost.
+        self.proposals.abandon_in_flight()
+        self.corruption_checker.on_store_replaced()
+        self.frontend.on_restored()
+        self._driver.schedule()
 
     def on_disk_full(self) -> None:
         """Report an unknown outcome for forwarded commands, because this node can no longer receive their entries."""

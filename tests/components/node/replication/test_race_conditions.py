@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from random import Random
 
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.client.zookeeper.errors import ServerError
+from quorate.client.zookeeper.errors import ConnectionLoss, ServerError
+from quorate.client.zookeeper.watches import WatchEvent
 from quorate.consensus.raft.state import RaftState
 from quorate.node.config.config import ReplicationConfig
 from quorate.node.storage.snapshot_transfers import SnapshotTransfers
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
+from quorate.simulation.harness.cluster import node_host
 from quorate.storage.snapshots import SnapshotReceiver, SnapshotWriter
 from quorate.storage.wal.log import WriteAheadLog
 from tests.support.marks import soak
-from tests.support.node.simulated_cluster import PROTOCOL, ZooKeeperCluster, endpoint_of
+from tests.support.node.simulated_cluster import PROTOCOL, ZooKeeperCluster, endpoint_of, retry
 
 SMALL_LOG_CACHE = ReplicationConfig(max_log_cache_bytes=64 << 10, max_message_bytes=16 << 10)
 
@@ -57,6 +60,18 @@ def slow_down_installs(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     monkeypatch.setattr(SnapshotTransfers, "_load_chunks", delayed)
 
 
+def delay_installs(monkeypatch: pytest.MonkeyPatch, seconds: float) -> list[int]:
+    """Slow down the WAL sync that records a snapshot. The returned list collects the snapshots' indexes."""
+    install, indexes = SnapshotTransfers.install, []
+
+    def delayed(self: SnapshotTransfers, group_id: int, index: int) -> None:
+        indexes.append(index)
+        asyncio.get_running_loop().call_later(seconds, install, self, group_id, index)
+
+    monkeypatch.setattr(SnapshotTransfers, "install", delayed)
+    return indexes
+
+
 def assert_catches_up(cluster: ZooKeeperCluster, node: int, leader: int) -> None:
     cluster.wait_for(lambda: cluster.applied_index(node) >= cluster.applied_index(leader) or None, timeout_s=60)
     assert not cluster.nodes[node].failed.done()
@@ -92,20 +107,54 @@ def test_follower_handles_a_newer_snapshot_before_an_older_one_is_durable(monkey
     cluster, leader, lagging = start_cluster(replication=SMALL_LOG_CACHE)
     cluster.lose_power(lagging)
     write_many(cluster, leader, 200)
-    install = SnapshotTransfers.install
-    indexes = []
-
-    def delayed_install(self: SnapshotTransfers, group_id: int, index: int) -> None:
-        # Simulate a WAL sync that takes one second.
-        indexes.append(index)
-        asyncio.get_running_loop().call_later(1.0, install, self, group_id, index)
-
-    monkeypatch.setattr(SnapshotTransfers, "install", delayed_install)
+    indexes = delay_installs(monkeypatch, 1.0)
     cluster.start_and_wait(lagging)
     write_many(cluster, leader, 200)
     cluster.pass_time(2.0)
     assert len(indexes) >= 2
     assert_catches_up(cluster, lagging, leader)
+    cluster.close()
+
+
+@pytest.mark.integration
+def test_watch_fires_for_a_change_in_the_first_of_two_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client that saw the first snapshot's zxid without an event would restore its watch beyond that change."""
+    cluster, leader, lagging = start_cluster(replication=SMALL_LOG_CACHE)
+    watcher, events = ZooKeeperClient([endpoint_of(lagging)], Random(2), timeout_ms=30_000), list[WatchEvent]()
+    peers, indexes = [node for node in cluster.nodes if node != lagging], delay_installs(monkeypatch, 3.0)
+
+    async def watch() -> None:
+        await watcher.__aenter__()
+        await watcher.create("/watched")
+        await watcher.get("/watched", events.append)
+
+    async def change() -> None:
+        async with make_client(cluster, leader) as client:
+            await client.set("/watched", b"new")
+
+    async def read_until_changed() -> None:
+        while (await retry(lambda: watcher.get("/watched"), ConnectionLoss))[0] != b"new":  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    def fall_behind(before_writes: Callable[[], object]) -> None:
+        count = len(indexes)
+        for peer in peers:
+            cluster.partition(lagging, peer)
+        before_writes()
+        write_many(cluster, leader, 200)
+        for peer in peers:
+            cluster.simulation.network.reset(node_host(lagging), node_host(peer))  # This drops the entries in transit.
+            cluster.heal(lagging, peer)
+        cluster.wait_for(lambda: indexes[count:] or None)
+
+    cluster.run(watch())
+    fall_behind(lambda: cluster.run(change()))
+    fall_behind(lambda: None)
+    assert cluster.applied_index(lagging) < indexes[0]
+    cluster.run(read_until_changed())
+    assert [event.path for event in events] == ["/watched"]
+    assert_catches_up(cluster, lagging, leader)
+    cluster.run(watcher.close())
     cluster.close()
 
 
