@@ -82,7 +82,9 @@ class ShardOperations:
 
     async def move(self, shard: ShardId, source: int, target: int) -> None:
         """Start moving a shard's replica between two nodes. Automatic balancing skips the shard until `rebalance`."""
-        await self._submit(lambda store: decisions.plan_requested_move(store, self.health(), shard, source, target))
+        await self._submit(
+            lambda store: decisions.plan_requested_move(store, self.health(), shard, source, target), needs_sizes=True
+        )
 
     async def rebalance(self, dry_run: bool = False) -> list[ReplicaMove]:
         """Start evening out the replica counts, unless `dry_run` is set. Return the expected moves."""
@@ -93,7 +95,7 @@ class ShardOperations:
             planned = decisions.plan_rebalance(store, self.health())
             return None if dry_run else Rebalance()
 
-        await self._submit(plan)
+        await self._submit(plan, needs_sizes=True)
         moves = []
         for move in planned:
             moves.append(move)
@@ -108,7 +110,7 @@ class ShardOperations:
                 decisions.check_drain(store, self.health(), node)
             return None if dry_run else Drain(node, is_draining=not cancel)
 
-        await self._submit(plan)
+        await self._submit(plan, needs_sizes=not cancel)
 
     async def set_leader_zone(self, zone: str) -> None:
         """Keep the leaders of all groups in a zone. An empty string removes the preference."""
@@ -166,17 +168,20 @@ class ShardOperations:
             raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, message)
         return frontend
 
-    async def _submit(self, plan: Callable[[ClusterStore], AnyCommand | None]) -> None:
-        """Plan a command with the current state and replicate it. Plan again if the state changes in between."""
+    async def _submit(self, plan: Callable[[ClusterStore], AnyCommand | None], *, needs_sizes: bool = False) -> None:
+        """Plan a command with the current state and replicate it. Plan again if the state changes in between.
+
+        Set `needs_sizes` if the plan moves replicas, and so must know whether they fit.
+        """
         frontend = await self._current_frontend()
         for _ in range(MAX_ATTEMPTS):
+            if needs_sizes:
+                await self._wait_for_sizes()
             try:
+                command = plan(frontend.store)
+                if command is None:
+                    return
                 async with asyncio.timeout(TIMEOUT_S):
-                    while self.health().is_awaiting_sizes:  # noqa: ASYNC110
-                        await asyncio.sleep(0.05)
-                    command = plan(frontend.store)
-                    if command is None:
-                        return
                     problem = (await frontend.submit(command)).problem
             except (InvalidChangeError, PlacementError, ChangeRejectedError) as error:
                 problem = str(error)
@@ -188,6 +193,14 @@ class ShardOperations:
             if problem != STALE_PLAN:
                 raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, problem)
         raise ClusterChangeError(ClusterErrorCode.CONFLICT, STALE_PLAN)
+
+    async def _wait_for_sizes(self) -> None:
+        deadline_s = asyncio.get_running_loop().time() + TIMEOUT_S
+        while self.health().is_awaiting_sizes:
+            if asyncio.get_running_loop().time() >= deadline_s:
+                problem = "nodes that have just connected have not reported the sizes of their shards"
+                raise ClusterChangeError(ClusterErrorCode.CONFLICT, f"{problem}, so nothing was changed: try again")
+            await asyncio.sleep(0.05)
 
 
 async def _wait_until_started(frontend: ClusterFrontend) -> None:

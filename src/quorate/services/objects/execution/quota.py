@@ -136,6 +136,10 @@ class Quota:
         used_bytes = max([used_bytes, *[self._quota.peer_bytes.get(node, 0) for node in receivers]])
         return not size_bytes or used_bytes + size_bytes <= self._quota.limit_bytes
 
+    def is_negligible(self, size_bytes: int) -> bool:
+        """Return whether a size is at most a 32nd of the headroom."""
+        return size_bytes <= (self._quota.hard_limit_bytes - self._quota.limit_bytes) // 32
+
     def rejects(self, commit: Commit, purpose: Purpose | None = None) -> bool:
         """Return whether the quota forbids a commit. `purpose` is required if the commit is a part of a larger one."""
         has_excess = self.excess_result_bytes() > 0

@@ -236,12 +236,23 @@ class SlotMover:
             if batch.start < batch.end:
                 for part in index.parts(batch):
                     await self._send(part)
+            if self._needs_usage_report(batch, index.quota_bytes(batch)):
+                await asyncio.sleep(USAGE_DELAY_S)
             # The source may be dropped as soon as the map records its last move.
             self._counts["moved_slots"] += batch.end - batch.start
             while self._locator.map.version < batch.version and not await self._host.finish_slot_move(batch):  # noqa: ASYNC110
                 await asyncio.sleep(RETRY_DELAY_S)
         while self._store.ownership.released == batch:
             await self._submit(index.next_purge(batch))
+
+    def _needs_usage_report(self, batch: SlotMove, size_bytes: int) -> bool:
+        """Return whether the nodes must report a batch before the next one may start.
+
+        The next target estimates the unreported batches from their number (see `_wait_for_usage_reports`), which is too
+        little for an oversized slot. The wait prolongs the freeze, so it is skipped if the headroom covers the error.
+        """
+        is_oversized = size_bytes > BATCH_BYTES // self._store.move_size_divisor
+        return is_oversized and not self._shard.quota.is_negligible(size_bytes) and bool(self._receivers(batch))
 
     async def _send(self, part: Adopt) -> None:
         """Return once the target has applied a part, however long that takes, or the batch can be abandoned."""

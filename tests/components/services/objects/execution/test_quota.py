@@ -11,6 +11,7 @@ import pytest
 import quorate
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import key_slot
+from quorate.services.api import ClusterChangeError
 from quorate.services.common.quota import StorageQuota
 from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.objects.execution.quota import Quota
@@ -255,25 +256,41 @@ def test_slots_do_not_move_to_a_full_follower() -> None:
     cluster.wait_until(lambda: cluster.is_resharded(1))
 
 
-def test_consecutive_batches_of_slots_do_not_overfill_a_follower() -> None:
-    """The follower has room for either of the two shards that it lacks, but not for both."""
-    cluster = sharded_cluster(6, 4, quota_bytes=1_000_000)
-    for cell in CELLS:
-        assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 1000}')).problem is None
+def assert_merge_does_not_overfill_a_follower(cluster: ObjectsCluster, room_bytes: int) -> None:
     cluster.sleep(2)
+    sources = [replica for shard in (1, 2, 3) for replica in cluster.replicas(shard).values()]
     follower = max(cluster.replicas(0).keys() - {cluster.leader_of(0)})
     quota = cluster.shard(follower).context.config.quota
-    measure, other_bytes = quota.measure, quota.limit_bytes - quota.measure() - 12_000
+    measure, other_bytes = quota.measure, quota.limit_bytes - quota.measure() - room_bytes
     quota.measure = lambda: measure() + other_bytes
     cluster.sleep(1)
     cluster.start_reshard(1)
-    sources = [replica for shard in (1, 2, 3) for replica in cluster.replicas(shard).values()]
     cluster.wait_until(
         lambda: cluster.is_resharded(1) or any(s.mover.stats()["move_obstacle"] == MoveObstacle.QUOTA for s in sources)
     )
     assert 0 < quota.limit_bytes - quota.measure() < 12_000
     quota.measure = measure
     cluster.wait_until(lambda: cluster.is_resharded(1))
+
+
+def test_consecutive_batches_of_slots_do_not_overfill_a_follower() -> None:
+    """The follower has room for either of the two shards that it lacks, but not for both."""
+    cluster = sharded_cluster(6, 4, quota_bytes=1_000_000)
+    for cell in CELLS:
+        assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 1000}')).problem is None
+    assert_merge_does_not_overfill_a_follower(cluster, room_bytes=12_000)
+
+
+def test_batches_after_an_oversized_slot_do_not_overfill_a_follower() -> None:
+    cluster = sharded_cluster(6, 2, quota_bytes=1_000_000)
+    cluster.wait_until(lambda: cluster.replicas(0).keys().isdisjoint(cluster.replicas(1)))
+    for replica in (*cluster.replicas(0).values(), *cluster.replicas(1).values()):
+        replica.store.move_size_divisor = 200
+    first = min(MOVING, key=lambda cell: key_slot(cell.key))
+    for cell in MOVING:
+        arguments = json.dumps({"bytes": 200_000 if cell == first else 3000}).encode()
+        assert cluster.run(0, cluster.frontend(0).call(cell, "grow", arguments)).problem is None
+    assert_merge_does_not_overfill_a_follower(cluster, room_bytes=210_000)
 
 
 @pytest.mark.parametrize("has_reports", [True, False])
@@ -289,6 +306,16 @@ def test_replica_that_does_not_fit_into_the_quota_is_not_moved(has_reports: bool
         controller.live_since_ms.clear()
     with pytest.raises(Exception, match="has no room for the shard"):
         cluster.run(0, cluster.nodes.nodes[0].shard_operations.move(1, cluster.leader_of(1), cluster.leader_of(0)))
+
+
+def test_only_commands_that_move_replicas_wait_for_the_sizes_of_shards() -> None:
+    cluster = sharded_cluster(4, 2)
+    operations = cluster.nodes.nodes[0].shard_operations
+    health = operations.health()._replace(is_awaiting_sizes=True)
+    operations.health = lambda: health
+    cluster.run(0, operations.set_leader_zone(""))
+    with pytest.raises(ClusterChangeError, match="nothing was changed"):
+        cluster.run(0, operations.rebalance())
 
 
 def test_node_that_a_moved_replica_overfills_reports_it_and_accepts_deletions(caplog: pytest.LogCaptureFixture) -> None:
