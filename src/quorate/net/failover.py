@@ -52,9 +52,11 @@ OUTCOME_WAIT_S: Final = 2.25
 MAX_UNSERVED_S: Final = 5.0
 """A node that passes its probes is left nevertheless once all its calls have failed for this long."""
 DEMOTION_S: Final = 30.0
-"""For at least this long afterwards, the client prefers the other nodes, even if they respond to their probes later.
+"""For this long afterwards, the node is demoted: the client spreads its calls only over the other nodes."""
+DEMOTION_MEMORY_S: Final = 600.0
+"""For this long after a demotion, a failover prefers the other nodes, even if they respond to their probes later.
 
-If its calls wait long, the demotion lasts until one such call could have waited for each node."""
+This must outlast the time in which the client waits in vain for further nodes, with one call's timeout for each."""
 REDIAL_INTERVAL_S: Final = 1.0
 """How often a client tries a new connection while the only address that responds has no leader."""
 AVOID_FULL_NODE_S: Final = 10.0
@@ -271,7 +273,7 @@ class Failover(Generic[N]):
             node.unserved_since_s = min(node.unserved_since_s, max(started_s, node.served_at_s))
             now_s = asyncio.get_running_loop().time()
             if now_s - node.unserved_since_s >= MAX_UNSERVED_S:
-                node.demoted_until_s = now_s + max(DEMOTION_S, len(self.nodes) * (now_s - started_s))
+                node.demoted_until_s = now_s + DEMOTION_S
                 self.report_failure(node, f"no call has succeeded for {MAX_UNSERVED_S:g} s")
 
     async def leave_full_node(self, node: N, deadline_s: float = inf) -> bool:
@@ -281,7 +283,7 @@ class Failover(Generic[N]):
         """
         loop = asyncio.get_running_loop()
         node.avoided_until_s = loop.time() + AVOID_FULL_NODE_S
-        for other in self.nodes:
+        for other in sorted(self.nodes, key=self.rank):
             if self.current is node and other.avoided_until_s <= loop.time() < deadline_s:
                 probe = self.probe(other)
                 await asyncio.wait([probe], timeout=min(SILENCE_TICKS * TICK_S, deadline_s - loop.time()))
@@ -338,7 +340,7 @@ class Failover(Generic[N]):
             health, problem = Health.FAILED, str(error) or "no response"
         if self._probes.get(node) is asyncio.current_task():
             del self._probes[node]
-            if health is Health.FAILED or not self._awaits_better_node(node):
+            if health is Health.FAILED or not self.awaits_better_node(node):
                 self._set_health(node, health, problem, is_confirmed=True)
                 self._move_if_better(node)
 
@@ -409,18 +411,21 @@ class Failover(Generic[N]):
         asyncio.get_running_loop().call_soon(self._abandon_attempts)
         self._wake_waiters()
 
-    def _awaits_better_node(self, probed: N) -> bool:
-        """Return whether a failover ignores a demoted node's response, because a better node may still respond.
+    def rank(self, node: N) -> float:
+        """Return a sort key that puts the recently demoted nodes last, in the order in which the client left them."""
+        is_recent = node.demoted_until_s + DEMOTION_MEMORY_S > asyncio.get_running_loop().time()
+        return node.demoted_until_s if is_recent else -inf
+
+    def awaits_better_node(self, node: N) -> bool:
+        """Return whether a failover in progress must ignore a node, because one with a better `rank` may still respond.
 
         Otherwise, the fastest probe would win, and the client could alternate between nearby nodes that serve nothing.
-        Among demoted nodes, the one that the client left first is best.
         """
-        return (
-            self.current is not None
-            and self.current.health is Health.FAILED
-            and probed.demoted_until_s > asyncio.get_running_loop().time()
-            and any(not node.problem and node.demoted_until_s < probed.demoted_until_s for node in self.nodes)
-        )
+        current, rank = self.current, self.rank(node)
+        if current is None or current.health is Health.HEALTHY or rank == -inf:
+            return False
+        is_in_use = node is current and node.health is Health.LEADERLESS
+        return not is_in_use and any(not other.problem and self.rank(other) < rank for other in self.nodes)
 
     def _move_if_better(self, probed: N) -> None:
         current, alternative = self.current, self._alternative

@@ -10,12 +10,15 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from quorate.client.objects.node_pool import NodePool, ObjectsNode
+from quorate.client.objects.node_pool import REQUIRE_LEADER, NodePool, ObjectsNode
 from quorate.client.objects.sender import RequestSender
 from quorate.errors import Unavailable
 from quorate.net.failover import DEMOTION_S, MAX_UNSERVED_S
 from quorate.net.http1.client import ClientResponse, HttpClient
 from tests.support.zookeeper.frontend_cluster import on_simulated_loop
+
+SUCCESS = ClientResponse(200, {}, b'{"nodes": []}')
+REFUSAL = ClientResponse(503, {"content-type": "application/problem+json"}, b'{"code": "unavailable"}')
 
 
 def test_weak_reads_avoid_demoted_nodes_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,32 +43,81 @@ def test_weak_reads_avoid_demoted_nodes_for_a_while(monkeypatch: pytest.MonkeyPa
     on_simulated_loop(scenario)
 
 
+class ScriptedNodes:
+    """Nodes a, b and c, of which c is distant. A stalled node passes its probes, but serves no call."""
+
+    def __init__(self, timeout_s: float = 10, distant_s: float = 0.08, responds: bool = True) -> None:
+        self.stalled, self.leaderless, self.called = "", "", ""
+        nodes, round_trips_s = self, {"a": 0.001, "b": 0.002, "c": distant_s}
+
+        class ScriptedClient(HttpClient):
+            async def probe(self, path: str, headers: Any, *_: Any, **__: Any) -> ClientResponse:
+                await asyncio.sleep(round_trips_s[self.host[0]])
+                self.last_received_s = asyncio.get_running_loop().time()
+                is_refused = self.host[0] in nodes.leaderless and REQUIRE_LEADER.keys() <= headers.keys()
+                return REFUSAL if is_refused else SUCCESS
+
+            async def request(self, method: str, path: str, headers: Any, *_: Any, **__: Any) -> ClientResponse:
+                if path.startswith("/-/"):
+                    return await self.probe(path, {})
+                nodes.called += self.host[0]
+                if self.host[0] not in nodes.stalled:
+                    return await self.probe(path, headers)
+                await asyncio.sleep(float(headers["quorate-timeout"]) if responds else 2 * timeout_s)
+                return REFUSAL
+
+        self.pool = NodePool(["a,b,c"], None, {}, Random(0), ScriptedClient)
+        self.sender = RequestSender(self.pool, timeout_s, "one")
+
+    async def read(self, count: int, timeout_s: float | None = None) -> str:
+        """Make some calls in sequence, and return the names of the nodes that received them."""
+        self.called = ""
+        for _ in range(count):
+            with suppress(Unavailable, TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self.sender.read("/cell/x", "x", "strong")
+        return self.called
+
+
+@pytest.mark.parametrize("distant_s", [0.08, 0.3])
 @pytest.mark.parametrize(("timeout_s", "responds"), [(10, True), (60, True), (30, False)])
-def test_calls_try_each_node_once_until_one_serves(timeout_s: float, responds: bool) -> None:
-    """Two nearby nodes pass their probes but serve no call, and the distant third node works."""
-    round_trips_s, called = {"a": 0.001, "b": 0.002, "c": 0.08}, []
-    success = ClientResponse(200, {}, b'{"nodes": []}')
-    refusal = ClientResponse(503, {"content-type": "application/problem+json"}, b'{"code": "unavailable"}')
-
-    class ScriptedClient(HttpClient):
-        async def probe(self, *_: Any, **__: Any) -> ClientResponse:
-            await asyncio.sleep(round_trips_s[self.host[0]])
-            self.last_received_s = asyncio.get_running_loop().time()
-            return success
-
-        async def request(self, method: str, path: str, headers: Any, *_: Any, **__: Any) -> ClientResponse:
-            called.append(self.host[0])
-            if called[-1] == "c":
-                return await self.probe()
-            await asyncio.sleep(float(headers["quorate-timeout"]) if responds else 2 * timeout_s)
-            return refusal
-
+def test_calls_try_each_node_once_until_one_serves(timeout_s: float, responds: bool, distant_s: float) -> None:
     async def scenario() -> None:
-        sender = RequestSender(NodePool(["a,b,c"], None, {}, Random(0), ScriptedClient), timeout_s, "one")
-        for _ in range(3):
-            with suppress(Unavailable):
-                await sender.read("/cell/x", "x", "strong")
-        assert called[:3] == ["a", "b", "c"]
-        await sender.close()
+        nodes = ScriptedNodes(timeout_s, distant_s, responds)
+        nodes.stalled = "ab"
+        assert (await nodes.read(3)).startswith("abc")
+        await nodes.sender.close()
+
+    on_simulated_loop(scenario)
+
+
+def test_client_returns_to_the_node_that_it_left_first_even_after_a_long_call() -> None:
+    async def scenario() -> None:
+        nodes = ScriptedNodes(timeout_s=60)
+        nodes.stalled = "a"
+        assert await nodes.read(2) == "ab"
+        assert nodes.pool.failover.nodes[0].demoted_until_s <= asyncio.get_running_loop().time() + DEMOTION_S
+        nodes.stalled = "bc"
+        assert await nodes.read(4, timeout_s=6) == "bcaa"
+        await nodes.sender.close()
+
+    on_simulated_loop(scenario)
+
+
+@pytest.mark.parametrize("problem", ["full", "leaderless"])
+def test_client_leaves_a_full_or_leaderless_node_for_one_that_is_not_demoted(problem: str) -> None:
+    async def scenario() -> None:
+        nodes = ScriptedNodes()
+        nodes.stalled = "a"
+        assert await nodes.read(2) == "ab"
+        await asyncio.sleep(2)
+        if problem == "full":
+            await nodes.pool.failover.leave_full_node(nodes.pool.failover.nodes[1])
+        else:
+            nodes.leaderless = "b"
+        for _ in range(4):
+            assert "a" not in await nodes.read(1)
+            await asyncio.sleep(0.5)
+        await nodes.sender.close()
 
     on_simulated_loop(scenario)

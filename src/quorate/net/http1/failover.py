@@ -171,7 +171,7 @@ class NodeRotation(Generic[N]):
         loop, failover = asyncio.get_running_loop(), self._failover
         required = Health.HEALTHY if self._needs_leader else Health.LEADERLESS
         nodes = [node for node in failover.nodes if node not in self._tried]
-        nodes.sort(key=lambda node: (node is not failover.current, node.demoted_until_s > loop.time(), -node.health))
+        nodes.sort(key=lambda node: (node is not failover.current, failover.rank(node), -node.health))
         for count, node in enumerate(nodes, 1):
             # The search probes a reported node after the others. Otherwise, a nearby one would never be left.
             is_reported = node is failover.current and node.health is Health.FAILED and not node.is_confirmed
@@ -182,9 +182,12 @@ class NodeRotation(Generic[N]):
             if loop.time() >= deadline_s:
                 return None
             for candidate in nodes[:count]:
-                if candidate.health >= required and candidate.is_responsive:
+                if candidate.health >= required and self._is_usable(candidate):
                     return candidate
-        return next((node for node in nodes if node.is_responsive), None)
+        return next((node for node in nodes if self._is_usable(node)), None)
+
+    def _is_usable(self, node: N) -> bool:
+        return node.is_responsive and not self._failover.awaits_better_node(node)
 
     def on_refusal(self, node: N, problem: str) -> None:
         """Record that a node has responded that it cannot serve the request."""

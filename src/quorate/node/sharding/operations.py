@@ -66,7 +66,8 @@ class ShardOperations:
         if frontend is not None and shard_count < len(replica_sets(frontend.store)):
             await self._check_histories(frontend.store)
         await self._submit(
-            lambda store: decisions.plan_reshard(store, self.health(), SHARDED_SERVICE, shard_count, replica_count)
+            lambda store: decisions.plan_reshard(store, self.health(), SHARDED_SERVICE, shard_count, replica_count),
+            needs_sizes=True,
         )
 
     async def _check_histories(self, store: ClusterStore) -> None:
@@ -171,7 +172,7 @@ class ShardOperations:
     async def _submit(self, plan: Callable[[ClusterStore], AnyCommand | None], *, needs_sizes: bool = False) -> None:
         """Plan a command with the current state and replicate it. Plan again if the state changes in between.
 
-        Set `needs_sizes` if the plan moves replicas, and so must know whether they fit.
+        Set `needs_sizes` if the plan places replicas, and so must know whether they fit.
         """
         frontend = await self._current_frontend()
         for _ in range(MAX_ATTEMPTS):

@@ -249,7 +249,8 @@ class SlotMover:
         """Return whether the nodes must report a batch before the next one may start.
 
         The next target estimates the unreported batches from their number (see `_wait_for_usage_reports`), which is too
-        little for an oversized slot. The wait prolongs the freeze, so it is skipped if the headroom covers the error.
+        little for an oversized slot. With much data, every slot is oversized, so errors that the headroom covers
+        are accepted.
         """
         is_oversized = size_bytes > BATCH_BYTES // self._store.move_size_divisor
         return is_oversized and not self._shard.quota.is_negligible(size_bytes) and bool(self._receivers(batch))

@@ -308,7 +308,7 @@ def test_replica_that_does_not_fit_into_the_quota_is_not_moved(has_reports: bool
         cluster.run(0, cluster.nodes.nodes[0].shard_operations.move(1, cluster.leader_of(1), cluster.leader_of(0)))
 
 
-def test_only_commands_that_move_replicas_wait_for_the_sizes_of_shards() -> None:
+def test_only_commands_that_place_replicas_wait_for_the_sizes_of_shards() -> None:
     cluster = sharded_cluster(4, 2)
     operations = cluster.nodes.nodes[0].shard_operations
     health = operations.health()._replace(is_awaiting_sizes=True)
