@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -53,6 +55,9 @@ class Wild(quorate.Object):
     def add(self) -> int:
         self.count += 1
         return self.count
+
+    def pid(self) -> int:
+        return os.getpid()
 
     def sleep(self) -> None:
         time.sleep(60)
@@ -144,6 +149,28 @@ def run_scenario(tmp_path: Path) -> Callable[[Callable[[WorkerHarness], Awaitabl
             await harness.worker.stop()
 
     return lambda scenario: asyncio.run(main(scenario))
+
+
+@pytest.mark.integration
+def test_pause_of_the_whole_machine_does_not_count_towards_the_time_limit(tmp_path: Path) -> None:
+    (file := tmp_path / "wild.py").write_text(CODE)
+
+    async def scenario() -> None:
+        harness = WorkerHarness(file, time_limit_s=1)
+        await harness.start()
+        try:
+            pid = int((await harness.call(1, "pid")).results[0].value)
+            os.kill(pid, signal.SIGSTOP)
+            call = asyncio.create_task(harness.call(2, "add"))
+            await asyncio.sleep(0.05)  # The supervisor reads the last heartbeat.
+            time.sleep(1.1)  # noqa: ASYNC251
+            await asyncio.sleep(0.05)  # The node resumes first.
+            os.kill(pid, signal.SIGCONT)
+            assert (await call).problem is None
+        finally:
+            await harness.worker.stop()
+
+    asyncio.run(scenario())
 
 
 @pytest.mark.integration

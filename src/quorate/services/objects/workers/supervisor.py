@@ -341,20 +341,20 @@ class WorkerProcess:
     async def _monitor(self, exited: asyncio.Future[int], process: ChildProcess) -> bool:
         """Poll the process. Return True when it exits, or False if it makes no progress within the time limit."""
         loop = asyncio.get_running_loop()
-        last_progress, since_s, initial_cpu_wait_s = process.read_progress(), loop.time(), 0.0
+        last_progress, stalled_s, initial_cpu_wait_s = process.read_progress(), 0.0, 0.0
         while not exited.done():
+            previous_poll_s = loop.time()
             await self._wait_for_next_poll(exited)
+            # A late poll counts only in part. If the whole machine was paused, the process could not run either.
+            stalled_s += min(loop.time() - previous_poll_s, self._options.time_limit_s / POLLS_PER_TIME_LIMIT)
             progress = process.read_progress()
             _, work_id, call_index = progress
             if progress != last_progress or not self._has_loaded:
-                last_progress, since_s, self.is_stuck = progress, loop.time(), False
+                last_progress, stalled_s, self.is_stuck = progress, 0.0, False
                 initial_cpu_wait_s = process.cpu_wait_s() if work_id else 0.0
-            elif loop.time() - since_s >= self._options.time_limit_s:
+            elif stalled_s >= self._options.time_limit_s:
                 return False
-            elif (
-                work_id
-                and (elapsed_s := loop.time() - since_s - process.cpu_wait_s() + initial_cpu_wait_s) >= SLOW_CALL_S
-            ):
+            elif work_id and (elapsed_s := stalled_s - process.cpu_wait_s() + initial_cpu_wait_s) >= SLOW_CALL_S:
                 self.is_stuck = True
                 self._on_slow_call(work_id, call_index, elapsed_s)
         return True
