@@ -80,3 +80,14 @@ def test_source_digest_covers_all_imports_of_compiled_modules() -> None:
                 seen.add(target)
                 pending.append(target)
     assert {name.split(".")[1] for name in seen if "." in name} <= covered
+
+
+def test_compiled_code_does_not_await_in_an_exception_handler() -> None:
+    """mypyc would leave the exception current, so that it becomes the context of every later one in the thread."""
+    assert [
+        f"{name}:{handler.lineno}"
+        for name in COMPILED_MODULES | SIMULATOR_MODULES
+        for handler in ast.walk(MODULES[name].tree)
+        if isinstance(handler, ast.ExceptHandler)
+        and any(isinstance(node, ast.Await | ast.AsyncWith | ast.AsyncFor) for node in ast.walk(handler))
+    ] == []

@@ -624,13 +624,16 @@ class ZooKeeperClient:
         while self._unsent:
             connection.send(self._unsent.popleft(), self._next_xid())
         while not connection.lost.done():
+            reason = ""
             try:
                 with self._failover.attempt(
                     server, can_repeat=True, needs_leader=not self.is_read_only, is_stream=True
                 ):
                     await self._ping_until_lost(connection)
             except AbandonedError as error:
-                await self._leave(connection, f"{server.name}: {error}")
+                reason = f"{server.name}: {error}"
+            if reason:  # mypyc leaks the exception if its handler awaits.
+                await self._leave(connection, reason)
         if self._is_connecting():
             self._failover.report_failure(server, connection.lost.result())
 
