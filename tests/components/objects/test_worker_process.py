@@ -8,7 +8,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -152,7 +151,9 @@ def run_scenario(tmp_path: Path) -> Callable[[Callable[[WorkerHarness], Awaitabl
 
 
 @pytest.mark.integration
-def test_pause_of_the_whole_machine_does_not_count_towards_the_time_limit(tmp_path: Path) -> None:
+def test_pause_of_the_whole_machine_does_not_count_towards_the_time_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (file := tmp_path / "wild.py").write_text(CODE)
 
     async def scenario() -> None:
@@ -163,7 +164,9 @@ def test_pause_of_the_whole_machine_does_not_count_towards_the_time_limit(tmp_pa
             os.kill(pid, signal.SIGSTOP)
             call = asyncio.create_task(harness.call(2, "add"))
             await asyncio.sleep(0.05)  # The supervisor reads the last heartbeat.
-            time.sleep(1.1)  # noqa: ASYNC251
+            loop = asyncio.get_running_loop()
+            clock = loop.time
+            monkeypatch.setattr(loop, "time", lambda: clock() + 60)  # This is all that the node sees of its own pause.
             await asyncio.sleep(0.05)  # The node resumes first.
             os.kill(pid, signal.SIGCONT)
             assert (await call).problem is None
