@@ -233,6 +233,7 @@ def count_round_trips(cluster: Cluster, holder: Lock, waiter: Lock) -> float:
     return elapsed_s / ROUND_TRIP_S
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 @pytest.mark.parametrize(
     ("create_holder", "create_waiter"),
@@ -502,6 +503,7 @@ def test_claim_is_withdrawn_when_an_rpc_and_its_retry_are_cancelled(cluster: Clu
 # --- semaphores and queues -------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(3))
 def test_semaphore_grants_exactly_the_claims_within_their_limit(cluster: Cluster, seed: int) -> None:
     random, clients = Random(seed), [cluster.client(host) for host in cluster.hosts]
@@ -521,6 +523,7 @@ def test_semaphore_grants_exactly_the_claims_within_their_limit(cluster: Cluster
         task.cancel()
 
 
+@pytest.mark.integration
 def test_disconnected_waiter_occupies_only_its_own_permit(cluster: Cluster) -> None:
     absent, client = cluster.client(cluster.leader), cluster.client(cluster.leader)
     holders = [hold(cluster, lambda *_: client.semaphore("name", limit=2).permit()) for _ in range(2)]
@@ -533,6 +536,7 @@ def test_disconnected_waiter_occupies_only_its_own_permit(cluster: Cluster) -> N
     assert first.result() < second.result()
 
 
+@pytest.mark.integration
 def test_slow_promotion_of_due_jobs_is_not_reported_as_an_outage(cluster: Cluster) -> None:
     queue = cluster.client(cluster.follower).queue("name")
     queue._policy._wall_clock = lambda: cluster.simulation.now_s

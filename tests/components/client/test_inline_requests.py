@@ -256,6 +256,7 @@ def test_signal_handler_may_call_and_raise(client: quorate.Objects, node: FakeNo
     assert len(node.requests) == 3
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::ResourceWarning")
 def test_exception_at_any_step_does_not_mix_up_responses(client: quorate.Objects) -> None:
     for step in itertools.count():

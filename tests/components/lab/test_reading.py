@@ -15,6 +15,7 @@ from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.reading import read_page, reading_links
 
 
+@pytest.mark.integration
 def test_every_link_opens_and_so_do_the_links_and_images_of_its_lesson() -> None:
     read = cache(read_page)
 

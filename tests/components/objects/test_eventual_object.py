@@ -345,6 +345,7 @@ def test_schema_check_of_successive_releases(releases: list[Any], message: str) 
         assert re.search(message, found) if message and len(registered) == len(releases) else not found
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("filler_count", [MAX_SMALL_ENTRIES - 10, MAX_SMALL_ENTRIES + 1])
 def test_worker_that_has_cached_a_large_state_behaves_like_a_new_one(filler_count: int) -> None:
     choices, worker = random.Random(1), Worker()

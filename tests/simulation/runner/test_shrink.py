@@ -41,6 +41,7 @@ def test_only_the_causing_injection_remains(shrunk: ShrinkProgress) -> None:
     assert shrunk.smallest.check == "poisoned", "a smaller plan must fail the same check"
 
 
+@pytest.mark.integration
 def test_durations_are_minimized(shrunk: ShrinkProgress) -> None:
     plan = shrunk.smallest.plan
     assert plan.injections[0].for_s <= 0.1

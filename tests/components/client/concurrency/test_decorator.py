@@ -14,6 +14,7 @@ import quorate
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads
 
 
+@pytest.mark.integration
 def test_each_call_holds_the_lock_and_releases_it(address: str) -> None:
     with quorate.Client(address) as client:
 

@@ -8,6 +8,8 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import cast
 
+import pytest
+
 from quorate.client.etcd.client import EtcdClient
 from quorate.net.grpc.api import Call, ServerOptions, UnaryMethod
 from quorate.net.grpc.framing import encode_message
@@ -61,6 +63,7 @@ class Proxy:
         self._writers.clear()
 
 
+@pytest.mark.integration
 def test_idle_client_reconnects_automatically(address: str) -> None:
     async def main() -> None:
         async with Proxy(address).running() as proxy, EtcdClient([proxy.address], Random(1)) as client:

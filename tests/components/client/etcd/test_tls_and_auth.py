@@ -79,6 +79,7 @@ def client_context(certificates: Certificates, authority: str, client: str | Non
     return ssl_context
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("build", [asyncio.SelectorEventLoop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_calls_and_watches_over_tls(secure_address: str, certificates: Certificates, build: LoopFactory) -> None:
     async def main() -> None:

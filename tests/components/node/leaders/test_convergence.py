@@ -168,6 +168,7 @@ def test_every_constant_set_of_faults_ends_with_the_best_leader(count: int, faul
             model.assert_best_leaders()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("zone", [(), (0,), (2,), (1, 2)], ids=str)
 def test_balancing_does_not_undo_a_transfer_for_a_fault(zone: tuple[int, ...]) -> None:
     for broken, health in product([(), ((0, 1),), ((0, 2),), ((1, 2),)], product(SINGLE_FAULTS, repeat=3)):

@@ -119,6 +119,7 @@ def send_command(cluster: ZooKeeperCluster, node: int, word: bytes = b"isro") ->
     return cluster.run(ask())
 
 
+@pytest.mark.integration
 def test_node_whose_listener_opened_without_a_leader_is_ready_only_after_a_read_index() -> None:
     cluster = start_cluster()
     cluster.kill(2)

@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import patch
 
+import pytest
+
 from quorate.node.monitoring.loop_lag import RECENT_WINDOW_S, LoopLagMonitor
 from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.monitoring.stall_detector import (
@@ -71,6 +73,7 @@ class DetectorHarness:
 # --- warnings --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_loop_stall_is_logged_once() -> None:
     harness = DetectorHarness()
     harness.stall_for(312)

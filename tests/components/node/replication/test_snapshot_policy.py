@@ -79,6 +79,7 @@ def snapshots(monkeypatch: pytest.MonkeyPatch) -> dict[int, list[tuple[int, int]
     return taken
 
 
+@pytest.mark.integration
 def test_snapshots_of_a_large_store_are_proportional_to_the_writes_and_staggered(
     snapshots: dict[int, list[tuple[int, int]]],
 ) -> None:

@@ -366,6 +366,7 @@ def test_silent_recursor_holds_a_limited_number_of_queries(
     asyncio.run(run())
 
 
+@pytest.mark.integration
 def test_forged_queries_cannot_direct_many_large_responses_at_a_host(
     service: DnsService, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -127,6 +127,7 @@ def test_leader_balance_is_optimal_and_stable(shards: list[tuple[int, set[int]]]
     assert not [*plan_transfers(leaders, candidates)]
 
 
+@pytest.mark.integration
 def test_leaders_come_to_rest_if_some_transfers_are_always_declined() -> None:
     for seed in range(300):
         random = Random(seed)

@@ -75,6 +75,7 @@ class Boxes(ObjectsCluster):
         return self.run(node, fetch())
 
 
+@pytest.mark.integration
 def test_in_and_count_equal_a_full_scan_on_several_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     boxes = Boxes(INDEXED, 90)
     boxes.reshard(3, 1)
@@ -90,6 +91,7 @@ def test_in_and_count_equal_a_full_scan_on_several_shards(monkeypatch: pytest.Mo
         assert boxes.query(parameters, path="/-/count/box") == count
 
 
+@pytest.mark.integration
 def test_every_plan_equals_a_full_scan_after_a_reshard(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, sizes = Boxes(INDEXED, 30), [n * 7 % 11 for n in range(30)]
     cluster.reshard(2)

@@ -56,6 +56,7 @@ def test_only_one_of_two_concurrent_edits_succeeds() -> None:
     assert sorted(write(ObjectsCluster(), "edit", record("a", n=1), record("a", n=2))) == ["conflict", "created"]
 
 
+@pytest.mark.integration
 def test_an_import_and_a_scan_cover_all_shards_during_a_reshard(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.services.objects.repair.editor.MAX_SCAN_BYTES", 200)
     cluster, keys = sharded_cluster(4, 2), list[str]()
@@ -106,6 +107,7 @@ async def peek(t: quorate.Transaction) -> int:
         return -1
 
 
+@pytest.mark.integration
 def test_a_migration_that_fails_in_a_transaction_is_reported_until_another_node_repairs_it() -> None:
     cluster = ObjectsCluster()
     cluster.add(0, APPLES, 0)

@@ -108,6 +108,7 @@ def test_each_kind_of_growth_leaves_room_for_the_next_until_the_hard_limit() -> 
     assert not harness.quota.is_reached()
 
 
+@pytest.mark.integration
 def test_backlog_of_tiny_jobs_that_wait_for_retries_leaves_room_for_sessions() -> None:
     harness = QuotaHarness(0)
     harness.write(txn(delete(b"job")))

@@ -92,6 +92,7 @@ def stream(frontends: ClusterHarness, request: pb.RangeRequest, **metadata: str)
     return pb.RangeStreamResponse.FromString(b"".join(messages)).range_response
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("small_messages")
 def test_merged_messages_equal_range(frontends: ClusterHarness) -> None:
     rng, store, client = Random(0), frontends.cluster.nodes[0].store, AuthClient(frontends)
@@ -103,6 +104,7 @@ def test_merged_messages_equal_range(frontends: ClusterHarness) -> None:
         assert stream(frontends, request) == client.call(request), request
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("small_messages")
 @pytest.mark.parametrize("seed", [0, *soak(1, 2, 3)])
 def test_writes_and_compactions_between_steps_do_not_change_the_result(seed: int) -> None:
@@ -216,6 +218,7 @@ def test_installing_a_snapshot_ends_the_stream(frontends: ClusterHarness) -> Non
     assert read_with_pause(frontends, lambda _: frontends.run_on_loop(on_restored)) == EtcdError.TIMEOUT.message
 
 
+@pytest.mark.integration
 def test_permission_is_needed_until_the_end_and_outcomes_are_audited() -> None:
     audit = Mock(logs_reads=True, logs_writes=False)
     with running_frontends(audit=audit) as frontends:

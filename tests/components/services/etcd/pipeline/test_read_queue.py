@@ -302,6 +302,7 @@ def test_cheap_read_does_not_wait_for_expensive_reads() -> None:
     assert not any(client.responses for client in latest)
 
 
+@pytest.mark.integration
 def test_no_new_read_starts_while_buffer_limit_is_exceeded() -> None:
     harness = PipelineHarness()
     costs = [10 * MAX_SHORT_READ_COST] * 10

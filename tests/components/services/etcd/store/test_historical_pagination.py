@@ -19,6 +19,7 @@ def delete(store: EtcdStore, key: bytes, range_end: bytes = b"") -> None:
     assert apply(store, pb.DeleteRangeRequest(key=key, range_end=range_end)).deleted
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(6))
 def test_pages_match_the_state_at_every_revision(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Keys are created, deleted and recreated at varying intervals, and part of the history is compacted."""

@@ -46,6 +46,7 @@ def test_watchers_on_every_node_receive_every_write(frontends: ClusterHarness) -
     )
 
 
+@pytest.mark.integration
 def test_one_stream_serves_a_thousand_watches(frontends: ClusterHarness) -> None:
     call = WatchCall(frontends)
     call.create(b"a", count=1_000)
@@ -59,6 +60,7 @@ def test_one_stream_serves_a_thousand_watches(frontends: ClusterHarness) -> None
     assert received == {watch_id: [b"1", b"2"] for watch_id in range(1_000)}
 
 
+@pytest.mark.integration
 def test_slow_client_blocks_no_others_and_eventually_receives_all_events(frontends: ClusterHarness) -> None:
     slow, fast = WatchCall(frontends, 1, lazy=True), WatchCall(frontends, 1)
     slow.send(create_request(b"a"))
@@ -72,6 +74,7 @@ def test_slow_client_blocks_no_others_and_eventually_receives_all_events(fronten
     assert [event[0] for event in slow.events(100)] == revisions
 
 
+@pytest.mark.integration
 def test_watch_catches_up_on_history_during_writes(frontends: ClusterHarness) -> None:
     for number in range(300):
         put(frontends, b"a", b"%d" % number)
@@ -96,6 +99,7 @@ def test_periodic_progress_notification_is_sent() -> None:
         assert (progress.watch_id, len(progress.events)) == (0, 0)
 
 
+@pytest.mark.integration
 def test_one_connection_serves_many_watch_streams(frontends: ClusterHarness) -> None:
     """Some clients open one stream per watch. The copies of one large value must then be sent incrementally."""
 

@@ -131,6 +131,7 @@ def test_deleted_object_is_not_listed_while_its_metadata_remains() -> None:
     assert listed_keys(cluster, 1) == ("ann",)
 
 
+@pytest.mark.integration
 def test_anti_entropy_stops_when_equal_states_were_built_in_different_orders() -> None:
     """https://github.com/basho/riak_kv/issues/1189: equal objects had different hashes, and were repaired forever."""
     cluster = EventualCluster()

@@ -48,6 +48,7 @@ def measure_write(cluster: EventualCluster, node: int, level: Replicas) -> tuple
     return sum(sent), sum(logged)
 
 
+@pytest.mark.integration
 def test_cost_of_a_write_follows_the_size_of_the_change(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = EventualCluster()
     cluster.write(0, "lunch", "vote", type_name="poll", first=0, count=5_000, replicas=Replicas.ALL)
@@ -63,6 +64,7 @@ def test_cost_of_a_write_follows_the_size_of_the_change(monkeypatch: pytest.Monk
     assert len({cluster.table(node).get(KEY) for node in range(3)}) == 1
 
 
+@pytest.mark.integration
 def test_merged_difference_equals_the_merged_full_state(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, random = EventualCluster(), Random(1)
     cluster.write(0, "lunch", "vote", type_name="poll", first=0, count=30, replicas=Replicas.ALL)

@@ -514,6 +514,7 @@ def test_large_token_is_served_singly_and_passed_on(healthy: Site, kind: str) ->
     assert healthy.send(1, "POST /-/batch", [["GET", "/cell/a", "", ""]], token=str(token)).status == 429
 
 
+@pytest.mark.integration
 def test_client_has_few_large_tokens_in_flight() -> None:
     site = Site()
     site.isolate(1)

@@ -135,6 +135,7 @@ def test_slot_that_is_larger_than_a_batch_moves_in_parts() -> None:
     assert (source_stat(cluster, "moved_rows"), source_stat(cluster, "moved_slots")) == (100, SLOT_COUNT // 2)
 
 
+@pytest.mark.integration
 def test_move_waits_for_a_prepared_transaction() -> None:
     cluster = new_cluster()
     key = object_key(MOVING[0])
@@ -212,6 +213,7 @@ def test_results_and_tasks_of_the_only_shard_are_resharded() -> None:
     assert counts(cluster, [*ids]) == [21 if cell == MOVING[0] else 1 for cell in ids]
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("is_blocked", [False, True])
 def test_cancelled_reshard_starts_no_other_batch(is_blocked: bool, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -332,6 +332,7 @@ def test_fence_rejects_commits_and_survives_snapshots_and_slot_moves() -> None:
     assert apply(source, SetFence(SchemaFence(6)), commit) == [0, 1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("signature", ["(self) -> list[Size]", "(self, size: Size) -> None"])
 def test_positional_fields_that_clients_use_cannot_be_reordered(signature: str) -> None:
     def source(*names: str) -> str:
