@@ -377,7 +377,6 @@ def test_full_request_budget_does_not_stall_another_client(half_close: bool) -> 
     harness.run_bad_client(work)
 
 
-@pytest.mark.integration
 @pytest.mark.skipif("QUORATE_COMPILED" in os.environ, reason="methods of compiled classes cannot be patched")
 def test_decompressed_bytes_are_bounded_per_flush() -> None:
     harness = SimulatedServer()

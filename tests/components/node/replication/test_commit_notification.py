@@ -64,7 +64,6 @@ def test_commit_notification_is_not_delayed_while_a_follower_has_a_session(monke
     assert cluster.run(count_stale_reads()) == 0
 
 
-@pytest.mark.integration
 @pytest.mark.skipif("QUORATE_COMPILED" in os.environ, reason="compiled methods do not appear on the stack")
 def test_timer_sends_no_separate_commit_notifications_for_a_sequential_writer(monkeypatch: pytest.MonkeyPatch) -> None:
     # The timer expires every few writes, at times that are unrelated to them.

@@ -86,7 +86,6 @@ def test_member_that_has_never_started_is_not_a_replica() -> None:
     assert cluster.read(1, "ann", replicas=Replicas.QUORUM)["views"] == 2
 
 
-@pytest.mark.integration
 def test_request_that_one_replica_refuses_runs_on_another(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = EventualCluster(4)
     cluster.reshard(1, 3)
