@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from itertools import count
 
 import msgspec
@@ -314,8 +315,10 @@ def test_only_commands_that_place_replicas_wait_for_the_sizes_of_shards() -> Non
     health = operations.health()._replace(is_awaiting_sizes=True)
     operations.health = lambda: health
     cluster.run(0, operations.set_leader_zone(""))
-    with pytest.raises(ClusterChangeError, match="nothing was changed"):
-        cluster.run(0, operations.rebalance())
+    cluster.run(0, operations.drain(1, cancel=True, dry_run=True))
+    for command in (operations.rebalance, partial(operations.reshard, 3), partial(operations.drain, 1)):
+        with pytest.raises(ClusterChangeError, match="nothing was changed"):
+            cluster.run(0, command())
 
 
 def test_node_that_a_moved_replica_overfills_reports_it_and_accepts_deletions(caplog: pytest.LogCaptureFixture) -> None:
