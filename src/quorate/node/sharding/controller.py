@@ -130,20 +130,15 @@ class PlacementController:
         quota_bytes |= {node: report.quota_bytes for node, report in self.reports.items() if report.quota_bytes}
         # Of a shard's sizes, the largest remains. A replica that is catching up reports too little.
         shard_bytes = dict(sorted(size for report in self.reports.values() for size in report.shard_bytes.items()))
-        return NodeHealth(live, full, down | full_disks, lost, quota_bytes, shard_bytes, self._is_awaiting_sizes(live))
+        is_awaiting_reports = self._is_awaiting_reports(live)
+        return NodeHealth(live, full, down | full_disks, lost, quota_bytes, shard_bytes, is_awaiting_reports)
 
-    def _is_awaiting_sizes(self, live: frozenset[NodeId]) -> bool:
-        """Return whether a shard lacks reports from a majority of its nodes, and one that just connected owes one."""
+    def _is_awaiting_reports(self, live: frozenset[NodeId]) -> bool:
+        """Return whether a member of a sharded cluster has just connected, and has not reported yet."""
         now_ms = self._last_step_ms
-        awaited = {
-            node
+        return self._store.sharding.shard_map is not None and any(
+            now_ms - self.live_since_ms.get(node, now_ms) <= REPEAT_REPORT_MS + REPORT_INTERVAL_MS
             for node in live.intersection(self._store.members).difference(self.reports)
-            if now_ms - self.live_since_ms.get(node, now_ms) <= REPEAT_REPORT_MS + REPORT_INTERVAL_MS
-        }
-        return bool(awaited) and any(
-            2 * sum(node in self.reports for node in each.reached_nodes) <= len(each.reached_nodes)
-            for each in replica_sets(self._store).values()
-            if not awaited.isdisjoint(each.reached_nodes)
         )
 
     def _track_members(self, now_ms: int, elapsed_ms: int) -> None:

@@ -48,8 +48,8 @@ class NodeHealth(NamedTuple):
     """The storage quota of each live node."""
     shard_bytes: Mapping[ShardId, int] = {}
     """How much of a node's quota a replica of each shard uses."""
-    is_awaiting_sizes: bool = False
-    """Whether reports on a shard's size are still expected. Plans must wait, because it would seem to fit anywhere."""
+    is_awaiting_reports: bool = False
+    """Whether a node owes its first report. Plans must wait, because it and its shards would seem to be empty."""
 
 
 def unavailable_reason(store: ClusterStore, health: NodeHealth, node: int) -> str | None:
@@ -216,7 +216,7 @@ def _require_replica_set(store: ClusterStore, shard: ShardId) -> ReplicaSet:
 def next_automatic_command(store: ClusterStore, health: NodeHealth) -> PlaceShard | MarkBalanced | None:
     """Return the command that the leader of the cluster group should submit now, if any."""
     state, by_shard = store.sharding, replica_sets(store)
-    if state.shard_map is None or health.is_awaiting_sizes:
+    if state.shard_map is None or health.is_awaiting_reports:
         return None
     if health.lost.intersection(state.balanced):
         # Such a node gets its share again if it returns.

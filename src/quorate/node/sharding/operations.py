@@ -67,7 +67,7 @@ class ShardOperations:
             await self._check_histories(frontend.store)
         await self._submit(
             lambda store: decisions.plan_reshard(store, self.health(), SHARDED_SERVICE, shard_count, replica_count),
-            needs_sizes=True,
+            needs_usage=True,
         )
 
     async def _check_histories(self, store: ClusterStore) -> None:
@@ -84,7 +84,7 @@ class ShardOperations:
     async def move(self, shard: ShardId, source: int, target: int) -> None:
         """Start moving a shard's replica between two nodes. Automatic balancing skips the shard until `rebalance`."""
         await self._submit(
-            lambda store: decisions.plan_requested_move(store, self.health(), shard, source, target), needs_sizes=True
+            lambda store: decisions.plan_requested_move(store, self.health(), shard, source, target), needs_usage=True
         )
 
     async def rebalance(self, dry_run: bool = False) -> list[ReplicaMove]:
@@ -96,7 +96,7 @@ class ShardOperations:
             planned = decisions.plan_rebalance(store, self.health())
             return None if dry_run else Rebalance()
 
-        await self._submit(plan, needs_sizes=True)
+        await self._submit(plan, needs_usage=True)
         moves = []
         for move in planned:
             moves.append(move)
@@ -111,7 +111,7 @@ class ShardOperations:
                 decisions.check_drain(store, self.health(), node)
             return None if dry_run else Drain(node, is_draining=not cancel)
 
-        await self._submit(plan, needs_sizes=not cancel)
+        await self._submit(plan, needs_usage=not cancel)
 
     async def set_leader_zone(self, zone: str) -> None:
         """Keep the leaders of all groups in a zone. An empty string removes the preference."""
@@ -169,15 +169,15 @@ class ShardOperations:
             raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, message)
         return frontend
 
-    async def _submit(self, plan: Callable[[ClusterStore], AnyCommand | None], *, needs_sizes: bool = False) -> None:
+    async def _submit(self, plan: Callable[[ClusterStore], AnyCommand | None], *, needs_usage: bool = False) -> None:
         """Plan a command with the current state and replicate it. Plan again if the state changes in between.
 
-        Set `needs_sizes` if the plan places replicas, and so must know whether they fit.
+        Set `needs_usage` if the plan places replicas, and so must know whether they fit.
         """
         frontend = await self._current_frontend()
         for _ in range(MAX_ATTEMPTS):
-            if needs_sizes:
-                await self._wait_for_sizes()
+            if needs_usage:
+                await self._wait_for_reports()
             try:
                 command = plan(frontend.store)
                 if command is None:
@@ -195,11 +195,11 @@ class ShardOperations:
                 raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, problem)
         raise ClusterChangeError(ClusterErrorCode.CONFLICT, STALE_PLAN)
 
-    async def _wait_for_sizes(self) -> None:
+    async def _wait_for_reports(self) -> None:
         deadline_s = asyncio.get_running_loop().time() + TIMEOUT_S
-        while self.health().is_awaiting_sizes:
+        while self.health().is_awaiting_reports:
             if asyncio.get_running_loop().time() >= deadline_s:
-                problem = "nodes that have just connected have not reported the sizes of their shards"
+                problem = "nodes that have just connected have not reported their storage usage"
                 raise ClusterChangeError(ClusterErrorCode.CONFLICT, f"{problem}, so nothing was changed: try again")
             await asyncio.sleep(0.05)
 

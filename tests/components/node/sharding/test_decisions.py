@@ -127,7 +127,7 @@ def test_automatic_moves_fit_into_the_quota_of_their_target(is_draining: bool) -
     with pytest.raises(PlacementError, match="node 4 has no room"):
         decisions.check_drain(cluster.store, health, 1)
     cluster.apply_ok(Drain(1) if is_draining else Rebalance())
-    assert decisions.next_automatic_command(cluster.store, HEALTHY._replace(is_awaiting_sizes=True)) is None
+    assert decisions.next_automatic_command(cluster.store, HEALTHY._replace(is_awaiting_reports=True)) is None
     for _ in range(3):
         while command := decisions.next_automatic_command(cluster.store, health):
             cluster.apply_ok(command)

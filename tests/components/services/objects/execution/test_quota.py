@@ -309,10 +309,24 @@ def test_replica_that_does_not_fit_into_the_quota_is_not_moved(has_reports: bool
         cluster.run(0, cluster.nodes.nodes[0].shard_operations.move(1, cluster.leader_of(1), cluster.leader_of(0)))
 
 
-def test_only_commands_that_place_replicas_wait_for_the_sizes_of_shards() -> None:
+def test_reshard_waits_for_the_report_of_a_full_node_that_has_just_connected() -> None:
+    cluster = sharded_cluster(4, 2, quota_bytes=100_000)
+    full = min(range(1, 4), key=lambda node: sum(node in cluster.replicas(shard) for shard in (0, 1)))
+    hosted = next(replicas[full] for shard in (0, 1) if full in (replicas := cluster.replicas(shard)))
+    hosted.context.config.quota.measure = lambda: 100_000
+    cluster.sleep(2)
+    controller = cluster.nodes.nodes[0]._admin.placement
+    assert controller.health().full == {full}
+    del controller.reports[full], controller.live_since_ms[full]
+    cluster.run(0, cluster.nodes.nodes[0].shard_operations.reshard(3))
+    cluster.wait_until(lambda: len(cluster.replicas(2)) == 3)
+    assert full not in cluster.replicas(2)
+
+
+def test_only_commands_that_place_replicas_wait_for_usage_reports() -> None:
     cluster = sharded_cluster(4, 2)
     operations = cluster.nodes.nodes[0].shard_operations
-    health = operations.health()._replace(is_awaiting_sizes=True)
+    health = operations.health()._replace(is_awaiting_reports=True)
     operations.health = lambda: health
     cluster.run(0, operations.set_leader_zone(""))
     cluster.run(0, operations.drain(1, cancel=True, dry_run=True))
