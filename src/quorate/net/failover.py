@@ -191,6 +191,8 @@ class Failover(Generic[N]):
         self._on_failed = on_failed
         self._alternative: N | None = None
         """A node with a leader, which replaces `current` if the next probe still finds none there."""
+        self._ruled_out: set[N] = set()
+        """The nodes whose problem was seen during the latest failover. An older problem may have ended unnoticed."""
         self._probes: dict[N, asyncio.Task[None]] = {}
         self._search_task: asyncio.Task[None] | None = None
         self._waiters: dict[asyncio.Future[None], None] = {}
@@ -375,9 +377,9 @@ class Failover(Generic[N]):
         node.silent_ticks = 0 if node.last_received_s > previous_tick_s else node.silent_ticks + 1
         # Only a probe clears a problem, so data on other connections must not keep a lost probe in flight.
         waited_ticks = node.ticks_since_probe if node.problem else node.silent_ticks
-        if node.silent_ticks == SILENCE_TICKS:
+        if node.silent_ticks >= SILENCE_TICKS:
             self._set_health(node, Health.FAILED, "no response", is_confirmed=True)
-        elif waited_ticks >= PROBE_TIMEOUT_TICKS:
+        if waited_ticks >= PROBE_TIMEOUT_TICKS:
             self._cancel_probe(node)
 
     # --- decisions ---------------------------------------------------------------------------
@@ -385,6 +387,12 @@ class Failover(Generic[N]):
     def _set_health(self, node: N, health: Health, problem: str, *, is_confirmed: bool = False) -> None:
         previous, node.health, node.problem = node.health, health, problem
         node.is_confirmed = is_confirmed or (node.is_confirmed and health is previous)
+        if node is self.current and previous is Health.HEALTHY:
+            self._ruled_out.clear()
+        if problem:
+            self._ruled_out.add(node)
+        else:
+            self._ruled_out.discard(node)
         if health is not previous:
             # Time that calls spent waiting for an election does not count. A node whose probes just arrive late
             # alternates between these two states, however, and must not start anew each time.
@@ -425,7 +433,7 @@ class Failover(Generic[N]):
         if current is None or current.health is Health.HEALTHY or rank == -inf:
             return False
         is_in_use = node is current and node.health is Health.LEADERLESS
-        return not is_in_use and any(not other.problem and self.rank(other) < rank for other in self.nodes)
+        return not is_in_use and any(other not in self._ruled_out and self.rank(other) < rank for other in self.nodes)
 
     def _move_if_better(self, probed: N) -> None:
         current, alternative = self.current, self._alternative

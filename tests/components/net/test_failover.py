@@ -9,7 +9,16 @@ from random import Random
 
 import pytest
 
-from quorate.net.failover import MAX_UNSERVED_S, OUTCOME_WAIT_S, AbandonedError, Failover, Node
+from quorate.net.failover import (
+    DEMOTION_MEMORY_S,
+    DEMOTION_S,
+    MAX_UNSERVED_S,
+    OUTCOME_WAIT_S,
+    AbandonedError,
+    Failover,
+    Health,
+    Node,
+)
 from tests.support.zookeeper.frontend_cluster import on_simulated_loop
 
 
@@ -116,6 +125,36 @@ def test_demoted_node_is_used_if_the_others_are_silent() -> None:
         for node in failover.nodes:
             node.is_silent = node is not first
         assert await leave_unserving_node(failover) == first.name
+
+    on_simulated_loop(scenario)
+
+
+@pytest.mark.parametrize(("pause_s", "expected"), [(0, "c"), (DEMOTION_S + DEMOTION_MEMORY_S, "a")])
+def test_node_that_failed_before_the_failover_is_preferred_to_a_demoted_one(pause_s: float, expected: str) -> None:
+    async def scenario() -> None:
+        failover, _ = await connect()
+        failover.set_nodes(failover.nodes[:3])
+        failover.nodes[2].probe_s = 0.3
+        assert await leave_unserving_node(failover) == "b"
+        await asyncio.sleep(1 + pause_s)
+        failover.report_failure(failover.nodes[2], "connection refused")
+        assert await leave_unserving_node(failover) == expected
+
+    on_simulated_loop(scenario)
+
+
+def test_failover_does_not_wait_again_for_a_node_that_is_still_silent() -> None:
+    async def scenario() -> None:
+        failover, first = await connect()
+        failover.set_nodes(failover.nodes[:3])
+        _, second, third = failover.nodes
+        third.is_silent = True
+        assert await leave_unserving_node(failover) == second.name
+        await asyncio.sleep(1.5)
+        assert third.health is Health.FAILED
+        second.is_silent = True
+        failover.report_failure(second, "connection refused")
+        assert await failover.choose(now_s() + 1) is first
 
     on_simulated_loop(scenario)
 
