@@ -14,7 +14,7 @@ from quorate.node.config.config import PlacementConfig
 from quorate.node.leaders.policy import FORGET_MS
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.probe import Probe
-from quorate.simulation.harness.workload import Scenario
+from quorate.simulation.harness.workload import ClientWorld, Scenario
 from quorate.simulation.liveness.outages import LONG_OUTAGE_PERIOD, OUTAGE_KINDS, OutageFaults, generate_outages
 from quorate.simulation.liveness.readiness import CatchUpChecker
 from quorate.simulation.runner.campaign import CampaignTotals, Summary, run_and_summarize
@@ -66,6 +66,21 @@ def test_shrinking_keeps_only_the_outage_that_stalls() -> None:
     shrink(progress, stall_in_isolation, 1)
     shrunk = progress.smallest.plan
     assert (shrunk.injections, shrunk.outages, shrunk.round_trip_ms) == ((), (Outage("isolation", 25),), 1)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("pauses_s", "check"), [((30, 30), None), ((1, 50), "liveness")])
+def test_time_limit_of_finish_restarts_after_finished_work(pauses_s: tuple[int, ...], check: str | None) -> None:
+    finished: list[int] = []
+
+    async def finish(world: ClientWorld) -> None:
+        for pause_s in pauses_s:
+            await asyncio.sleep(pause_s)
+            finished.append(pause_s)
+
+    scenario = Scenario(lambda world: asyncio.sleep(0), finish, count_finished_work=lambda: len(finished))
+    result = run(QUIET, service=replace(SERVICES["etcd"], create_scenario=lambda workload: scenario))
+    assert (result.violation and result.violation.check) == check
 
 
 @pytest.mark.integration

@@ -147,6 +147,8 @@ class Scenario:
     """Returns why state that is replicated without consensus has not converged, or "". The run waits for it last."""
     probe: Callable[[Probe], Coroutine[Any, Any, None]] | None = None
     """Runs on each client machine of the liveness phase, after the checks above. See `harness.probe`."""
+    count_finished_work: Callable[[], int] = int
+    """Returns how much of a finite amount of work is done. The time limit of `finish` restarts whenever this grows."""
 
 
 class CheckedStore(Protocol):
@@ -307,6 +309,9 @@ class Workload:
 
     def is_done(self) -> bool:
         return self._finished
+
+    def count_finished_work(self) -> int:
+        return self._scenario.count_finished_work()
 
     def unsettled_reason(self) -> str:
         return self._scenario.unsettled_reason()

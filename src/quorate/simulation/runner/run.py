@@ -544,9 +544,8 @@ class _Run:
                 workload.stop()
             if self._has_tasks:
                 self._world.shards.synchronize_clocks()
-            self._wait_for(
-                lambda: all(map(Workload.is_done, workloads)), FINISH_TIMEOUT_S + grace_s, "all clients to finish"
-            )
+            while not all(map(Workload.is_done, workloads)):
+                self._wait_for_finished_work(FINISH_TIMEOUT_S + grace_s)
             self._settle()
             for workload in workloads:
                 for violation in workload.violations():
@@ -558,6 +557,16 @@ class _Run:
                 )
         except DeadlockError as error:
             raise Violation("deadlock", str(error)) from error
+
+    def _wait_for_finished_work(self, timeout_s: float) -> None:
+        """Wait until all clients have finished, or until a `Scenario.count_finished_work` grows."""
+        workloads = self._workloads
+        count = sum(map(Workload.count_finished_work, workloads))
+        self._wait_for(
+            lambda: all(map(Workload.is_done, workloads)) or sum(map(Workload.count_finished_work, workloads)) > count,
+            timeout_s,
+            "all clients to finish",
+        )
 
     def _run_outages(self) -> None:
         """Run the liveness phase: first the outages that spare a healthy core, and then those of single shards."""

@@ -47,7 +47,13 @@ class SmallQuotaClients:
         self._resource = FencedResource("lock", 1)
 
     def scenario(self) -> Scenario:
-        return Scenario(self._run_client, self._fill_and_drain, probe=probe_etcd)
+        # The quota holds over 3,000 empty jobs, which take up to ten minutes to drain on permanently slow disks.
+        return Scenario(
+            self._run_client,
+            self._fill_and_drain,
+            probe=probe_etcd,
+            count_finished_work=lambda: len(self._jobs.completed),
+        )
 
     async def _run_client(self, world: ClientWorld) -> None:
         async with _connect(world) as client:
