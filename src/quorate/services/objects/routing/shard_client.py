@@ -36,8 +36,10 @@ from quorate.services.sharded import RouterHost, own_zone_first
 RESEND_INTERVAL_S: Final = 0.5
 """The time until a request is first sent again. It doubles with each attempt, because requests may be large."""
 MAX_RESEND_INTERVAL_S: Final = 2.0
-LOST_AFTER_S: Final = 2.0
-"""How long a request that must not be resent waits for its response."""
+LOST_AFTER_S: Final = 5.0
+"""How long a request that must not be resent waits for its response, unless its leader is replaced or unreachable.
+
+A leader with slow links keeps its role and needs two round trips. If those took longer, every retry would fail too."""
 RETRY_DELAY_S: Final = 0.05
 ZONE_RETRY_MS: Final = 10_000
 """After a weak read got no response from a replica, the shard's reads ignore zones for this long."""

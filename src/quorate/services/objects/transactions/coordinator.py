@@ -46,14 +46,20 @@ from quorate.services.objects.routing.messages import (
     ValidateReads,
     Vote,
 )
-from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, RequestLost, ShardClient, ShardGone
+from quorate.services.objects.routing.shard_client import (
+    LOST_AFTER_S,
+    RETRY_DELAY_S,
+    RequestLost,
+    ShardClient,
+    ShardGone,
+)
 from quorate.services.objects.store.commands import Attempt, Commit, Prepare, Task, object_slot
 from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult
 from quorate.services.objects.store.task_index import place_tasks, task_slot
 from quorate.services.objects.transactions.replica import Replica
 from quorate.services.objects.transactions.resolution import Resolver
 
-PREPARE_TIMEOUT_S: Final = 3.0
+PREPARE_TIMEOUT_S: Final = LOST_AFTER_S
 """An attempt is aborted unless all participants vote in this time, so that a failed shard does not block the others."""
 ATTEMPT_LIFETIME_MS: Final = 10_000
 """The time from the start of two-phase commit until the attempt's deadline."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from itertools import permutations
 
 import pytest
 
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.shard import ShardFrontend
 from quorate.services.objects.transactions.executor import TransactionExecutor
+from quorate.simulation.harness.cluster import node_host
 from tests.components.services.objects.transactions.bank import Bank, Gate
 
 pytestmark = pytest.mark.integration
@@ -112,6 +114,21 @@ def test_unreachable_shard_is_named_and_does_not_hold_up_the_objects_of_others()
     bank.settle()  # Nothing accumulates while the shard is down.
     bank.restart(node)
     assert bank.counts(hot, lost) == [15, 11]
+
+
+@pytest.mark.parametrize("delay_s", [0.6, 1.0])
+def test_transaction_commits_while_a_participant_has_a_leader_with_slow_links(delay_s: float) -> None:
+    """The vote takes two round trips: from the coordinator to that leader, and from there to a follower."""
+    bank = Bank(replica_count=3)
+    key, slow, coordinator = bank.account(1), bank.leader_of(1), bank.leader_of(0)
+    assert slow != coordinator
+    for step in range(1, 11):  # A sudden delay would look like a failure, and cause an election.
+        for other in {0, 1, 2} - {slow}:
+            for link in permutations([node_host(slow), node_host(other)]):
+                bank.simulation.network.link(*link).delay_s = (delay_s * step / 10,) * 2
+        bank.sleep(1)
+    assert bank.value(bank.start("add", 0, node=coordinator, timeout_s=10, amounts={key: 1})) == [11]
+    assert bank.leader_of(1) == slow
 
 
 def test_decision_outlasts_a_long_outage_of_its_participant_and_aborts_are_given_up() -> None:
