@@ -328,6 +328,8 @@ class RequestSender:
 
     def _prepare_retry(self, request: StrongRequest, problem: ProblemBody, error: QuorateError) -> NextStep:
         """Raise the request's final error if there is one. Otherwise, replace the request id if that helps."""
+        if problem.now_ms:  # Later requests need the cluster's time, even if this one must keep its id.
+            self._clock_offset_ms = problem.now_ms - self._now_ms()
         step = request.retries.on_problem(problem)
         if step is NextStep.RAISE:
             raise error
@@ -335,9 +337,7 @@ class RequestSender:
             if problem.error == NO_DEDUPLICATION:
                 raise _unknown_eventual_write(request.method, request.path, "the first attempt was not confirmed")
             raise request.unknown_outcome("the cluster cannot tell whether it was executed", error) from error
-        if step is NextStep.CORRECT_CLOCK:
-            self._clock_offset_ms = problem.now_ms - self._now_ms()
-        elif step is NextStep.CHANGE_PRIMARY:
+        if step is NextStep.CHANGE_PRIMARY:
             request.failed_primaries[primary_slot(request.body, request.id)] = problem.shard
         if step is not NextStep.RETRY:
             request.id = self._new_request_id(request)

@@ -304,8 +304,8 @@ def key_cache_full() -> RequestResult:
     return _error_result("unavailable", "IdempotencyCacheFull", message)
 
 
-def outcome_unknown() -> RequestResult:
-    return _error_result("unknown", "OutcomeUnknown", _OUTCOME_UNKNOWN)
+def outcome_unknown(**details: object) -> RequestResult:
+    return _error_result("unknown", "OutcomeUnknown", _OUTCOME_UNKNOWN, **details)
 
 
 def conflict(key: bytes) -> RequestResult:

@@ -315,8 +315,10 @@ class LeaderForwarder:
                 self._on_refusal(pending, problem.code, problem.name == MAYBE_EXECUTED)
                 return
             if pending.open_attempts > 1 and problem.code != "unknown" and not is_recorded(problem):
-                # This error says nothing about the earlier attempts.
-                result = outcome_unknown()
+                # This error says nothing about the earlier attempts. A wrong clock is corrected for later calls anyway,
+                # because every call to a slow leader is resent.
+                has_time = self.request_ids.correct_clock(pending.route.shard, result)
+                result = outcome_unknown(**json.loads(problem.details)) if has_time else outcome_unknown()
             result = with_shard(result, pending.route.shard)
         elif result.key_parameter is not None:
             self._primaries.learn(pending.target.key, result.key_parameter)

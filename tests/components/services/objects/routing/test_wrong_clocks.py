@@ -1,0 +1,59 @@
+"""Tests that clients and nodes correct the time in their request ids, even if every call to the leader is resent.
+
+The first call has several attempts in flight when it is rejected as too old, so its outcome is unknown.
+"""
+
+from __future__ import annotations
+
+from itertools import permutations
+from random import Random
+
+import pytest
+
+import quorate
+from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.slots import key_slot
+from quorate.simulation.harness.cluster import client_host, node_host
+from quorate.simulation.workloads.objects.transport import SimulatedObjects
+from tests.components.services.objects.routing.test_watches import WatchedCluster
+from tests.support.objects_cluster import Cell
+
+pytestmark = pytest.mark.integration
+
+TARGET = next(ObjectName("cell", key) for key in "abcdefgh" if key_slot(key) > 8_192)
+DAY_S = 86_400
+
+
+def cluster_with_distant_node() -> tuple[WatchedCluster, int]:
+    """Return a cluster, and a node that has no replica of `TARGET` and slow links to its leader."""
+    cluster = WatchedCluster(node_count=4)
+    cluster.reshard(2, 3)
+    shard = cluster.frontend(0).locator.owner(key_slot(TARGET.key))
+    leader, (distant,) = cluster.leader_of(shard), cluster.routers().keys() - cluster.replicas(shard).keys()
+    cluster.add(leader, TARGET, 1)
+    for step in range(1, 11):  # A sudden delay would look like a failure.
+        for link in permutations([node_host(leader), node_host(distant)]):
+            cluster.simulation.network.link(*link).delay_s = (0.06 * step,) * 2
+        cluster.sleep(1)
+    return cluster, distant
+
+
+def test_client_corrects_its_clock_after_an_unknown_outcome() -> None:
+    cluster, distant = cluster_with_distant_node()
+    servers, wrong_time_s = [f"{node_host(distant)}:8000"], cluster.time_ms() / 1000 - DAY_S
+
+    async def write_twice() -> int:
+        async with SimulatedObjects(servers, Random(0), wall_clock=lambda: wrong_time_s) as objects:
+            with pytest.raises(quorate.OutcomeUnknown):
+                await objects.call(Cell.add, TARGET.key, 10)
+            return await objects.call(Cell.add, TARGET.key, 1)
+
+    assert cluster.simulation.run(cluster.simulation.boot(client_host(2), "client-2"), write_twice()) == 2
+
+
+def test_node_corrects_its_clock_after_an_unknown_outcome() -> None:
+    cluster, distant = cluster_with_distant_node()
+    cluster.nodes.machine(distant).wall_offset_ms -= DAY_S * 1000
+    problem = cluster.add(distant, TARGET, 10).problem
+    assert problem is not None and problem.code == "unknown"
+    assert cluster.add(distant, TARGET, 1).value == b"2"
