@@ -380,6 +380,7 @@ class Failover(Generic[N]):
         if node.silent_ticks >= SILENCE_TICKS:
             self._set_health(node, Health.FAILED, "no response", is_confirmed=True)
         if waited_ticks >= PROBE_TIMEOUT_TICKS:
+            self._ruled_out.add(node)
             self._cancel_probe(node)
 
     # --- decisions ---------------------------------------------------------------------------

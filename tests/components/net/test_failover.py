@@ -159,6 +159,21 @@ def test_failover_does_not_wait_again_for_a_node_that_is_still_silent() -> None:
     on_simulated_loop(scenario)
 
 
+def test_demoted_node_is_used_if_a_failed_one_sends_data_but_responds_to_no_probe() -> None:
+    async def scenario() -> None:
+        failover, first = await connect()
+        failover.set_nodes(failover.nodes[:3])
+        _, second, third = failover.nodes
+        third.is_silent = True
+        assert await leave_unserving_node(failover) == second.name
+        await asyncio.sleep(60)
+        third.is_sending = second.is_silent = True
+        failover.report_failure(second, "connection refused")
+        assert await failover.choose(now_s() + 5) is first
+
+    on_simulated_loop(scenario)
+
+
 @pytest.mark.parametrize("is_downloading", [False, True])
 def test_slow_response_causes_no_failover(is_downloading: bool) -> None:
     async def scenario() -> None:
