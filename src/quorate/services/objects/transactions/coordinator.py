@@ -59,8 +59,10 @@ from quorate.services.objects.store.task_index import place_tasks, task_slot
 from quorate.services.objects.transactions.replica import Replica
 from quorate.services.objects.transactions.resolution import Resolver
 
-PREPARE_TIMEOUT_S: Final = LOST_AFTER_S
-"""An attempt is aborted unless all participants vote in this time, so that a failed shard does not block the others."""
+PREPARE_TIMEOUT_S: Final = LOST_AFTER_S + 1
+"""An attempt is aborted unless all participants vote in this time, so that a failed shard does not block the others.
+
+A lost request ends earlier, so that `ShardClient` also searches for a new leader."""
 ATTEMPT_LIFETIME_MS: Final = 10_000
 """The time from the start of two-phase commit until the attempt's deadline."""
 RELEASE_TIMEOUT_S: Final = 2.0
