@@ -647,6 +647,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         draining=(11,),
         balanced=(12,),
         pinned=(13,),
+        revision_floor=14,
     ),
     cluster_commands.Recover(
         cluster_id="s1",
@@ -664,6 +665,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         ),
         founding_records=[],
         version=12,
+        revision_floor=13,
     ),
     cluster_store._MembershipState(
         format=1,

@@ -89,6 +89,8 @@ async def restore_cluster(
     staged: dict[NodeId, list[SnapshotInfo]] = {node: [] for node in disks}
     logs: dict[int, RecoveredState] = {}
     bumps = source.revision_bumps(revision_bump)
+    if revision := source.restored_revision(revision_bump):
+        plan.sharding = replace(plan.sharding, revision_floor=revision)
     for group, record in plan.directory.groups.items():
         old, loaded, target = source.groups.get(group), source.stores.get(group), plan.group_configuration(group)
         index, term = (1, 1) if old is None else (max(old.last_index, 1), old.next_term())

@@ -60,7 +60,7 @@ from quorate.node.backup.shard_recovery import (
     describe_missing_shards,
     find_slot_problem,
     replace_omitted_shards,
-    revision_bumps,
+    restored_revision,
     shards_of,
     summarize_shard,
 )
@@ -218,9 +218,17 @@ class RecoverySource:
         targets = map(self.members.group_configuration_version, self.members.groups)
         return max([self.members.version, *targets, *(group.configuration.version for group in self.groups.values())])
 
+    def restored_revision(self, revision_bump: int) -> int:
+        """Return the revision to which every shard advances, or 0 if none does."""
+        return restored_revision(self.members, (each.shard for each in self.stores.values()), revision_bump)
+
     def revision_bumps(self, revision_bump: int) -> dict[int, int]:
         """Return the amount by which to advance the revision of each store."""
-        return revision_bumps(self.members, {group: each.shard for group, each in self.stores.items()}, revision_bump)
+        revision = self.restored_revision(revision_bump)
+        return {
+            group: revision - each.shard.revision if revision and each.shard else revision_bump
+            for group, each in self.stores.items()
+        }
 
     def other_voters(self) -> list[NodeId]:
         """Return the other known voters of all groups. Writes that only they stored are lost."""
@@ -616,7 +624,8 @@ async def _rebuild_data_dir(
     )
     records = [record for group, record in source.records().items() if group in source.groups]
     survivor = Member(node, peer, "", options.incarnation, voter=True)
-    command = Recover(options.cluster_id, survivor, records, source.membership_version() + 1)
+    revision = source.restored_revision(options.revision_bump)
+    command = Recover(options.cluster_id, survivor, records, source.membership_version() + 1, revision)
     members = apply_recovery(source, command)
     new_entries, metadata = (
         _recovery_entries(source, command, members.groups),

@@ -20,11 +20,11 @@ import msgspec
 from quorate._version import __version__
 from quorate.common.docs_links import docs_link
 
-FIRST: Final = 25
+FIRST: Final = 26
 """The format of the first release, and of every store that has applied no entry. It is never raised afterwards."""
-OLDEST: Final = 25
+OLDEST: Final = 26
 """The oldest format that a cluster can use while it has a node of this release."""
-NEWEST: Final = 25
+NEWEST: Final = 26
 """A released format never changes, and `OLDEST` is at most the previous release's `NEWEST`. Never reuse a number."""
 
 

@@ -8,7 +8,7 @@ decision once all participants have resolved, so the operator has to accept the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from msgspec.structs import replace
@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from quorate.node.sharding.topology import shards_by_group
 from quorate.services.api import RestorableStore
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
-from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
 
 
@@ -113,18 +112,11 @@ def replace_omitted_shards(members: ClusterStore, load: Callable[[int], object],
         store_of(move.source).skip_move(move)
 
 
-def revision_bumps(
-    members: ClusterStore, stores: Mapping[int, ShardSummary | None], revision_bump: int
-) -> dict[int, int]:
-    """Return the amount by which to advance each group's revision.
+def restored_revision(members: ClusterStore, shards: Iterable[ShardSummary | None], revision_bump: int) -> int:
+    """Return the revision to which a restore advances every shard, or 0 if it advances none.
 
     All shards advance past the highest revision of any, because a lost slot move may have taken an object there. The
-    revisions of a shard that a partial backup omits are unknown, but they jumped if that shard was ever recovered.
+    revisions of a shard that a partial backup omits are unknown, but they may have jumped to `revision_floor`.
     """
-    bumps = dict.fromkeys(stores, revision_bump)
-    revisions = {group: store.revision for group, store in stores.items() if store is not None}
-    if revision_bump:
-        jumps = [replica_set.epoch.first_index for replica_set in replica_sets(members).values() if replica_set.epoch]
-        for group, revision in revisions.items():
-            bumps[group] += max([*revisions.values(), *jumps]) - revision
-    return bumps
+    revisions = [shard.revision for shard in shards if shard is not None]
+    return max(members.sharding.revision_floor, *revisions) + revision_bump if revision_bump and revisions else 0

@@ -254,9 +254,9 @@ class RecoveryCoordinator:
         epochs = [replica_set.epoch for replica_set in by_shard.values() if replica_set.epoch is not None]
         replicas = [replica for report in reports.values() if report is not None for replica in report.replicas or ()]
         # A slot move that the survivor has missed may have brought it the revisions of any other shard.
-        used = [*(epoch.first_index for epoch in epochs), *(max(r.last_index, r.revision) for r in replicas)]
+        used = [store.sharding.revision_floor, *(max(r.last_index, r.revision) for r in replicas)]
         terms = [*(epoch.term for epoch in epochs), *(replica.term for replica in survivors.replicas.values())]
-        first_index, term = max(used, default=0) + revision_bump, max(terms, default=0) + 1
+        first_index, term = max(used) + revision_bump, max(terms, default=0) + 1
         return StartEpoch(store.version, by_shard[shard].version, shard, source, first_index, term)
 
     def _is_settled(self, survivors: Survivors) -> bool:

@@ -181,6 +181,8 @@ class Recover(Command, frozen=True, tag="Recover"):
     """The groups of the new cluster if the old one was never formed, as in an import. Otherwise the groups are kept."""
     version: int = 0
     """The minimum new version, in case another group's log has a later version than the cluster group."""
+    revision_floor: int = 0
+    """The revision to which the shards were advanced, if they were. See `ShardingState.revision_floor`."""
 
 
 class CreateGroup(Command, frozen=True, tag="CreateGroup"):

@@ -135,6 +135,8 @@ class RecoveryCommands:
             nodes.append(min(cluster.shard_voters, key=lambda node: node in current.replica_ids))
         cluster.group_registry.start_epoch(shard_map.groups[command.shard], epoch, source.incarnation, nodes)
         cluster.schemas = cluster.schemas.after_recovery()
+        revision_floor = max(cluster.sharding.revision_floor, command.first_index)
+        cluster.sharding = replace(cluster.sharding, revision_floor=revision_floor)
         self._set(recovery)
 
     def finish_recovery(self, command: FinishRecovery) -> None:

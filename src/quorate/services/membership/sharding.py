@@ -80,6 +80,11 @@ class ShardingState(msgspec.Struct, frozen=True, array_like=True):
     """The latest shard recovery, if there has been one."""
     lost_incarnations: dict[str, int] = {}
     """The incarnations that recoveries have declared lost, each with the ID of its node."""
+    revision_floor: int = 0
+    """The highest revision to which a recovery or a restore has advanced any shard. The next one must start above it.
+
+    A slot move passes such revisions to other shards, so they outlive their shard, and no survivor may know of them.
+    """
 
     @property
     def active_recovery(self) -> ShardRecovery | None:
@@ -345,12 +350,12 @@ class ShardingCommands:
             balanced=tuple(node for node in state.balanced if node in members),
         )
 
-    def on_recovered(self) -> None:
+    def on_recovered(self, revision_floor: int) -> None:
         """Forget what was decided about the former nodes, so that all shards spread over the nodes that join."""
         labels = {
             node: labels for node, labels in self._cluster.sharding.labels.items() if node in self._cluster.members
         }
-        self._update(labels=labels, draining=(), balanced=(), pinned=())
+        self._update(labels=labels, draining=(), balanced=(), pinned=(), revision_floor=revision_floor)
 
     def on_service_dropped(self) -> None:
         """Forget the dropped shards. The labels and the leader zone also apply to the other services."""

@@ -600,7 +600,7 @@ class ClusterStore:
         self.removed |= removed
         # The new cluster may be started with any code. Its shards have no fence, so they must log it again.
         self.schemas = self.schemas.with_only_members(()).after_recovery()
-        self._shards.on_recovered()
+        self._shards.on_recovered(max(self.sharding.revision_floor, command.revision_floor))
         self.group_registry.on_recovered(survivor.node)
 
     def _reset_members(

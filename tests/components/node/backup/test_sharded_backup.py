@@ -16,7 +16,12 @@ from click.testing import CliRunner
 
 from quorate.cli.ops.snapshot import backup_to_dict, describe_backup, snapshot
 from quorate.net.http1.messages import StreamingResponse
-from quorate.node.backup.shard_recovery import ShardSummary, find_slot_problem, replace_omitted_shards, revision_bumps
+from quorate.node.backup.shard_recovery import (
+    ShardSummary,
+    find_slot_problem,
+    replace_omitted_shards,
+    restored_revision,
+)
 from quorate.node.disaster_recovery import (
     RecoveryError,
     RecoveryOptions,
@@ -30,7 +35,6 @@ from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.common.shard_map import ShardMap, SlotMove, SlotRange
 from quorate.services.membership.commands import Add
-from quorate.services.membership.directory import Epoch, GroupDirectory, GroupRecord, ReplicaSet
 from quorate.services.membership.safety_check import assess_change
 from quorate.services.membership.sharding import ShardingState
 from quorate.services.membership.store import ClusterStore
@@ -213,6 +217,7 @@ def test_restored_shards_serve_on_one_node_and_spread_as_members_join(tmp_path: 
     assert cluster.start_alone() == [1, 2, 3]
     assert cluster.shard_map() == shard_map
     assert max(revisions := [cluster.shard(0, shard).store.revision for shard in SHARDS]) - min(revisions) <= 1
+    assert 0 <= min(revisions) - cluster.nodes.nodes[0].members.sharding.revision_floor < 10
 
     cluster.nodes.initial_members = range(1)
     members = cluster.nodes.nodes[0].members
@@ -309,12 +314,8 @@ def test_omitted_source_of_a_slot_move_releases_the_slots_whose_rows_may_have_ar
 
 def test_restore_advances_past_the_revisions_of_an_omitted_shard_that_was_once_recovered() -> None:
     members = ClusterStore()
-    members.sharding = ShardingState(shard_map=ShardMap({0: 1}, 1))
-    replica_set = ReplicaSet((0,), {0: 1}, 1, 1, Epoch(1, 0, first_index=5000, term=2, map_version=1))
-    members.group_registry.reset(
-        GroupDirectory(1, groups={1: GroupRecord(1, "objects", "raft", replica_set=replica_set)}), {}
-    )
-    assert revision_bumps(members, {1: ShardSummary(0, 0)}, 100) == {1: 5100}
+    members.sharding = ShardingState(shard_map=ShardMap({0: 1}, 1), revision_floor=5000)
+    assert restored_revision(members, [ShardSummary(0, 0)], 100) == 5100
 
 
 @pytest.mark.integration

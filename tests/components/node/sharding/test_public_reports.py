@@ -171,3 +171,4 @@ def test_backup_during_moves_is_restored_into_another_size(seed: int, node_count
     bank.start(node_count)
     bank.check_settles()
     assert not bank.nodes.nodes[0].members.sharding.draining
+    assert bank.nodes.nodes[0].members.sharding.revision_floor > 1000

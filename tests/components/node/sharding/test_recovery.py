@@ -207,6 +207,23 @@ def test_shard_without_a_survivor_starts_empty_and_its_slots_are_reported() -> N
     assert cluster.add(min(cluster.routers()), cells[0], 1).value == b"1"
 
 
+def test_revisions_exceed_those_of_a_shard_that_was_recovered_and_then_dropped() -> None:
+    cluster = filled_cluster(5, 2, 1)
+    cell = cells_of(cluster, 1)[0]
+
+    def revision_after_losing(shard: int) -> int:
+        lost = nodes_of(cluster, shard)
+        kill(cluster, lost)
+        recover(cluster, lost, 1)
+        assert cluster.add(min(cluster.routers()), cell, 1).problem is None
+        return read(cluster, cell).revision
+
+    first = revision_after_losing(1)
+    cluster.reshard(1, 1)
+    wait_until_placed(cluster, 1)
+    assert revision_after_losing(0) > first + BUMP // 2
+
+
 @pytest.mark.parametrize(("before", "after"), [(2, 4), (4, 2)])
 def test_survivor_that_missed_a_reshard_gets_the_slots_of_the_map(before: int, after: int) -> None:
     cluster = filled_cluster(7, before)
