@@ -48,6 +48,7 @@ def describe_bump(services: tuple[str, ...], revision_bump: int) -> str:
     lines = "".join(f"- {SERVICES[name].title}: {SERVICES[name].restore_effect}\n" for name in services)
     return (
         f"Revisions were advanced by {revision_bump:,}, so fencing tokens keep growing.\n{lines}"
-        "If clients have already used another copy made from this data or from newer data, tokens can still decrease.\n"
+        "Tokens can still decrease if clients have used a restore or a recovery, even of one shard, that is newer than "
+        "this data.\n"
         f"In that case, repeat this command with a larger increment, such as --bump-revision {2 * revision_bump}.\n\n"
     )

@@ -277,6 +277,31 @@ def test_slot_move_in_progress_loses_nothing(role: str, step: str) -> None:
     assert counts(cluster) == [1] * len(CELLS)
 
 
+def test_object_gets_a_new_revision_if_its_slot_returns_from_a_target_that_has_served_it() -> None:
+    cluster = filled_cluster(7, 2)
+    cell = cells_of(cluster, 1)[0]
+    set_replicas(cluster, 0, [0, 1, 2])
+    set_replicas(cluster, 1, [4, 5, 6])
+    kill(cluster, [0])
+    cluster.sleep(3)
+    target = cluster.shard(cluster.leader_of(0), 0).store
+    cluster.simulation.start(cluster.nodes.machine(3), cluster.nodes.nodes[3].shard_operations.reshard(1), "")
+    cluster.simulation.step_while(lambda: not target.ownership.owns(key_slot(cell.key)))
+    for pair in itertools.product((1, 2), (4, 5, 6)):  # The source never learns that the move is complete.
+        for link in itertools.permutations(map(node_host, pair)):
+            cluster.simulation.network.cut(*link)
+    assert cluster.add(3, cell, 1).value == b"2"
+    lost_revision = cluster.run(3, cluster.frontend(3).read(cell, STRONG_READ)).revision
+    kill(cluster, [1, 2])
+    boot(cluster, 0)
+    cluster.sleep(3)
+
+    recover(cluster, [1, 2])
+
+    assert counts(cluster, [cell]) == [1]
+    assert read(cluster, cell).revision > lost_revision > 0
+
+
 @pytest.mark.parametrize("delay_s", [0.0, 0.26])
 def test_recovery_continues_after_a_power_loss_and_rejects_the_lost_nodes_at_once(delay_s: float) -> None:
     cluster = filled_cluster(5, 3)

@@ -7,10 +7,12 @@ The map cannot change during a recovery, but one move may be half done, and its 
 that. The target's log decides the move. A `Reconcile` without slots first *seals* the target, which then ignores the
 rest of the move. If the target had adopted the slots by then, it may have served them, so the move is complete.
 Otherwise the source takes them back. It still has their rows, because it purges only moves that the map has recorded.
-Its revision then jumps like that of a recovered shard, because a recovered target may have served the slots.
+Their revisions then jump like those of a recovered shard, because a recovered target may have served the slots.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 import msgspec
 
@@ -41,10 +43,7 @@ def prepare_restore(store: State, revision_bump: int) -> None:
     store.set_fence(SchemaFence())  # The restored registry may be older, and would reuse this fence's version.
     if revision_bump:
         store.revision += revision_bump
-        for key in store.objects.keys(b"", None, len(store.objects)):
-            row = store.objects.get(key)
-            assert row is not None
-            store.objects.put(key, store.revision, row[1])
+        _raise_revisions(store, store.objects.keys(b"", None, len(store.objects)), store.revision)
     for key in store.tasks.rows.keys(b"", None, len(store.tasks)):
         store.tasks.mark_possibly_started(key, store.revision)
     era = store.revision if revision_bump else 0  # A bump takes all shards to the same revision.
@@ -96,8 +95,20 @@ def reconcile(store: State, command: Reconcile) -> ApplyResult:
     store.ownership = Ownership(owned, max(store.ownership.version, command.map_version), to_purge)
     _purge_foreign_rows(store, subtract_slots([(0, SLOT_COUNT)], [*slots, *frozen]))
     store.revision = max(store.revision, command.min_revision) + 1
+    if command.min_revision:
+        keys = store.objects.keys(b"", None, len(store.objects))
+        returned = [key for start, end in frozen for key in keys if start <= object_slot(key) < end]
+        _raise_revisions(store, returned, command.min_revision)
     store.recent_writes.reset()
     return store.revision
+
+
+def _raise_revisions(store: State, keys: Iterable[bytes], revision: int) -> None:
+    """Give these objects at least this revision."""
+    for key in keys:
+        row = store.objects.get(key)
+        assert row is not None
+        store.objects.put(key, max(row[0], revision), row[1])
 
 
 def _purge_foreign_rows(store: State, spans: SlotSpans) -> None:
