@@ -78,7 +78,7 @@ def test_source_keeps_its_rows_in_case_the_target_is_lost_before_the_recovery_ha
     assert shards.recover(1, 3) == Reconciliation(MOVE, ())
     assert shards.stores[0].ownership.released == MOVE and not shards.stores[0].ownership.slot_count
     assert shards.recover(1, 4, has_data=False) == Reconciliation(None, ())
-    assert shards.stores[0].ownership.owns_all and shards.stores[0].objects.get(KEY) == (1, b"1")
+    assert shards.stores[0].ownership.owns_all and shards.stores[0].objects.get(KEY) == (FIRST_INDEX, b"1")
 
 
 def test_outbound_requests_of_a_recovered_shard_stay_paused_when_the_reshard_moves_them() -> None:

@@ -13,10 +13,11 @@ import pytest
 import quorate
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
+from quorate.services.api import FrontendConfig
+from quorate.services.objects.http.listener import HttpListener
 from quorate.simulation.harness.cluster import client_host, node_host
 from quorate.simulation.workloads.objects.transport import SimulatedObjects
-from tests.components.services.objects.routing.test_watches import WatchedCluster
-from tests.support.objects_cluster import Cell
+from tests.support.objects_cluster import Cell, ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
@@ -24,9 +25,10 @@ TARGET = next(ObjectName("cell", key) for key in "abcdefgh" if key_slot(key) > 8
 DAY_S = 86_400
 
 
-def cluster_with_distant_node() -> tuple[WatchedCluster, int]:
+def cluster_with_distant_node() -> tuple[ObjectsCluster, int]:
     """Return a cluster, and a node that has no replica of `TARGET` and slow links to its leader."""
-    cluster = WatchedCluster(node_count=4)
+    cluster = ObjectsCluster(node_count=4)
+    cluster.sleep(1.5)
     cluster.reshard(2, 3)
     shard = cluster.frontend(0).locator.owner(key_slot(TARGET.key))
     leader, (distant,) = cluster.leader_of(shard), cluster.routers().keys() - cluster.replicas(shard).keys()
@@ -42,12 +44,18 @@ def test_client_corrects_its_clock_after_an_unknown_outcome() -> None:
     cluster, distant = cluster_with_distant_node()
     servers, wrong_time_s = [f"{node_host(distant)}:8000"], cluster.time_ms() / 1000 - DAY_S
 
+    async def listen() -> None:
+        listener = HttpListener(cluster.frontend(distant), FrontendConfig(node_host(distant), 8000))
+        await listener.start()
+        await listener.open()
+
     async def write_twice() -> int:
         async with SimulatedObjects(servers, Random(0), wall_clock=lambda: wrong_time_s) as objects:
             with pytest.raises(quorate.OutcomeUnknown):
                 await objects.call(Cell.add, TARGET.key, 10)
             return await objects.call(Cell.add, TARGET.key, 1)
 
+    cluster.run(distant, listen())
     assert cluster.simulation.run(cluster.simulation.boot(client_host(2), "client-2"), write_twice()) == 2
 
 
