@@ -90,7 +90,7 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     - "conflict": Other requests kept changing the same objects until the deadline. The field `object` names one.
     - "unavailable": There is no leader, too few replicas are reachable, or the disk or a quota is full.
     - "unknown": The deadline passed, and the request may have taken effect. A retry with the same request id is safe,
-      except for an eventually consistent object. The field `now_ms` is set if one of several attempts was too old.
+      except for an eventually consistent object. The field `now_ms` is set if an attempt had the wrong time in its id.
     - "session_lost": No replica has the writes that the session token names, because of a wipe, a restore or a
       shard recovery. The response's token starts a new session.
     - "unauthorized": The bearer token is missing or invalid, or the certificate is an observer's.

@@ -169,9 +169,9 @@ class Quota:
 
     def error_for(self, commit: Commit, in_doubt: bool, purpose: Purpose | None = None) -> RequestResult:
         """Return the error for a rejected commit. If only the client's clock is at fault, it reports the time."""
-        if in_doubt or self._lacks_room(commit, purpose, self.excess_result_bytes() > 0):
+        if self._lacks_room(commit, purpose, self.excess_result_bytes() > 0):
             return over_quota(in_doubt)
-        return over_quota(now_ms=self._store.valid_timestamp_ms(self._wall_ms()))
+        return over_quota(in_doubt, now_ms=self._store.valid_timestamp_ms(self._wall_ms()))
 
     def _has_headroom_for_tasks(self, commit: Commit, task_bytes: int) -> bool:
         """Return whether a client may add tasks. They may carry a copy of their objects, for example to an archive.

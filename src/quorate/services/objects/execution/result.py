@@ -291,7 +291,7 @@ def stale_map_reason(shard: ShardId, slot: int, map_version: int) -> str:
 def over_quota(in_doubt: bool = False, **details: object) -> RequestResult:
     """Return the error for a commit that the quota has rejected. If `in_doubt`, an earlier attempt may take effect."""
     if in_doubt:
-        return _error_result("unknown", "OutcomeUnknown", f"{QUOTA_EXHAUSTED}; {_OUTCOME_UNKNOWN}")
+        return _error_result("unknown", "OutcomeUnknown", f"{QUOTA_EXHAUSTED}; {_OUTCOME_UNKNOWN}", **details)
     return _error_result("unavailable", OVER_QUOTA, f"not executed: {QUOTA_EXHAUSTED}", **details)
 
 

@@ -1,6 +1,6 @@
 """Tests that clients and nodes correct the time in their request ids, even if every call to the leader is resent.
 
-The first call has several attempts in flight when it is rejected as too old, so its outcome is unknown.
+The first call has several attempts in flight when it is rejected for its time, so its outcome is unknown.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from tests.support.objects_cluster import Cell, ObjectsCluster
 
 pytestmark = pytest.mark.integration
 
-TARGET = next(ObjectName("cell", key) for key in "abcdefgh" if key_slot(key) > 8_192)
-DAY_S = 86_400
+TARGET, OTHER, *_ = (ObjectName("cell", key) for key in "abcdefgh" if key_slot(key) > 8_192)
+HOUR_S, DAY_S = 3_600, 86_400
 
 
-def cluster_with_distant_node() -> tuple[ObjectsCluster, int]:
+def cluster_with_distant_node(quota_bytes: int = 2 << 30) -> tuple[ObjectsCluster, int]:
     """Return a cluster, and a node that has no replica of `TARGET` and slow links to its leader."""
-    cluster = ObjectsCluster(node_count=4)
+    cluster = ObjectsCluster(node_count=4, quota_bytes=quota_bytes)
     cluster.sleep(1.5)
     cluster.reshard(2, 3)
     shard = cluster.frontend(0).locator.owner(key_slot(TARGET.key))
@@ -40,9 +40,13 @@ def cluster_with_distant_node() -> tuple[ObjectsCluster, int]:
     return cluster, distant
 
 
-def test_client_corrects_its_clock_after_an_unknown_outcome() -> None:
-    cluster, distant = cluster_with_distant_node()
-    servers, wrong_time_s = [f"{node_host(distant)}:8000"], cluster.time_ms() / 1000 - DAY_S
+@pytest.mark.parametrize("clock_error_s", [-DAY_S, HOUR_S])
+def test_client_corrects_its_clock_after_an_unknown_outcome(clock_error_s: int) -> None:
+    cluster, distant = cluster_with_distant_node(quota_bytes=100_000)
+    leader = cluster.leader_of(cluster.frontend(0).locator.owner(key_slot(TARGET.key)))
+    for number in range(100):  # A fast clock is rejected only if results have used up their share of the quota.
+        cluster.add(leader, OTHER, 1, f"{cluster.time_ms() + HOUR_S * 1000}-{number:08}")
+    servers, wrong_time_s = [f"{node_host(distant)}:8000"], cluster.time_ms() / 1000 + clock_error_s
 
     async def listen() -> None:
         listener = HttpListener(cluster.frontend(distant), FrontendConfig(node_host(distant), 8000))
