@@ -58,8 +58,6 @@ class RetryState:
             self.may_have_executed = True
             return NextStep.RAISE if problem.error == TASK_GONE else NextStep.RETRY
         if problem.code == "unavailable":
-            if problem.now_ms and not self.is_in_doubt:
-                return NextStep.CORRECT_CLOCK  # The quota has no room for the result of an id that is far ahead.
             can_change_primary = self._is_transaction and not self.is_in_doubt
             return NextStep.CHANGE_PRIMARY if can_change_primary and problem.shard is not None else NextStep.RETRY
         if problem.code == "too_old" and problem.now_ms:

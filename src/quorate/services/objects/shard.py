@@ -265,7 +265,14 @@ class ShardFrontend:
         """Run a deletion or a transaction. See `TransactionExecutor.run`."""
         if isinstance(call, Deletion):
             return delete_object(
-                self.store, self.group, target, call, is_retry=is_retry, timeout_s=timeout_s, local_only=local_only
+                self.store,
+                self.group,
+                self.quota,
+                target,
+                call,
+                is_retry=is_retry,
+                timeout_s=timeout_s,
+                local_only=local_only,
             )
         return self.transactions.run(
             target.key,

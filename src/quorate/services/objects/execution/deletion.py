@@ -12,6 +12,7 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import STORAGE_SHORTAGES, Group, RejectReason
 from quorate.services.objects.execution.commits import FutureWaiter, submit_command
 from quorate.services.objects.execution.lock_waits import next_release
+from quorate.services.objects.execution.quota import Purpose, Quota
 from quorate.services.objects.execution.result import (
     RequestResult,
     forbidden_by_other_code,
@@ -46,6 +47,7 @@ _LOCAL_REJECTIONS: Final = (RejectReason.STOPPING, *STORAGE_SHORTAGES)
 async def delete_object(
     store: ObjectsStore,
     group: Group,
+    quota: Quota,
     target: ObjectName,
     call: Deletion,
     *,
@@ -94,6 +96,8 @@ async def delete_object(
                 if command.forbidden_by in store.fence.disabled:
                     refusal = RequestResult(problem=forbidden_by_other_code(target.type_name, "delete"))
                     return outcome_unknown() if in_doubt else refusal
+                if quota.rejects(command, Purpose.DELETION):  # There is always room, but the id may be in the future.
+                    return quota.error_for(command, in_doubt or is_retry, Purpose.DELETION)
                 waiter = FutureWaiter()
                 was_in_doubt, in_doubt = in_doubt, True
                 submit_command(group, msgspec.msgpack.encode(command), waiter)

@@ -4,13 +4,14 @@ A node checks the quota before it proposes a commit. The store cannot do so, bec
 differ between nodes. The quota protects the node's memory, so it covers all shards of which the node holds a replica.
 
 At the quota, commits that finish admitted work may use the headroom (see `Purpose`). A commit that frees as much as it
-adds is always accepted.
+adds always has room.
 
 Deleting objects frees no cached results, so they must not be able to fill the quota for long:
 
 - Results with opaque ids are kept for hours. They count like objects, but may take only half of the quota.
 - Results with timestamped ids come and go with the load. They have an *allowance* of an eighth of the quota, which does
   not count. Any excess counts, and the leader evicts it early once half of the quota is used (see `sweeper`).
+  No result is evicted before its timestamp, so an excess also rules out ids far in the future, even for deletions.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import msgspec
 
 from quorate.services.common.quota import SMALL_WRITE_BYTES, StorageQuota
 from quorate.services.common.table import ROW_OVERHEAD_BYTES, Table
-from quorate.services.objects.execution.result import RequestResult, over_quota
+from quorate.services.objects.execution.result import RequestResult, over_quota, too_old, too_old_in_doubt
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, time_prefix
 from quorate.services.objects.store.state import RESULT_RETENTION_MS, STRICT_CLOCK_SKEW_MS, TASK_INDEX_BYTES
 from quorate.services.objects.store.store import ObjectsStore
@@ -143,7 +144,7 @@ class Quota:
     def rejects(self, commit: Commit, purpose: Purpose | None = None) -> bool:
         """Return whether the quota forbids a commit. `purpose` is required if the commit is a part of a larger one."""
         has_excess = self.excess_result_bytes() > 0
-        if has_excess and not commit.deleted and purpose is not Purpose.DELETION and self._has_future_result(commit):
+        if has_excess and self._has_future_result(commit):
             return True
         return self._lacks_room(commit, purpose, has_excess)
 
@@ -171,7 +172,8 @@ class Quota:
         """Return the error for a rejected commit. If only the client's clock is at fault, it reports the time."""
         if self._lacks_room(commit, purpose, self.excess_result_bytes() > 0):
             return over_quota(in_doubt)
-        return over_quota(in_doubt, now_ms=self._store.valid_timestamp_ms(self._wall_ms()))
+        rejection = too_old(self._store, self._wall_ms())
+        return too_old_in_doubt(rejection) if in_doubt else rejection
 
     def _has_headroom_for_tasks(self, commit: Commit, task_bytes: int) -> bool:
         """Return whether a client may add tasks. They may carry a copy of their objects, for example to an archive.

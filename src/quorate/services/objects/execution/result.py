@@ -288,11 +288,11 @@ def stale_map_reason(shard: ShardId, slot: int, map_version: int) -> str:
     )
 
 
-def over_quota(in_doubt: bool = False, **details: object) -> RequestResult:
+def over_quota(in_doubt: bool = False) -> RequestResult:
     """Return the error for a commit that the quota has rejected. If `in_doubt`, an earlier attempt may take effect."""
     if in_doubt:
-        return _error_result("unknown", "OutcomeUnknown", f"{QUOTA_EXHAUSTED}; {_OUTCOME_UNKNOWN}", **details)
-    return _error_result("unavailable", OVER_QUOTA, f"not executed: {QUOTA_EXHAUSTED}", **details)
+        return _error_result("unknown", "OutcomeUnknown", f"{QUOTA_EXHAUSTED}; {_OUTCOME_UNKNOWN}")
+    return _error_result("unavailable", OVER_QUOTA, f"not executed: {QUOTA_EXHAUSTED}")
 
 
 def key_cache_full() -> RequestResult:
@@ -304,8 +304,15 @@ def key_cache_full() -> RequestResult:
     return _error_result("unavailable", "IdempotencyCacheFull", message)
 
 
-def outcome_unknown(**details: object) -> RequestResult:
-    return _error_result("unknown", "OutcomeUnknown", _OUTCOME_UNKNOWN, **details)
+def outcome_unknown() -> RequestResult:
+    return _error_result("unknown", "OutcomeUnknown", _OUTCOME_UNKNOWN)
+
+
+def too_old_in_doubt(rejection: RequestResult) -> RequestResult:
+    """Turn a "too_old" error into an unknown outcome, because an earlier attempt may take effect. It keeps the time."""
+    assert rejection.problem is not None
+    message = f"{rejection.problem.message}; an earlier attempt with this id may have been executed"
+    return RequestResult(problem=Problem("unknown", "OutcomeUnknown", message, rejection.problem.details))
 
 
 def conflict(key: bytes) -> RequestResult:

@@ -47,6 +47,7 @@ from quorate.services.objects.execution.result import (
     refused,
     shard_failure,
     stale_map_reason,
+    too_old_in_doubt,
     with_shard,
 )
 from quorate.services.objects.routing.locator import ShardLocator
@@ -191,15 +192,16 @@ class RequestIdGenerator:
         return request_id, timestamped_result_key(timestamp_ms, request_id)
 
     def correct_clock(self, shard: ShardId, result: RequestResult) -> bool:
-        """If the shard's result is a "too_old" error, adopt the time that it reports and return True.
+        """Adopt the time that the shard's error reports, if any. Return whether the error is "too_old".
 
-        A new id can then succeed.
+        Only then may the call be repeated with a new id.
         """
-        if result.problem is None or result.problem.code != "too_old":
+        problem = result.problem
+        if problem is None or problem.code not in ("too_old", "unknown"):
             return False
-        self._last_offset_ms = json.loads(result.problem.details)["now_ms"] - self._host.wall_ms()
-        self._clock_offsets_ms[shard] = self._last_offset_ms
-        return True
+        if now_ms := json.loads(problem.details).get("now_ms"):
+            self._clock_offsets_ms[shard] = self._last_offset_ms = now_ms - self._host.wall_ms()
+        return problem.code == "too_old"
 
 
 class LeaderForwarder:
@@ -318,7 +320,7 @@ class LeaderForwarder:
                 # This error says nothing about the earlier attempts. A wrong clock is corrected for later calls anyway,
                 # because every call to a slow leader is resent.
                 has_time = self.request_ids.correct_clock(pending.route.shard, result)
-                result = outcome_unknown(**json.loads(problem.details)) if has_time else outcome_unknown()
+                result = too_old_in_doubt(result) if has_time else outcome_unknown()
             result = with_shard(result, pending.route.shard)
         elif result.key_parameter is not None:
             self._primaries.learn(pending.target.key, result.key_parameter)

@@ -211,10 +211,28 @@ def test_results_that_cannot_be_evicted_do_not_fill_the_quota(is_opaque: bool) -
     prefix = "opaque" if is_opaque else cluster.time_ms() + 3_600_000
     problems = [cluster.add(0, APPLES, 1, f"{prefix}-{number:08}").problem for number in range(60)]
     assert problems[0] is None and problems[-1] is not None
-    assert problems[-1].name == ("IdempotencyCacheFull" if is_opaque else "OverQuota")
-    assert is_opaque or b"now_ms" in problems[-1].details, "the client needs the time to correct its ids"
+    assert problems[-1].name == ("IdempotencyCacheFull" if is_opaque else "RequestTooOld")
     cluster.sleep(120)
     assert cluster.add(0, PEARS, 1).problem is None
+
+
+@pytest.mark.parametrize("is_transaction", [False, True])
+def test_deletions_with_future_ids_do_not_fill_the_quota(is_transaction: bool) -> None:
+    cluster = ObjectsCluster(quota_bytes=10_000, node_count=1, served=(Cell, rename))
+    frontend, keys = cluster.frontend(0), ["apples", "pears"]
+    cluster.add(0, APPLES, 1)
+    for number in range(60):
+        request_id = f"{cluster.time_ms() + 3_600_000}-{number:08}"
+        if is_transaction:
+            arguments = json.dumps({"source": keys[number % 2], "to": keys[1 - number % 2]}).encode()
+            problem = cluster.run(0, frontend.run("rename", arguments, request_id=request_id)).problem
+        else:
+            problem = cluster.run(0, frontend.delete(PEARS, request_id=request_id)).problem
+        if problem is not None:
+            break
+    assert problem is not None and problem.code == "too_old"
+    assert not cluster.shard(0).quota.is_half_used()
+    assert cluster.run(0, frontend.delete(APPLES)).problem is None
 
 
 def test_full_quota_is_reported_to_a_client_with_a_fast_clock() -> None:

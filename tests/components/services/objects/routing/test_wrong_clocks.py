@@ -25,9 +25,9 @@ TARGET, OTHER, *_ = (ObjectName("cell", key) for key in "abcdefgh" if key_slot(k
 HOUR_S, DAY_S = 3_600, 86_400
 
 
-def cluster_with_distant_node(quota_bytes: int = 2 << 30) -> tuple[ObjectsCluster, int]:
+def cluster_with_distant_node() -> tuple[ObjectsCluster, int]:
     """Return a cluster, and a node that has no replica of `TARGET` and slow links to its leader."""
-    cluster = ObjectsCluster(node_count=4, quota_bytes=quota_bytes)
+    cluster = ObjectsCluster(node_count=4, quota_bytes=100_000)
     cluster.sleep(1.5)
     cluster.reshard(2, 3)
     shard = cluster.frontend(0).locator.owner(key_slot(TARGET.key))
@@ -40,12 +40,17 @@ def cluster_with_distant_node(quota_bytes: int = 2 << 30) -> tuple[ObjectsCluste
     return cluster, distant
 
 
+def fill_result_allowance(cluster: ObjectsCluster) -> None:
+    """Use up the results' share of the quota. Only then is a clock that is an hour ahead rejected."""
+    leader = cluster.leader_of(cluster.frontend(0).locator.owner(key_slot(TARGET.key)))
+    for number in range(100):
+        cluster.add(leader, OTHER, 1, f"{cluster.time_ms() + HOUR_S * 1000}-{number:08}")
+
+
 @pytest.mark.parametrize("clock_error_s", [-DAY_S, HOUR_S])
 def test_client_corrects_its_clock_after_an_unknown_outcome(clock_error_s: int) -> None:
-    cluster, distant = cluster_with_distant_node(quota_bytes=100_000)
-    leader = cluster.leader_of(cluster.frontend(0).locator.owner(key_slot(TARGET.key)))
-    for number in range(100):  # A fast clock is rejected only if results have used up their share of the quota.
-        cluster.add(leader, OTHER, 1, f"{cluster.time_ms() + HOUR_S * 1000}-{number:08}")
+    cluster, distant = cluster_with_distant_node()
+    fill_result_allowance(cluster)
     servers, wrong_time_s = [f"{node_host(distant)}:8000"], cluster.time_ms() / 1000 + clock_error_s
 
     async def listen() -> None:
@@ -63,9 +68,18 @@ def test_client_corrects_its_clock_after_an_unknown_outcome(clock_error_s: int) 
     assert cluster.simulation.run(cluster.simulation.boot(client_host(2), "client-2"), write_twice()) == 2
 
 
-def test_node_corrects_its_clock_after_an_unknown_outcome() -> None:
+def test_follower_with_a_fast_clock_writes_although_results_have_used_up_their_share() -> None:
+    cluster = ObjectsCluster(quota_bytes=100_000)
+    fill_result_allowance(cluster)
+    cluster.nodes.machine(cluster.follower).wall_offset_ms += HOUR_S * 1000
+    assert cluster.add(cluster.follower, TARGET, 1).value == b"1"
+
+
+@pytest.mark.parametrize("clock_error_s", [-DAY_S, HOUR_S])
+def test_node_corrects_its_clock_after_an_unknown_outcome(clock_error_s: int) -> None:
     cluster, distant = cluster_with_distant_node()
-    cluster.nodes.machine(distant).wall_offset_ms -= DAY_S * 1000
+    fill_result_allowance(cluster)
+    cluster.nodes.machine(distant).wall_offset_ms += clock_error_s * 1000
     problem = cluster.add(distant, TARGET, 10).problem
     assert problem is not None and problem.code == "unknown"
     assert cluster.add(distant, TARGET, 1).value == b"2"
