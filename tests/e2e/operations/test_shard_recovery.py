@@ -56,14 +56,16 @@ def test_shards_are_recovered_from_two_lost_disks_of_five(make_cluster: MakeClus
         assert shard_list(cluster)["recovery"] is None
 
         change(cluster, "shard", "recover", *lost, "--yes", "--no-wait")
-        assert "recovered" in change(cluster, "shard", "recover", *lost, "--yes")
+        report = change(cluster, "shard", "recover", *lost, "--yes")
+        advised_bump = int(report.partition("--bump-revision ")[2].split()[0])
+        assert "recovered" in report
         assert all(len(shard["replicas"]) == 3 for shard in shard_list(cluster)["shards"])
         assert objects.get(bank.Account, key).revision > revision + 10**8  # This must not hide the loss.
         with pytest.raises(quorate.SessionLost):
             objects.get(bank.Account, key, consistency="session")
         assert objects.get(bank.Account, key, consistency="session").revision > revision + 10**8
         assert {account.key: account.money for account in objects.list(bank.Account)} == dict.fromkeys(KEYS, 1)
-        assert next(watch).revision > revision + 10**8
+        assert revision + 10**8 < next(watch).revision < advised_bump - 10**8
         objects.run(bank.transfer, key, KEYS[-1], 1)
         assert any(account.money == 0 for account in watch)
 

@@ -44,7 +44,10 @@ def describe_bump(services: tuple[str, ...], revision_bump: int) -> str:
     if not services:
         return ""
     if not revision_bump:
-        return "Revisions were not advanced. If a write was lost, fencing tokens repeat and clients stay stale.\n\n"
+        return (
+            "Revisions were not advanced, except those of objects that had been restored or recovered before. "
+            "If a write was lost, fencing tokens repeat and clients stay stale.\n\n"
+        )
     lines = "".join(f"- {SERVICES[name].title}: {SERVICES[name].restore_effect}\n" for name in services)
     return (
         f"Revisions were advanced by {revision_bump:,}, so fencing tokens keep growing.\n{lines}"

@@ -564,6 +564,10 @@ def _describe_recovery(listing: ShardList) -> str:
     if not recovery.shards:
         return "no shard had to be rebuilt"
     lines = [f"{format_shards(recovery.shards)} {'was' if len(recovery.shards) == 1 else 'were'} recovered"]
+    lines.append(
+        f"revisions have jumped to {recovery.revision}; to restore an older backup later, use "
+        f"--bump-revision {recovery.revision + DEFAULT_REVISION_BUMP}"
+    )
     if recovery.lost_slots:
         spans = ", ".join(f"{first}-{last}" for first, last in recovery.lost_slots)
         lines.append(f"THE CONTENTS OF THESE SLOTS WERE LOST: {spans}")

@@ -219,6 +219,8 @@ class RecoveryStatus(msgspec.Struct, frozen=True):
     lost_slots: tuple[tuple[int, int], ...]
     """The first and last slot of each range whose contents were lost. It is known only at the end."""
     is_finished: bool
+    revision: int
+    """The highest revision to which a shard has jumped."""
 
 
 class ShardList(msgspec.Struct, frozen=True):

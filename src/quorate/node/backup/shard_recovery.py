@@ -117,6 +117,9 @@ def restored_revision(members: ClusterStore, shards: Iterable[ShardSummary | Non
 
     All shards advance past the highest revision of any, because a lost slot move may have taken an object there. The
     revisions of a shard that a partial backup omits are unknown, but they may have jumped to `revision_floor`.
+
+    After an earlier jump, the shards advance even without a bump. They would otherwise return to era 0, which revives
+    the sessions that the jump has ended.
     """
-    revisions = [shard.revision for shard in shards if shard is not None]
-    return max(members.sharding.revision_floor, *revisions) + revision_bump if revision_bump and revisions else 0
+    floor, revisions = members.sharding.revision_floor, [shard.revision for shard in shards if shard is not None]
+    return max(floor, *revisions) + max(revision_bump, 1) if revisions and (revision_bump or floor) else 0

@@ -54,7 +54,7 @@ def describe_placement(store: ClusterStore, first_group: int) -> ShardList:
     recovery = None
     if (latest := state.recovery) is not None:
         lost_slots = tuple((start, end - 1) for start, end in latest.lost_slots)
-        recovery = RecoveryStatus(latest.nodes, latest.shards, lost_slots, latest.is_finished)
+        recovery = RecoveryStatus(latest.nodes, latest.shards, lost_slots, latest.is_finished, state.revision_floor)
     return ShardList(
         shard_map.version, tuple(shards), tuple(nodes), reshard, replica_count, state.leader_zone, recovery=recovery
     )

@@ -318,6 +318,13 @@ def test_restore_advances_past_the_revisions_of_an_omitted_shard_that_was_once_r
     assert restored_revision(members, [ShardSummary(0, 0)], 100) == 5100
 
 
+@pytest.mark.parametrize(("revision_floor", "expected"), [(0, 0), (5000, 5008)])
+def test_restore_without_a_bump_starts_an_era_only_after_an_earlier_jump(revision_floor: int, expected: int) -> None:
+    members = ClusterStore()
+    members.sharding = ShardingState(shard_map=ShardMap({0: 1}, 1), revision_floor=revision_floor)
+    assert restored_revision(members, [ShardSummary(5007, 0)], 0) == expected
+
+
 @pytest.mark.integration
 def test_recovery_refuses_a_node_that_lacks_a_shard() -> None:
     cluster = ShardedCluster()
