@@ -144,7 +144,8 @@ class AsyncReplicated(Generic[M]):
     Args:
         factory: Creates an instance of the state machine. This is usually the class itself.
         node: The ID of this node.
-        members: Maps the ID of every node to its peer address, as "host:port".
+        members: Maps the ID of every node to its peer address, as "host:port". It only forms or joins a cluster.
+            To change the members of an existing cluster, use `quorate member`.
         data_dir: The directory in which this node stores its data.
         protocol: The consensus protocol: "raft", "paxos" or "zab". It cannot be changed once the cluster has formed.
         name: The name of the cluster. The default is the name of the class.

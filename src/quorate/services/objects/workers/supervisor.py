@@ -331,7 +331,7 @@ class WorkerProcess:
             # Native libraries report a failed allocation in many ways, or just crash, so always mention the limit.
             message = (
                 f"the worker process exited while loading the code ({_describe_exit(exit_code)}), with a limit of "
-                f"{self._options.memory_bytes >> 20} MiB (objects.max_memory_bytes); see the messages above"
+                f"{self._options.memory_bytes >> 20} MiB (objects.max_memory_bytes); see the node's log"
             )
             return Problem("failed", "ProcessEnded", message)
         _log.warning("a worker process ended unexpectedly (%s)", _describe_exit(exit_code))
