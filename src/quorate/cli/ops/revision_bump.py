@@ -45,8 +45,8 @@ def describe_bump(services: tuple[str, ...], revision_bump: int) -> str:
         return ""
     if not revision_bump:
         return (
-            "Revisions were not advanced, except those of objects that had been restored or recovered before. "
-            "If a write was lost, fencing tokens repeat and clients stay stale.\n\n"
+            "Revisions were not advanced, except those of objects if the cluster had been restored or recovered "
+            "before. If a write was lost, fencing tokens repeat and clients stay stale.\n\n"
         )
     lines = "".join(f"- {SERVICES[name].title}: {SERVICES[name].restore_effect}\n" for name in services)
     return (

@@ -330,6 +330,7 @@ class ObjectsRouter:
             or not (shard.has_capacity and shard.has_caught_up)
             or shard.group.leadership.leader is None
             or (call.request_id and shard.is_cache_full_for(call))
+            or shard.quota.excess_result_bytes() > 0  # Only the leader's clock may decide that an id is in the future.
         ):
             return await self._forward(target, call, is_retry, timeout_s)
         if call.request_id:

@@ -75,6 +75,15 @@ def test_follower_with_a_fast_clock_writes_although_results_have_used_up_their_s
     assert cluster.add(cluster.follower, TARGET, 1).value == b"1"
 
 
+def test_deletions_through_a_follower_with_a_fast_clock_do_not_fill_the_quota() -> None:
+    cluster = ObjectsCluster(quota_bytes=10_000)
+    follower = cluster.follower
+    cluster.nodes.machine(follower).wall_offset_ms += HOUR_S * 1000
+    for _ in range(60):
+        assert cluster.run(follower, cluster.frontend(follower).delete(TARGET)).problem is None
+    cluster.wait_until(lambda: not cluster.shard(cluster.leader).quota.is_half_used(), 120)
+
+
 @pytest.mark.parametrize("clock_error_s", [-DAY_S, HOUR_S])
 def test_node_corrects_its_clock_after_an_unknown_outcome(clock_error_s: int) -> None:
     cluster, distant = cluster_with_distant_node()
