@@ -455,6 +455,15 @@ class TestStories:
         settle(page)
         assert page.url.endswith("#story=raft&at=3") and page.is_hidden("#main")
 
+    def test_story_keeps_its_address_if_a_step_replaces_it_before_the_hashchange_event(self, page: Page) -> None:
+        page.evaluate("""() => new Promise(done => {
+            onhashchange = () => done();
+            location.hash = "story=raft&at=3";
+            history.replaceState(null, "", "#protocol=raft");
+        })""")
+        expect(page.locator("#story")).to_be_visible()
+        assert page.evaluate("location.hash") == "#story=raft&at=3"
+
     def test_story_stays_usable_while_the_full_controls_load(self, page: Page) -> None:
         held: list[Route] = []
         page.route("**/-/view", lambda route: held.append(route))

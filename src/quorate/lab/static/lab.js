@@ -290,7 +290,11 @@ controls.listen(window, {
   isReady: () => Boolean(state.view),
   onShortcut: () => $("menu").hidePopover(),
 });
-addEventListener("hashchange", ({ newURL }) => route(new URL(newURL).hash.slice(1)));
+addEventListener("hashchange", ({ newURL }) => {
+  // The event is queued, so a step of the previous run may have replaced the address meanwhile.
+  if (location.href !== newURL) history.replaceState(null, "", newURL);
+  route(new URL(newURL).hash.slice(1));
+});
 if (isStatic) startRuntime();
 start({ render, durationMs: (before, after) => controls.durationMs(before, after) });
 route(location.hash.slice(1));
