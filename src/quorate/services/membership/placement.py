@@ -10,6 +10,9 @@ The rules, from the most important to the least:
 4. The nodes hold equal numbers of replicas, as far as the rules above allow.
 5. As few replicas as possible move.
 
+A node takes only replicas that fit into its storage quota. If its replicas exceed the hard limit nevertheless, some
+move to nodes that have room, even at the cost of rules 3 and 4.
+
 In a cluster with data nodes, the planner also avoids putting a shard's quorum on the core nodes, so that the shard
 survives their outage. This is a preference among the choices that it makes anyway, and causes no move by itself.
 
@@ -76,6 +79,13 @@ class QuotaRoom(NamedTuple):
         quota = StorageQuota(self.quota_bytes[node])
         limit_bytes = quota.hard_limit_bytes if shard in self.degraded else quota.limit_bytes
         return self.used_bytes.get(node, 0) + self.shard_bytes.get(shard, 0) <= limit_bytes
+
+    def is_overfilled(self, node: int, shards: Iterable[ShardId]) -> bool:
+        """Return whether replicas of these shards exceed the hard limit of the node's quota."""
+        if node not in self.quota_bytes:
+            return False
+        used_bytes = sum(self.shard_bytes.get(shard, 0) for shard in shards)
+        return used_bytes > StorageQuota(self.quota_bytes[node]).hard_limit_bytes
 
 
 class Layout:
@@ -231,14 +241,15 @@ def plan_moves(
         fixed: The shards that must not move merely for the sake of balance.
     """
     loads, zone_limit = _count_replicas(placement), layout.zone_limit(replica_count)
-    movable = {}
+    planned = {}
     for shard, nodes in placement.items():
         for move in _repair(layout, shard, nodes, loads, replica_count, zone_limit):
             nodes = _record(move, nodes, loads)
             layout.room.add_replica(move.target, shard)
             yield move
-        if shard not in fixed:
-            movable[shard] = nodes
+        planned[shard] = nodes
+    yield from _relieve_overfilled_nodes(layout, planned, loads, replica_count, zone_limit)
+    movable = {shard: nodes for shard, nodes in planned.items() if shard not in fixed}
     yield from _balance(layout, movable, loads, zone_limit, [node for node in layout.available if node in receivers])
 
 
@@ -266,6 +277,36 @@ def _repair(
         sources = [node for node in sources if node != source]
         moves.append(ReplicaMove(shard, source, target))
     return moves + [ReplicaMove(shard, source, None) for source in sources[: max(0, len(nodes) - count)]]
+
+
+def _relieve_overfilled_nodes(
+    layout: Layout, placement: dict[ShardId, Sequence[int]], loads: Counter[int], count: int, zone_limit: int
+) -> Iterator[ReplicaMove]:
+    """Yield the moves that bring the nodes back within their hard limits, the largest replica of a node first.
+
+    A check before a move is not enough, because it uses the last reported sizes, and shards grow during the move.
+    Beyond the hard limit, a node's shards refuse even the work that would free space.
+    """
+    room = layout.room
+    # An available node has not reported a full quota, so only an outdated size can make it seem overfilled.
+    for source in sorted({*layout.nodes} - {*layout.available}):
+        held = {shard for shard, nodes in placement.items() if source in nodes and room.shard_bytes.get(shard)}
+        for shard in sorted(held, key=lambda shard: (-room.shard_bytes[shard], shard)):
+            if not room.is_overfilled(source, held):
+                break
+            others = {*placement[shard]} - {source}
+            targets = [node for node in layout.available if node not in others and room.fits(node, shard)]
+            targets.sort(key=loads.__getitem__)
+            targets.sort(key=layout.avoided_nodes(others, count).__contains__)
+            if layout.in_leader_zone.isdisjoint(others):
+                targets.sort(key=lambda node: node not in layout.in_leader_zone)
+            target = next((node for node in targets if layout.conflict(others, node, zone_limit) is None), None)
+            if target is not None:
+                move = ReplicaMove(shard, source, target)
+                placement[shard] = _record(move, placement[shard], loads)
+                room.add_replica(target, shard)
+                held.remove(shard)
+                yield move
 
 
 def _balance(

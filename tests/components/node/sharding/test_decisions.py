@@ -15,6 +15,7 @@ from quorate.services.membership.commands import (
     FinishSlotMove,
     InvalidChangeError,
     JoinDataNode,
+    MarkBalanced,
     NodeLabels,
     PlaceShard,
     Promote,
@@ -141,6 +142,45 @@ def test_only_the_replicas_of_a_lost_node_may_use_the_headroom() -> None:
     with pytest.raises(PlacementError, match="node 4 has no room"):
         decisions.check_drain(cluster.store, health, 1)
     assert decisions.shards_to_repair(cluster.store, health._replace(lost=frozenset([1]))) == {0, 1}
+
+
+@pytest.mark.parametrize(
+    ("quota_bytes", "full", "moved"),
+    [
+        pytest.param({1: 100, 4: 100}, [1], [1], id="the largest replica suffices"),
+        pytest.param({1: 100, 4: 59}, [1], [2], id="the largest replica does not fit"),
+        pytest.param({1: 50, 4: 200}, [1], [1, 2], id="two replicas must move"),
+        pytest.param({1: 100, 4: 9}, [1], [], id="only an empty replica fits"),
+        pytest.param({1: 110, 4: 100}, [1], [], id="within the headroom"),
+        pytest.param({1: 100, 4: 100}, [], [], id="the sizes are outdated"),
+    ],
+)
+def test_node_beyond_its_hard_limit_gives_up_replicas(
+    quota_bytes: dict[int, int], full: list[int], moved: list[int]
+) -> None:
+    cluster = Sharded(4, dict.fromkeys(range(4), (1, 2, 3)))
+    cluster.apply_ok(MarkBalanced(cluster.store.sharding.version, (1, 2, 3, 4)))
+    health = HEALTHY._replace(full=frozenset(full), quota_bytes=quota_bytes, shard_bytes={0: 10, 1: 60, 2: 50, 3: 0})
+    for _ in range(3):
+        while command := decisions.next_automatic_command(cluster.store, health):
+            cluster.apply_ok(command)
+        cluster.finish()
+    assert cluster.nodes() == [(2, 3, 4) if shard in moved else (1, 2, 3) for shard in range(4)]
+
+
+@pytest.mark.parametrize(("zone_of_node_5", "target"), [("a", 5), ("e", 4)])
+def test_overfilled_node_gives_up_its_replica_even_in_the_leader_zone(zone_of_node_5: str, target: int) -> None:
+    cluster = Sharded(5, dict.fromkeys(range(2), (1, 2, 3)))
+    for node, zone in enumerate([*"abcd", zone_of_node_5], 1):
+        cluster.apply_ok(SetLabels(node, incarnation_of(node), NodeLabels(zone=zone)))
+    cluster.apply_ok(SetLeaderZone("a"))
+    health = HEALTHY._replace(quota_bytes={1: 100}, shard_bytes={0: 70, 1: 50})
+    for full in ([1], []):  # The replica does not return once the node has stopped reporting a full quota.
+        cluster.apply_ok(MarkBalanced(cluster.store.sharding.version, (1, 2, 3, 4, 5)))
+        while command := decisions.next_automatic_command(cluster.store, health._replace(full=frozenset(full))):
+            cluster.apply_ok(command)
+        cluster.finish()
+        assert cluster.nodes() == [(2, 3, target), (1, 2, 3)]
 
 
 def test_shard_without_a_quorum_blocks_only_the_changes_that_affect_it() -> None:

@@ -327,6 +327,22 @@ def test_replica_that_does_not_fit_into_the_quota_is_not_moved(has_reports: bool
         cluster.run(0, cluster.nodes.nodes[0].shard_operations.move(1, cluster.leader_of(1), cluster.leader_of(0)))
 
 
+def test_node_that_a_move_has_overfilled_gives_up_a_replica() -> None:
+    cluster = sharded_cluster(6, 2, quota_bytes=100_000)
+    cluster.wait_until(lambda: cluster.replicas(0).keys().isdisjoint(cluster.replicas(1)))
+    for cell in (STAYING[0], MOVING[0]):
+        assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 68000}')).problem is None
+    operations, target = cluster.nodes.nodes[0].shard_operations, cluster.leader_of(0)
+    outdated = operations.health()._replace(shard_bytes={})
+    operations.health = lambda: outdated
+    cluster.run(0, operations.move(1, cluster.leader_of(1), target))
+    cluster.wait_until(lambda: target in cluster.replicas(0) and target in cluster.replicas(1))
+    cluster.wait_until(lambda: cluster.replicas(0).keys().isdisjoint(cluster.replicas(1)))
+    cluster.sleep(2)
+    for cell in (STAYING[1], MOVING[1]):
+        assert cluster.add(0, cell, 1).problem is None
+
+
 def test_reshard_waits_for_the_report_of_a_full_node_that_has_just_connected() -> None:
     cluster = sharded_cluster(4, 2, quota_bytes=100_000)
     full = min(range(1, 4), key=lambda node: sum(node in cluster.replicas(shard) for shard in (0, 1)))
