@@ -42,7 +42,8 @@ class QuotaTracker:
         """Stop measuring a service that no longer runs on this node, so that its store can be freed."""
         self.quota_of(service).measure = lambda: 0
         self.quota_of(service).repack = None
-        self.quota_of(service).shard_bytes = {}
+        self.quota_of(service).measure_shards = dict
+        self.quota_of(service).multi_shard_bytes = 0
 
     def has_urgent_change(self) -> bool:
         """Return whether a usage above three quarters of the quota has changed by a 64th since the last call.
@@ -52,9 +53,9 @@ class QuotaTracker:
         """
         previous = self._usage_steps
         self._usage_steps = [
-            max(64 * sum(quota.shard_bytes.values()) // max(quota.own_limit_bytes, 1), 48)
+            max(64 * quota.multi_shard_bytes // max(quota.own_limit_bytes, 1), 48)
             for quota in self._quotas.values()
-            if len(quota.shard_bytes) > 1
+            if quota.multi_shard_bytes
         ]
         return previous != self._usage_steps
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from tests.support.e2e import documents
 from tests.support.e2e.cluster import Cluster, eventually, fail, succeed
 from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.e2e.documents import Document, Visits, fill
-from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change
+from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change, shard_list
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("new_interpreters")]
@@ -91,3 +92,27 @@ def test_reshard_frees_the_memory_of_the_source(make_cluster: MakeCluster) -> No
     moved_bytes = source.resident_bytes()
     eventually(lambda: source.resident_bytes() < full_bytes - (12 << 20), "the source has freed half of what has moved")
     print(f"resident MiB: {full_bytes >> 20}, then {moved_bytes >> 20}, then {source.resident_bytes() >> 20}")
+
+
+def test_replica_leaves_a_node_whose_quota_it_exceeds(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(1, SETTINGS, services=["objects"]).start()
+    cluster.start_node(small := cluster.new_node(1, role="data"))
+    cluster.wait_until_joined(1)
+    change(cluster, "shard", "reshard", "--shards", "2", "--replicas", "1")
+    with connect(cluster) as objects:
+        for first in range(0, 300, 20):
+            objects.run(fill, first, 20, TEXT_BYTES)
+
+    def replica_counts() -> list[int]:
+        return [node["replica_count"] for node in shard_list(cluster)["nodes"]]
+
+    change(cluster, "shard", "move", "0", "--from", "0", "--to", "1")
+    assert replica_counts() == [0, 2]
+    small.kill()
+    limits = replace(small.config.limits, quota_bytes=QUOTA_BYTES)
+    small.config_path.write_text(render_config(replace(small.config, limits=limits)))
+    cluster.start_node(small)
+    eventually(lambda: replica_counts() == [1, 1], "a replica has moved")
+    with connect(cluster) as objects:
+        assert [len(document.text) for document in objects.list(Document)] == 300 * [TEXT_BYTES]
+        eventually(lambda: small.require_status().raw["quotas"]["objects"]["used_bytes"] < QUOTA_BYTES, "it has room")

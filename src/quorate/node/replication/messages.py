@@ -374,7 +374,7 @@ class ShardReport(Message, frozen=True, array_like=True, tag="ShardReport", gc=F
     quota_bytes: int = 0
     """The sender's own storage quota."""
     shard_bytes: Mapping[int, int] = {}
-    """How much of the quota each of the sender's shards uses. The sizes are rounded, so that they rarely change."""
+    """How much of the quota each of the sender's shards uses. The sizes are rounded up, so they rarely change."""
 
 
 class BalanceLeader(Message, frozen=True, array_like=True, tag="BalanceLeader", gc=False):

@@ -157,7 +157,7 @@ class PlacementController:
             and all(h.router.can_lead() for h in self._routers.values()),
             lacks_snapshot_space=self._disks.has_rejected_snapshot(),
             quota_bytes=quota.own_limit_bytes,
-            shard_bytes={shard: used - used % unit_bytes for shard, used in quota.shard_bytes.items()},
+            shard_bytes={shard: used + -used % unit_bytes for shard, used in quota.measure_shards().items()},
         )
         unrelated = self._peer_status.unrelated_peers()
         previous, self._sent_reports = self._sent_reports, {}

@@ -42,8 +42,10 @@ class StorageQuota:
 
         With shards, these nodes hold other data than this node.
         """
-        self.shard_bytes: Mapping[int, int] = {}
-        """The usage of each shard on this node. The router of a sharded service updates it on every tick."""
+        self.multi_shard_bytes = 0
+        """The usage if this node holds several shards, or else 0. A sharded service updates it on every tick."""
+        self.measure_shards: Callable[[], Mapping[int, int]] = dict
+        """Returns the usage of each shard on this node, including the eventually consistent objects in its slots."""
         self.measure: Callable[[], int] = lambda: 0
         """Returns the usage in bytes. The data must need less than twice as much memory, whatever its shape."""
         self.repack: Callable[[], Awaitable[None]] | None = None

@@ -288,6 +288,8 @@ def _relieve_overfilled_nodes(
     Beyond the hard limit, a node's shards refuse even the work that would free space.
     """
     room = layout.room
+    # A target adopts the smallest quota among its peers. Its other shards must not run out of room because of that.
+    limit_bytes = min(room.quota_bytes.values(), default=0)
     # An available node has not reported a full quota, so only an outdated size can make it seem overfilled.
     for source in sorted({*layout.nodes} - {*layout.available}):
         held = {shard for shard, nodes in placement.items() if source in nodes and room.shard_bytes.get(shard)}
@@ -295,7 +297,8 @@ def _relieve_overfilled_nodes(
             if not room.is_overfilled(source, held):
                 break
             others = {*placement[shard]} - {source}
-            targets = [node for node in layout.available if node not in others and room.fits(node, shard)]
+            max_used_bytes = limit_bytes - room.shard_bytes[shard]
+            targets = [n for n in layout.available if n not in others and room.used_bytes.get(n, 0) <= max_used_bytes]
             targets.sort(key=loads.__getitem__)
             targets.sort(key=layout.avoided_nodes(others, count).__contains__)
             if layout.in_leader_zone.isdisjoint(others):

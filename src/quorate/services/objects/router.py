@@ -45,6 +45,7 @@ from quorate.objects.protocol.task_info import TaskPage
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.api import FrontendConfig, Group
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
+from quorate.services.common.table import ROW_OVERHEAD_BYTES
 from quorate.services.objects.browse import ObjectsBrowser
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.eventual.coordinator import Coordinator
@@ -172,6 +173,7 @@ class ObjectsRouter:
         self._worker.on_unreadable = self._unreadable.add
         self._worker.on_crashed = self._unreadable.suspect
         config.quota.measure = self._used_bytes
+        config.quota.measure_shards = self._shard_bytes
         config.quota.repack = self._repack
         self._register_handlers()
         self.listener: Final = create_listener(self, config)
@@ -454,8 +456,7 @@ class ObjectsRouter:
         self._handed_work.tick(now_ms)
         used_bytes = {shard_id: shard.quota.used_bytes() for shard_id, shard in self.shards.items()}
         total_bytes = sum(used_bytes.values()) + self.local_state.used_bytes
-        eventual_bytes = self.local_state.used_bytes // max(len(used_bytes), 1)  # Hashing spreads them evenly.
-        self._context.config.quota.shard_bytes = {each: used + eventual_bytes for each, used in used_bytes.items()}
+        self._context.config.quota.multi_shard_bytes = total_bytes if len(used_bytes) > 1 else 0
         full_peers = self.eventual.full_peers = self._full_peers()
         self.eventual.shards_bytes = total_bytes - self.local_state.used_bytes
         for shard_id, shard in self.shards.items():
@@ -485,6 +486,14 @@ class ObjectsRouter:
 
     def _used_bytes(self) -> int:
         return sum([shard.quota.used_bytes() for shard in self.shards.values()]) + self.local_state.used_bytes
+
+    def _shard_bytes(self) -> dict[ShardId, int]:
+        used_bytes = {shard_id: shard.quota.used_bytes() for shard_id, shard in self.shards.items()}
+        if self.local_state.used_bytes:  # Measuring visits every slot.
+            for shard_id in used_bytes:
+                count, size_bytes = self.local_usage(shard_id)
+                used_bytes[shard_id] += size_bytes + ROW_OVERHEAD_BYTES * count
+        return used_bytes
 
     def local_usage(self, shard: ShardId) -> tuple[int, int]:
         return self.eventual.shard_usage(shard)

@@ -149,7 +149,8 @@ def test_only_the_replicas_of_a_lost_node_may_use_the_headroom() -> None:
     [
         pytest.param({1: 100, 4: 100}, [1], [1], id="the largest replica suffices"),
         pytest.param({1: 100, 4: 59}, [1], [2], id="the largest replica does not fit"),
-        pytest.param({1: 50, 4: 200}, [1], [1, 2], id="two replicas must move"),
+        pytest.param({1: 50, 4: 200}, [1], [2], id="the smallest quota limits the target"),
+        pytest.param({1: 20, 4: 200}, [1], [0], id="the move does not suffice"),
         pytest.param({1: 100, 4: 9}, [1], [], id="only an empty replica fits"),
         pytest.param({1: 110, 4: 100}, [1], [], id="within the headroom"),
         pytest.param({1: 100, 4: 100}, [], [], id="the sizes are outdated"),

@@ -137,6 +137,18 @@ def test_quota_refuses_growth_but_not_merges_or_deletions() -> None:
 
 
 @pytest.mark.integration
+def test_reported_size_of_a_shard_includes_its_own_eventual_objects() -> None:
+    cluster = EventualCluster(quota_bytes=1_024_000)
+    cluster.reshard(2)
+    cluster.wait_until(cluster.has_caught_up)
+    cluster.write(0, "ann", "add", item="tea", size=6_500)
+    cluster.sleep(2)
+    used_bytes = cluster.table(0).used_bytes
+    empty_bytes, reported_bytes = sorted(cluster.nodes.nodes[0].shard_operations.health().shard_bytes.values())
+    assert empty_bytes <= 1000 and used_bytes <= reported_bytes <= used_bytes + 2000
+
+
+@pytest.mark.integration
 def test_objects_follow_their_slots_away_and_back() -> None:
     cluster, keys = EventualCluster(5), [f"k{number}" for number in range(20)]
 

@@ -377,6 +377,7 @@ def test_node_that_a_moved_replica_overfills_reports_it_and_accepts_deletions(ca
         assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 68000}')).problem is None
     target, source = cluster.leader_of(0), cluster.leader_of(1)
     cluster.run(0, cluster.nodes.nodes[0].shard_operations.move(1, source, target))
+    cluster.run(0, cluster.nodes.nodes[0].shard_operations.drain(source))  # No node has room for a replica now.
     cluster.wait_until(lambda: "objects has reached its storage quota" in caplog.text)
     cluster.wait_until(cluster.shard(target).quota.is_far_exceeded)
     assert cluster.run(0, cluster.frontend(0).delete(MOVING[0])).value == b"true"
