@@ -111,7 +111,7 @@ MUTANTS: Final = (
         "commit_after_failed_dependency",
         "Serializability: a transaction commits although it read the writes of one that failed",
         Change(_STATE, "expected = self.results.revision_of(expected)", "expected = 0 if row is None else row[0]"),
-        check="stored state",
+        check=("stored state", "exactly once", "responses", "strict serializability"),
     ),
     _mutant(
         "compare_written_objects_alone",

@@ -13,7 +13,7 @@ from quorate.simulation.runtime.plan import Plan
 
 BEGIN_S = 3.0
 END_S = BEGIN_S + SHORT_ISOLATION_SEQUENCE.duration_range_s[1]
-SEEDS = {"etcd": (1,), "zookeeper": (4, 7)}
+SEEDS = {"etcd": (1,), "zookeeper": (13,)}
 """With these seeds, the snapshot contains a change that a connected client watches. Two mutants depend on that."""
 
 

@@ -11,7 +11,7 @@ import pytest
 from quorate.net.wire.admin import HealthCheck, NodeStatus
 from quorate.node.config.address import parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.monitoring import conditions
+from quorate.node.monitoring import conditions, readiness
 from quorate.services.monitoring import ConditionType
 from quorate.simulation.harness.cluster import node_host
 from tests.support.node.simulated_cluster import ZooKeeperCluster
@@ -120,7 +120,10 @@ def send_command(cluster: ZooKeeperCluster, node: int, word: bytes = b"isro") ->
 
 
 @pytest.mark.integration
-def test_node_whose_listener_opened_without_a_leader_is_ready_only_after_a_read_index() -> None:
+def test_node_whose_listener_opened_without_a_leader_is_ready_only_after_a_read_index(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(readiness, "LAG_CHECK_MS", 60_000)  # The lag check would request a read index too.
     cluster = start_cluster()
     cluster.kill(2)
     set_links(cluster, 2, [0, 1], is_cut=True)

@@ -18,6 +18,8 @@ class StaleFollower(Bank):
         super().__init__(shard_count=1)
         self.stale = self.follower
         self.add(self.stale, PEARS, 1)
+        # If the follower lacked the pears too, a conflict on them would hide a missing check of the apples.
+        self.wait_until(lambda: len(self.shard(self.stale).store.objects) == 1)
         self._link = node_host(self.leader), node_host(self.stale)
         self.simulation.network.cut(*self._link)
         assert self.add(self.leader, APPLES, 5).value == b"5"
