@@ -31,7 +31,7 @@ competes with clients for the disk and the network.
 """
 NODES_PER_MOVE: Final = 3
 """A larger cluster runs one automatic move for this many nodes."""
-_NO_ROOM: Final = "has no room for the shard: delete objects, or raise its limits.quota_bytes"
+_NO_ROOM: Final = "has no room for the shard: delete objects, or raise limits.quota_bytes on every node"
 
 
 class NodeHealth(NamedTuple):
@@ -79,7 +79,9 @@ def build_layout(store: ClusterStore, health: NodeHealth, without: Collection[in
     nodes = [node for node, member in store.members.items() if member.voter or node in holders]
     by_shard = replica_sets(store)
     degraded = {shard for shard, each in by_shard.items() if not health.lost.isdisjoint(each.nodes)}
-    room = QuotaRoom(health.quota_bytes, health.shard_bytes, {}, degraded)
+    # The small quota of a node that is leaving must not prevent the moves that put an end to it.
+    quota_bytes = {node: quota for node, quota in health.quota_bytes.items() if node not in excluded}
+    room = QuotaRoom(quota_bytes, health.shard_bytes, degraded)
     for shard, replica_set in by_shard.items():
         for node in {*replica_set.nodes, *replica_set.reached_nodes}:
             room.add_replica(node, shard)
@@ -89,6 +91,7 @@ def build_layout(store: ClusterStore, health: NodeHealth, without: Collection[in
         store.sharding.leader_zone,
         store.data_nodes,
         room,
+        {shard for shard, each in by_shard.items() if quorum_problem(store, health, shard, each.nodes)},
     )
 
 

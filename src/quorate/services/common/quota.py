@@ -53,14 +53,19 @@ class StorageQuota:
 
     @property
     def hard_limit_bytes(self) -> int:
-        """The usage at which the headroom ends, which is an eighth above the quota."""
-        return self.limit_bytes + self.limit_bytes // 8
+        """The usage at which the headroom ends."""
+        return hard_limit_of(self.limit_bytes)
 
     def is_reached(self) -> bool:
         return self.measure() >= self.limit_bytes
 
     def has_headroom(self) -> bool:
         return self.measure() < self.hard_limit_bytes
+
+
+def hard_limit_of(quota_bytes: int) -> int:
+    """Return the hard limit in bytes, which is an eighth above the quota."""
+    return quota_bytes + quota_bytes // 8
 
 
 def shrink(container: _Container) -> _Container:

@@ -26,16 +26,17 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from itertools import filterfalse
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from quorate.services.common.quota import StorageQuota
+from quorate.services.common.quota import hard_limit_of
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import NodeLabels
 
 Placement: TypeAlias = Mapping[ShardId, Sequence[int]]
 """The nodes of each shard's replicas."""
+_UNLIMITED_BYTES: Final = 1 << 63
 
 
 class PlacementError(Exception):
@@ -61,31 +62,49 @@ class _Location(NamedTuple):
     zone: str
 
 
-class QuotaRoom(NamedTuple):
-    """Tracks which shards fit into the nodes' storage quotas. Everything fits if a quota or a size is unknown."""
+class QuotaRoom:
+    """Tracks which shards fit into the nodes' storage quotas. An unknown quota or size prevents no move.
 
-    quota_bytes: Mapping[int, int]
-    shard_bytes: Mapping[ShardId, int]
-    used_bytes: dict[int | None, int]
-    degraded: Collection[ShardId] = ()
-    """The shards that have lost a replica. They may use the headroom, as the lost node may have done."""
+    Each node enforces the smallest quota among itself and the nodes with which it shares a shard. A move can therefore
+    lower the quota of its target, and that of the shard's other nodes.
+    """
+
+    def __init__(
+        self, quota_bytes: Mapping[int, int], shard_bytes: Mapping[ShardId, int], degraded: Collection[ShardId] = ()
+    ) -> None:
+        """`degraded` are the shards that have lost a replica. They may use the headroom, as the lost node may have."""
+        self.shard_bytes = shard_bytes
+        self._degraded = degraded
+        self._own_bytes = defaultdict(lambda: _UNLIMITED_BYTES, quota_bytes)
+        self._enforced_bytes = self._own_bytes.copy()
+        self._used_bytes: Counter[int] = Counter()
+        self._holders: defaultdict[ShardId, list[int]] = defaultdict(list)
 
     def add_replica(self, node: int | None, shard: ShardId) -> None:
-        self.used_bytes[node] = self.used_bytes.get(node, 0) + self.shard_bytes.get(shard, 0)
+        if node is None:
+            return
+        self._used_bytes[node] += self.shard_bytes.get(shard, 0)
+        self._enforced_bytes[node] = self._quota_with(node, shard)
+        for peer in self._holders[shard]:
+            self._enforced_bytes[peer] = min(self._enforced_bytes[peer], self._own_bytes[node])
+        self._holders[shard].append(node)
 
     def fits(self, node: int, shard: ShardId) -> bool:
-        if node not in self.quota_bytes:
-            return True
-        quota = StorageQuota(self.quota_bytes[node])
-        limit_bytes = quota.hard_limit_bytes if shard in self.degraded else quota.limit_bytes
-        return self.used_bytes.get(node, 0) + self.shard_bytes.get(shard, 0) <= limit_bytes
+        """Return whether the node has room for a replica, and its quota would overfill none of the shard's nodes."""
+        quota_bytes = self._quota_with(node, shard)
+        limit_bytes = hard_limit_of(quota_bytes) if shard in self._degraded else quota_bytes
+        return self._used_bytes[node] + self.shard_bytes.get(shard, 0) <= limit_bytes and not any(
+            hard_limit_of(self._own_bytes[node]) < self._used_bytes[peer] <= hard_limit_of(self._enforced_bytes[peer])
+            for peer in self._holders[shard]
+        )
 
     def is_overfilled(self, node: int, shards: Iterable[ShardId]) -> bool:
-        """Return whether replicas of these shards exceed the hard limit of the node's quota."""
-        if node not in self.quota_bytes:
-            return False
-        used_bytes = sum(self.shard_bytes.get(shard, 0) for shard in shards)
-        return used_bytes > StorageQuota(self.quota_bytes[node]).hard_limit_bytes
+        """Return whether replicas of these shards exceed the hard limit that the node enforces."""
+        return sum(self.shard_bytes.get(shard, 0) for shard in shards) > hard_limit_of(self._enforced_bytes[node])
+
+    def _quota_with(self, node: int, shard: ShardId) -> int:
+        """Return the quota that the node would enforce with a replica of the shard."""
+        return min([self._enforced_bytes[node], *(self._own_bytes[peer] for peer in self._holders[shard])])
 
 
 class Layout:
@@ -97,6 +116,7 @@ class Layout:
         in_leader_zone: Those of `nodes` that are in the zone for the leaders, if there is one.
         core: Those of `nodes` that are core nodes. It is empty in a cluster without data nodes.
         room: The free space of the nodes. `plan_moves` deducts its moves from it.
+        without_quorum: The shards that cannot move now, because too many of their replicas are unreachable.
     """
 
     def __init__(
@@ -106,10 +126,12 @@ class Layout:
         leader_zone: str = "",
         data_nodes: Collection[int] = (),
         room: QuotaRoom | None = None,
+        without_quorum: Collection[ShardId] = (),
     ) -> None:
         """`labels` has an entry for each of `nodes`."""
         self.nodes = sorted(labels)
-        self.room = room or QuotaRoom({}, {}, {})
+        self.room = room or QuotaRoom({}, {})
+        self.without_quorum = without_quorum
         self.available = [node for node in self.nodes if node in available]
         hosts = {node: f"host {labels[node].host}" if labels[node].host else f"node {node}" for node in self.nodes}
         # If the nodes of one host disagree about its zone, the one with the highest ID decides.
@@ -288,17 +310,14 @@ def _relieve_overfilled_nodes(
     Beyond the hard limit, a node's shards refuse even the work that would free space.
     """
     room = layout.room
-    # A target adopts the smallest quota among its peers. Its other shards must not run out of room because of that.
-    limit_bytes = min(room.quota_bytes.values(), default=0)
     # An available node has not reported a full quota, so only an outdated size can make it seem overfilled.
     for source in sorted({*layout.nodes} - {*layout.available}):
         held = {shard for shard, nodes in placement.items() if source in nodes and room.shard_bytes.get(shard)}
-        for shard in sorted(held, key=lambda shard: (-room.shard_bytes[shard], shard)):
+        for shard in sorted(held.difference(layout.without_quorum), key=lambda shard: (-room.shard_bytes[shard], shard)):
             if not room.is_overfilled(source, held):
                 break
             others = {*placement[shard]} - {source}
-            max_used_bytes = limit_bytes - room.shard_bytes[shard]
-            targets = [n for n in layout.available if n not in others and room.used_bytes.get(n, 0) <= max_used_bytes]
+            targets = [node for node in layout.available if node not in others and room.fits(node, shard)]
             targets.sort(key=loads.__getitem__)
             targets.sort(key=layout.avoided_nodes(others, count).__contains__)
             if layout.in_leader_zone.isdisjoint(others):

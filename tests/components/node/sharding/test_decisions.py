@@ -35,6 +35,7 @@ from quorate.services.membership.store import ClusterStore
 from tests.support.membership_store import MembershipHarness, address, incarnation_of
 
 HEALTHY = NodeHealth(frozenset(range(10)))
+ONE_SMALL_QUOTA = dict.fromkeys(range(2, 7), 1000) | {1: 100}
 
 
 class Sharded(MembershipHarness):
@@ -57,6 +58,15 @@ class Sharded(MembershipHarness):
 
     def nodes(self) -> list[tuple[int, ...]]:
         return [tuple(nodes) for nodes in decisions.current_placement(self.store).values()]
+
+
+def settle(cluster: Sharded, health: NodeHealth) -> list[tuple[int, ...]]:
+    """Run the automatic moves to their end, and return the nodes of each shard."""
+    for _ in range(3):
+        while command := decisions.next_automatic_command(cluster.store, health):
+            cluster.apply_ok(command)
+        cluster.finish()
+    return cluster.nodes()
 
 
 def test_reshard_grows_and_shrinks_one_at_a_time() -> None:
@@ -124,16 +134,13 @@ def test_drain_moves_few_replicas_at_a_time_and_avoids_full_nodes() -> None:
 @pytest.mark.parametrize("is_draining", [True, False])
 def test_automatic_moves_fit_into_the_quota_of_their_target(is_draining: bool) -> None:
     cluster = Sharded(4, dict.fromkeys(range(4), (1, 2, 3)))
-    health = HEALTHY._replace(quota_bytes={4: 100}, shard_bytes={0: 101, 1: 60, 2: 60, 3: 30})
+    quota_bytes = dict.fromkeys(range(1, 5), 100)
+    health = HEALTHY._replace(quota_bytes=quota_bytes, shard_bytes={0: 101, 1: 60, 2: 60, 3: 30})
     with pytest.raises(PlacementError, match="node 4 has no room"):
         decisions.check_drain(cluster.store, health, 1)
     cluster.apply_ok(Drain(1) if is_draining else Rebalance())
     assert decisions.next_automatic_command(cluster.store, HEALTHY._replace(is_awaiting_reports=True)) is None
-    for _ in range(3):
-        while command := decisions.next_automatic_command(cluster.store, health):
-            cluster.apply_ok(command)
-        cluster.finish()
-    assert [4 in nodes for nodes in cluster.nodes()] == [False, True, False, True]
+    assert [4 in nodes for nodes in settle(cluster, health)] == [False, True, False, True]
 
 
 def test_only_the_replicas_of_a_lost_node_may_use_the_headroom() -> None:
@@ -162,11 +169,53 @@ def test_node_beyond_its_hard_limit_gives_up_replicas(
     cluster = Sharded(4, dict.fromkeys(range(4), (1, 2, 3)))
     cluster.apply_ok(MarkBalanced(cluster.store.sharding.version, (1, 2, 3, 4)))
     health = HEALTHY._replace(full=frozenset(full), quota_bytes=quota_bytes, shard_bytes={0: 10, 1: 60, 2: 50, 3: 0})
-    for _ in range(3):
-        while command := decisions.next_automatic_command(cluster.store, health):
-            cluster.apply_ok(command)
-        cluster.finish()
-    assert cluster.nodes() == [(2, 3, 4) if shard in moved else (1, 2, 3) for shard in range(4)]
+    assert settle(cluster, health) == [(2, 3, 4) if shard in moved else (1, 2, 3) for shard in range(4)]
+
+
+def test_replica_without_a_quorum_does_not_keep_a_node_overfilled() -> None:
+    cluster = Sharded(6, {0: (1, 5, 6), 1: (1, 2, 3)})
+    health = NodeHealth(frozenset([1, 2, 3, 4]), frozenset([1]), quota_bytes={1: 100}, shard_bytes={0: 70, 1: 50})
+    assert settle(cluster, health) == [(1, 5, 6), (2, 3, 4)]
+
+
+@pytest.mark.parametrize(
+    ("placements", "shard_bytes"),
+    [
+        pytest.param([(1, 2, 3), (4, 5, 6)], [10, 500], id="the target would adopt the small quota"),
+        pytest.param([(2, 3, 5), (1, 4, 6)], [60, 60], id="the target has adopted the small quota"),
+    ],
+)
+def test_replica_must_fit_into_the_smallest_quota_among_the_peers_of_its_target(
+    placements: list[tuple[int, ...]], shard_bytes: list[int]
+) -> None:
+    cluster = Sharded(6, dict(enumerate(placements)))
+    health = HEALTHY._replace(quota_bytes=ONE_SMALL_QUOTA, shard_bytes=dict(enumerate(shard_bytes)))
+    with pytest.raises(PlacementError, match="node 4, which has no room"):
+        decisions.plan_requested_move(cluster.store, health, 0, 2, 4)
+    cluster.apply_ok(Drain(1))  # The quota of a node that is being drained is no obstacle.
+    assert decisions.plan_requested_move(cluster.store, health, 0, 2, 4)
+
+
+@pytest.mark.parametrize(("large_shard_bytes", "gets_replicas"), [(90, True), (500, False)])
+def test_balance_does_not_overfill_the_peers_of_a_node_with_a_small_quota(
+    large_shard_bytes: int, gets_replicas: bool
+) -> None:
+    cluster = Sharded(4, dict.fromkeys(range(3), (2, 3, 4)))
+    cluster.apply_ok(Rebalance())
+    health = HEALTHY._replace(quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 10, 1: 10, 2: large_shard_bytes})
+    assert any(1 in nodes for nodes in settle(cluster, health)) == gets_replicas
+
+
+def test_node_beyond_the_hard_limit_of_a_peer_gives_up_a_replica() -> None:
+    cluster = Sharded(6, {0: (1, 2, 3), 1: (2, 4, 5)})
+    health = HEALTHY._replace(full=frozenset([2]), quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 10, 1: 500})
+    assert settle(cluster, health) == [(1, 2, 3), (4, 5, 6)]
+
+
+def test_small_node_that_shares_no_shard_does_not_keep_a_node_overfilled() -> None:
+    cluster = Sharded(5, dict.fromkeys(range(2), (2, 3, 4)))
+    health = HEALTHY._replace(full=frozenset([2]), quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 700, 1: 500})
+    assert settle(cluster, health) == [(3, 4, 5), (2, 3, 4)]
 
 
 @pytest.mark.parametrize(("zone_of_node_5", "target"), [("a", 5), ("e", 4)])

@@ -343,6 +343,22 @@ def test_node_that_a_move_has_overfilled_gives_up_a_replica() -> None:
         assert cluster.add(0, cell, 1).problem is None
 
 
+def test_drain_does_not_overfill_a_node_with_the_small_quota_of_its_new_peer() -> None:
+    cluster = sharded_cluster(6, 2, quota_bytes=1_000_000)
+    cluster.wait_until(lambda: cluster.replicas(0).keys().isdisjoint(cluster.replicas(1)))
+    small, source, _ = cluster.replicas(0)
+    cluster.replicas(0)[small].context.config.quota.own_limit_bytes = 100_000
+    assert cluster.run(0, cluster.frontend(0).call(MOVING[0], "grow", b'{"bytes": 200000}')).problem is None
+    cluster.sleep(2)
+    with pytest.raises(ClusterChangeError, match="has no room"):
+        cluster.run(0, cluster.nodes.nodes[0].shard_operations.drain(source))
+    cluster.run(0, cluster.nodes.nodes[0].shard_operations.drain(small))
+    cluster.wait_until(lambda: small not in cluster.replicas(0))
+    cluster.sleep(2)
+    for cell in (STAYING[1], MOVING[1]):
+        assert cluster.add(0, cell, 1).problem is None
+
+
 def test_reshard_waits_for_the_report_of_a_full_node_that_has_just_connected() -> None:
     cluster = sharded_cluster(4, 2, quota_bytes=100_000)
     full = min(range(1, 4), key=lambda node: sum(node in cluster.replicas(shard) for shard in (0, 1)))
