@@ -79,11 +79,10 @@ def build_layout(store: ClusterStore, health: NodeHealth, without: Collection[in
     nodes = [node for node, member in store.members.items() if member.voter or node in holders]
     by_shard = replica_sets(store)
     degraded = {shard for shard, each in by_shard.items() if not health.lost.isdisjoint(each.nodes)}
-    # The small quota of a node that is leaving must not prevent the moves that put an end to it.
-    quota_bytes = {node: quota for node, quota in health.quota_bytes.items() if node not in excluded}
-    room = QuotaRoom(quota_bytes, health.shard_bytes, degraded)
+    room = QuotaRoom(health.quota_bytes, health.shard_bytes, degraded)
     for shard, replica_set in by_shard.items():
-        for node in {*replica_set.nodes, *replica_set.reached_nodes}:
+        # Neither the quota nor the usage of a node that is leaving may prevent the moves of its replicas.
+        for node in {*replica_set.nodes, *replica_set.reached_nodes} - excluded:
             room.add_replica(node, shard)
     return Layout(
         {node: store.sharding.labels.get(node, NodeLabels()) for node in nodes if node not in excluded},

@@ -90,16 +90,19 @@ class QuotaRoom:
         self._holders[shard].append(node)
 
     def fits(self, node: int, shard: ShardId) -> bool:
-        """Return whether the node has room for a replica, and its quota would overfill none of the shard's nodes."""
-        quota_bytes = self._quota_with(node, shard)
-        limit_bytes = hard_limit_of(quota_bytes) if shard in self._degraded else quota_bytes
-        return self._used_bytes[node] + self.shard_bytes.get(shard, 0) <= limit_bytes and not any(
+        """Return whether a replica fits into the node's own quota, and makes no node cross its hard limit."""
+        used_bytes = self._used_bytes[node] + self.shard_bytes.get(shard, 0)
+        if used_bytes > self._own_bytes[node] and shard not in self._degraded:
+            return False
+        return used_bytes <= hard_limit_of(self._quota_with(node, shard)) and not any(
             hard_limit_of(self._own_bytes[node]) < self._used_bytes[peer] <= hard_limit_of(self._enforced_bytes[peer])
             for peer in self._holders[shard]
         )
 
     def is_overfilled(self, node: int, shards: Iterable[ShardId]) -> bool:
         """Return whether replicas of these shards exceed the hard limit that the node enforces."""
+        if self._own_bytes[node] == _UNLIMITED_BYTES:
+            return False
         return sum(self.shard_bytes.get(shard, 0) for shard in shards) > hard_limit_of(self._enforced_bytes[node])
 
     def _quota_with(self, node: int, shard: ShardId) -> int:
@@ -313,7 +316,8 @@ def _relieve_overfilled_nodes(
     # An available node has not reported a full quota, so only an outdated size can make it seem overfilled.
     for source in sorted({*layout.nodes} - {*layout.available}):
         held = {shard for shard, nodes in placement.items() if source in nodes and room.shard_bytes.get(shard)}
-        for shard in sorted(held.difference(layout.without_quorum), key=lambda shard: (-room.shard_bytes[shard], shard)):
+        movable = held.difference(layout.without_quorum)
+        for shard in sorted(movable, key=lambda shard: (-room.shard_bytes[shard], shard)):
             if not room.is_overfilled(source, held):
                 break
             others = {*placement[shard]} - {source}

@@ -206,6 +206,23 @@ def test_balance_does_not_overfill_the_peers_of_a_node_with_a_small_quota(
     assert any(1 in nodes for nodes in settle(cluster, health)) == gets_replicas
 
 
+def test_usage_of_a_leaving_node_does_not_keep_its_replicas_from_smaller_nodes() -> None:
+    cluster = Sharded(7, {0: (1, 2, 3), 1: (1, 4, 5)})
+    quota_bytes = dict.fromkeys(range(1, 6), 1000) | {6: 500, 7: 500}
+    health = HEALTHY._replace(quota_bytes=quota_bytes, shard_bytes={0: 300, 1: 300}, full=frozenset([2, 3, 4, 5]))
+    decisions.check_drain(cluster.store, health, 1)
+    assert settle(cluster, health._replace(lost=frozenset([1]))) == [(2, 3, 6), (4, 5, 7)]
+
+
+def test_full_node_can_be_drained_onto_a_node_with_a_larger_quota() -> None:
+    cluster = Sharded(4, dict.fromkeys(range(2), (1, 2, 3)))
+    quota_bytes = dict.fromkeys(range(1, 4), 1000) | {4: 8000}
+    health = HEALTHY._replace(quota_bytes=quota_bytes, shard_bytes={0: 510, 1: 510}, full=frozenset([1, 2, 3]))
+    decisions.check_drain(cluster.store, health, 1)
+    cluster.apply_ok(Drain(1))
+    assert settle(cluster, health) == [(2, 3, 4)] * 2
+
+
 def test_node_beyond_the_hard_limit_of_a_peer_gives_up_a_replica() -> None:
     cluster = Sharded(6, {0: (1, 2, 3), 1: (2, 4, 5)})
     health = HEALTHY._replace(full=frozenset([2]), quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 10, 1: 500})
