@@ -152,7 +152,7 @@ def plan_requested_move(
     if reason := unavailable_reason(store, health, target):
         raise PlacementError(f"shard {shard} cannot move to node {target}, which {reason}")
     layout = build_layout(store, health)
-    if not layout.room.fits(target, shard):
+    if not layout.room.fits_for_repair(target, shard):
         raise PlacementError(f"shard {shard} cannot move to node {target}, which {_NO_ROOM}")
     zone_limit = layout.zone_limit(store.sharding.replica_count)
     if conflict := layout.move_conflict(current.nodes, source, target, zone_limit):
@@ -196,9 +196,8 @@ def check_drain(store: ClusterStore, health: NodeHealth, node: int) -> None:
             raise PlacementError(problem)
         if shard not in moving:
             reasons = {other: unavailable_reason(store, health, other) for other in store.shard_voters if other != node}
-            reasons |= {
-                other: _NO_ROOM for other in {*layout.available} - {*nodes} if not layout.room.fits(other, shard)
-            }
+            targets = {*layout.available} - {*nodes}
+            reasons |= {other: _NO_ROOM for other in targets if not layout.room.fits_for_repair(other, shard)}
             obstacles = "; ".join(f"node {other} {reason}" for other, reason in reasons.items() if reason)
             raise PlacementError(f"no node can take the replica of shard {shard} from node {node} now: {obstacles}")
 

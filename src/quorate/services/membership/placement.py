@@ -72,7 +72,7 @@ class QuotaRoom:
     def __init__(
         self, quota_bytes: Mapping[int, int], shard_bytes: Mapping[ShardId, int], degraded: Collection[ShardId] = ()
     ) -> None:
-        """`degraded` are the shards that have lost a replica. They may use the headroom, as the lost node may have."""
+        """`degraded` are the shards that have lost a replica."""
         self.shard_bytes = shard_bytes
         self._degraded = degraded
         self._own_bytes = defaultdict(lambda: _UNLIMITED_BYTES, quota_bytes)
@@ -92,12 +92,21 @@ class QuotaRoom:
     def fits(self, node: int, shard: ShardId) -> bool:
         """Return whether a replica fits into the node's own quota, and makes no node cross its hard limit."""
         used_bytes = self._used_bytes[node] + self.shard_bytes.get(shard, 0)
-        if used_bytes > self._own_bytes[node] and shard not in self._degraded:
+        if used_bytes > self._own_bytes[node]:
             return False
         return used_bytes <= hard_limit_of(self._quota_with(node, shard)) and not any(
             hard_limit_of(self._own_bytes[node]) < self._used_bytes[peer] <= hard_limit_of(self._enforced_bytes[peer])
             for peer in self._holders[shard]
         )
+
+    def fits_for_repair(self, node: int, shard: ShardId) -> bool:
+        """Like `fits`, but the rebuild of a lost replica need only stay within the hard limit of the node's own quota.
+
+        Redundancy matters more than room to grow, and the lost node may have used the headroom too.
+        """
+        if shard not in self._degraded:
+            return self.fits(node, shard)
+        return self._used_bytes[node] + self.shard_bytes.get(shard, 0) <= hard_limit_of(self._own_bytes[node])
 
     def is_overfilled(self, node: int, shards: Iterable[ShardId]) -> bool:
         """Return whether replicas of these shards exceed the hard limit that the node enforces."""
@@ -284,7 +293,7 @@ def _repair(
     """Return the moves that give one shard the right number of replicas, on nodes that follow rules 1 to 3."""
     if layout.is_valid(nodes, count, zone_limit):
         return []
-    available = {node for node in layout.available if node in nodes or layout.room.fits(node, shard)}
+    available = {node for node in layout.available if node in nodes or layout.room.fits_for_repair(node, shard)}
     by_preference = sorted(layout.nodes, key=lambda node: (node not in available, loads[node], node))
     candidates = [node for node in by_preference if node in nodes]
     by_preference.sort(key=layout.avoided_nodes(nodes, count).__contains__)

@@ -214,6 +214,18 @@ def test_usage_of_a_leaving_node_does_not_keep_its_replicas_from_smaller_nodes()
     assert settle(cluster, health._replace(lost=frozenset([1]))) == [(2, 3, 6), (4, 5, 7)]
 
 
+def test_small_quota_of_a_surviving_replica_does_not_prevent_a_rebuild() -> None:
+    health = HEALTHY._replace(lost=frozenset([2]), quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 500})
+    assert settle(Sharded(4, {0: (1, 2, 3)}), health) == [(1, 3, 4)]
+
+
+def test_postponed_move_of_a_shard_without_a_quorum_does_not_prevent_a_rebuild() -> None:
+    cluster = Sharded(6, {0: (1, 2, 3), 1: (2, 4, 5)})
+    health = NodeHealth(frozenset([1, 4, 5, 6]), full=frozenset([4, 5]), lost=frozenset([2, 3]))
+    health = health._replace(quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 10, 1: 500})
+    assert settle(cluster, health) == [(1, 2, 3), (4, 5, 6)]
+
+
 def test_full_node_can_be_drained_onto_a_node_with_a_larger_quota() -> None:
     cluster = Sharded(4, dict.fromkeys(range(2), (1, 2, 3)))
     quota_bytes = dict.fromkeys(range(1, 4), 1000) | {4: 8000}
