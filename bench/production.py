@@ -288,6 +288,8 @@ def print_comparison(results: dict[str, Figures]) -> None:
     print(f"\n{'case':<16}{'unit':<15}{'Quorate':>10}{peer_name:>11}{'ratio':>8}")
     for case, figures in quorate.items():
         unit, value = next(iter(figures.items()))
+        if not peer[case][unit]:
+            raise BenchmarkError(f"{peer_name} completed no operation in the case {case}: run the benchmark again")
         print(f"{case:<16}{unit:<15}{value:>10,.1f}{peer[case][unit]:>11,.1f}{value / peer[case][unit]:>8.2f}")
 
 
