@@ -12,7 +12,7 @@ import quorate
 from quorate.node.config.config import load_config, render_config
 from quorate.node.disaster_recovery import inspect_backup
 from tests.support.e2e import documents
-from tests.support.e2e.cluster import Cluster, eventually, fail, succeed
+from tests.support.e2e.cluster import Cluster, Node, eventually, fail, succeed
 from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.e2e.documents import Document, Visits, fill
 from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change, shard_list
@@ -28,6 +28,15 @@ TEXT_BYTES = 10_000
 def connect(cluster: Cluster) -> quorate.Objects:
     urls = [f"http://{node.config.listen['objects']}" for node in cluster.nodes]
     return quorate.Objects(urls, timeout=CHANGE_TIMEOUT_S)
+
+
+def replica_counts(cluster: Cluster) -> list[int]:
+    return [node["replica_count"] for node in shard_list(cluster)["nodes"]]
+
+
+def set_quota(node: Node, quota_bytes: int) -> None:
+    limits = replace(node.config.limits, quota_bytes=quota_bytes)
+    node.config_path.write_text(render_config(replace(node.config, limits=limits)))
 
 
 @pytest.mark.parametrize(("node_count", "quotas"), [(5, 1.2), pytest.param(15, 3, marks=pytest.mark.soak)])
@@ -102,17 +111,36 @@ def test_replica_leaves_a_node_whose_quota_it_exceeds(make_cluster: MakeCluster)
     with connect(cluster) as objects:
         for first in range(0, 300, 20):
             objects.run(fill, first, 20, TEXT_BYTES)
-
-    def replica_counts() -> list[int]:
-        return [node["replica_count"] for node in shard_list(cluster)["nodes"]]
-
     change(cluster, "shard", "move", "0", "--from", "0", "--to", "1")
-    assert replica_counts() == [0, 2]
+    assert replica_counts(cluster) == [0, 2]
     small.kill()
-    limits = replace(small.config.limits, quota_bytes=QUOTA_BYTES)
-    small.config_path.write_text(render_config(replace(small.config, limits=limits)))
+    set_quota(small, QUOTA_BYTES)
     cluster.start_node(small)
-    eventually(lambda: replica_counts() == [1, 1], "a replica has moved")
+    eventually(lambda: replica_counts(cluster) == [1, 1], "a replica has moved")
     with connect(cluster) as objects:
         assert [len(document.text) for document in objects.list(Document)] == 300 * [TEXT_BYTES]
         eventually(lambda: small.require_status().raw["quotas"]["objects"]["used_bytes"] < QUOTA_BYTES, "it has room")
+
+
+def test_replica_does_not_move_to_a_node_whose_small_quota_would_overfill_its_peer(make_cluster: MakeCluster) -> None:
+    # Nodes round the sizes of shards up to a thousandth of their quota, which would be too coarse with the default.
+    cluster = make_cluster(1, SETTINGS | {"limits": {"quota_bytes": 4 * QUOTA_BYTES}}, services=["objects"]).start()
+    cluster.start_node(cluster.new_node(1, role="data"))
+    cluster.wait_until_joined(1)
+    change(cluster, "shard", "reshard", "--shards", "2", "--replicas", "2")
+    with connect(cluster) as objects:
+        # Either shard fits into the small quota, but both together exceed its hard limit.
+        for first in range(0, 300, 20):
+            objects.run(fill, first, 20, TEXT_BYTES)
+    set_quota(small := cluster.new_node(2, role="data"), QUOTA_BYTES)
+    cluster.start_node(small)
+    cluster.wait_until_joined(2)
+    change(cluster, "shard", "rebalance")
+    assert replica_counts(cluster) == [2, 2, 0]
+    assert "has no room" in fail(cluster.command("shard", "move", "0", "--from", "1", "--to", "2"))
+
+    small.kill()
+    set_quota(small, 4 * QUOTA_BYTES)
+    cluster.start_node(small)
+    eventually(lambda: cluster.command("shard", "move", "0", "--from", "1", "--to", "2").returncode == 0, "it fits")
+    assert replica_counts(cluster) == [2, 1, 1]

@@ -152,7 +152,8 @@ def plan_requested_move(
     if reason := unavailable_reason(store, health, target):
         raise PlacementError(f"shard {shard} cannot move to node {target}, which {reason}")
     layout = build_layout(store, health)
-    if not layout.room.fits_for_repair(target, shard):
+    fits = layout.room.fits_for_repair if source in health.lost else layout.room.fits
+    if not fits(target, shard):
         raise PlacementError(f"shard {shard} cannot move to node {target}, which {_NO_ROOM}")
     zone_limit = layout.zone_limit(store.sharding.replica_count)
     if conflict := layout.move_conflict(current.nodes, source, target, zone_limit):
@@ -189,7 +190,7 @@ def check_drain(store: ClusterStore, health: NodeHealth, node: int) -> None:
             f"too few nodes would remain without node {node} (see also `quorate member replace`): {error}"
         ) from None
     layout = build_layout(store, health, [node])
-    moves = plan_moves(layout, placement, store.sharding.replica_count, (), ())
+    moves = plan_moves(layout, current_placement(store), store.sharding.replica_count, (), ())
     moving = {move.shard for move in moves if move.source == node}
     for shard, nodes in placement.items():
         if problem := quorum_problem(store, health, shard, nodes):

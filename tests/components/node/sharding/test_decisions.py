@@ -219,6 +219,24 @@ def test_small_quota_of_a_surviving_replica_does_not_prevent_a_rebuild() -> None
     assert settle(Sharded(4, {0: (1, 2, 3)}), health) == [(1, 3, 4)]
 
 
+def test_move_of_a_surviving_replica_is_not_exempt_like_a_rebuild() -> None:
+    cluster = Sharded(5, {0: (2, 3, 4), 1: (2, 3, 5)})
+    health = HEALTHY._replace(lost=frozenset([4]), quota_bytes=ONE_SMALL_QUOTA, shard_bytes={0: 10, 1: 500})
+    with pytest.raises(PlacementError, match="node 1, which has no room"):
+        decisions.plan_requested_move(cluster.store, health, 0, 3, 1)
+    decisions.plan_requested_move(cluster.store, health, 0, 4, 1)
+
+
+def test_drain_is_checked_with_the_targets_that_the_controller_will_choose() -> None:
+    cluster = Sharded(5, {0: (1, 2, 3), 1: (2, 3, 4), 2: (1, 2, 4), 3: (3, 4, 5)})
+    health = HEALTHY._replace(
+        quota_bytes={1: 1000, 2: 500, 3: 2000, 4: 500, 5: 500}, shard_bytes={0: 150, 1: 240, 2: 80, 3: 100}
+    )
+    decisions.check_drain(cluster.store, health, 2)
+    cluster.apply_ok(Drain(2))
+    assert not any(2 in nodes for nodes in settle(cluster, health))
+
+
 def test_postponed_move_of_a_shard_without_a_quorum_does_not_prevent_a_rebuild() -> None:
     cluster = Sharded(6, {0: (1, 2, 3), 1: (2, 4, 5)})
     health = NodeHealth(frozenset([1, 4, 5, 6]), full=frozenset([4, 5]), lost=frozenset([2, 3]))
