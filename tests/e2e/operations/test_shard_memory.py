@@ -11,8 +11,9 @@ import pytest
 import quorate
 from quorate.node.config.config import load_config, render_config
 from quorate.node.disaster_recovery import inspect_backup
+from quorate.node.replication.messages import REPORT_INTERVAL_MS
 from tests.support.e2e import documents
-from tests.support.e2e.cluster import Cluster, Node, eventually, fail, succeed
+from tests.support.e2e.cluster import Cluster, Node, eventually, fail, pause, succeed
 from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.e2e.documents import Document, Visits, fill
 from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change, shard_list
@@ -132,6 +133,7 @@ def test_replica_does_not_move_to_a_node_whose_small_quota_would_overfill_its_pe
         # Either shard fits into the small quota, but both together exceed its hard limit.
         for first in range(0, 300, 20):
             objects.run(fill, first, 20, TEXT_BYTES)
+    pause(2 * REPORT_INTERVAL_MS / 1000)  # No API shows when the controller has learned the new sizes.
     set_quota(small := cluster.new_node(2, role="data"), QUOTA_BYTES)
     cluster.start_node(small)
     cluster.wait_until_joined(2)
