@@ -24,6 +24,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("new_interpreters")
 QUOTA_BYTES = 8 << 20
 LARGE_QUOTA_BYTES = 48 << 20
 """The quota for long keys and large values. They fill a small one so fast that constant buffers would dominate."""
+FULL_SPEED_QUOTA_BYTES = 192 << 20
+"""The quota for overwrites on a fast disk. They also need a constant 40 MiB, which would dominate a small one."""
 WARM_UP_BATCHES = 3
 MAX_BATCHES = {"large-results": 1_500}
 """Results expire, so a slow machine may never fill the quota with them."""
@@ -64,8 +66,9 @@ def test_overwrites_at_a_nearly_full_quota_need_less_than_twice_as_much_memory(
     """While a snapshot is being written, the node holds the overwritten values and a log that keeps growing."""
     monkeypatch.setenv("LD_PRELOAD", str(build_library(tmp_path, FAULTY_DISK)))
     monkeypatch.setenv("DISK_FAULTS", str(tmp_path))
-    driver, value, client_count = start_driver(quota_settings(LARGE_QUOTA_BYTES)), b"x" * 100_000, 8
-    keys = [f"key-{number}" for number in range(int(0.93 * LARGE_QUOTA_BYTES / len(value)))]
+    quota_bytes = LARGE_QUOTA_BYTES if is_disk_slow else FULL_SPEED_QUOTA_BYTES
+    driver, value, client_count = start_driver(quota_settings(quota_bytes)), b"x" * 100_000, 8
+    keys = [f"key-{number}" for number in range(int(0.93 * quota_bytes / len(value)))]
     clients = [driver.connect(driver.root) for _ in range(client_count)]
     for client in clients:
         client.write(keys[0], value)
@@ -86,6 +89,6 @@ def test_overwrites_at_a_nearly_full_quota_need_less_than_twice_as_much_memory(
 
     with ThreadPoolExecutor(client_count) as pool:
         list(pool.map(overwrite, range(client_count)))
-    ratio = (driver.node.peak_resident_bytes() - idle_bytes) / LARGE_QUOTA_BYTES
+    ratio = (driver.node.peak_resident_bytes() - idle_bytes) / quota_bytes
     print(f"{service} overwrites: {ratio:.2f} bytes of memory per byte of quota")
     assert ratio < MEMORY_PER_QUOTA_BYTE
