@@ -87,6 +87,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0  # Some tests run the client of an earlier commit.
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
@@ -117,6 +118,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0  # Some tests run the client of an earlier commit.
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
