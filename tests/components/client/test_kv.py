@@ -139,6 +139,74 @@ def test_transaction_is_atomic(client: quorate.Client) -> None:
     assert (b := client.get("b")) and b.json() == 1
 
 
+def test_transaction_reads_its_own_writes(client: quorate.Client) -> None:
+    client.put("own/stock", 10)
+    client.put("own/old", 1)
+    with client.transaction() as txn:
+        for count in 3, 2:
+            stock = txn.get("own/stock")
+            assert stock is not None
+            txn.require(stock)
+            txn.put(b"own/stock", stock.json() - count)
+        txn.delete("own/old")
+        assert txn.get("own/old") is None and txn.get("own/new") is None
+        txn.put("own/new", "created")
+        assert (new := txn.get("own/new")) and (new.key, new.text) == ("own/new", "created")
+    assert {entry.key: entry.text for entry in client.scan("own/")} == {"own/new": "created", "own/stock": "5"}
+
+
+def test_read_before_own_write_remains_a_condition(client: quorate.Client) -> None:
+    with pytest.raises(quorate.Conflict, match="'contested'"), client.transaction() as txn:
+        txn.get("contested")
+        txn.put("contested", "mine")
+        client.put("contested", "theirs")
+        assert (entry := txn.get("contested")) and entry.text == "mine"
+
+
+def test_buffered_write_is_no_condition_outside_its_transaction(client: quorate.Client) -> None:
+    txn = client.transaction()
+    txn.put("never committed", 1)
+    entry = txn.get("never committed")
+    assert entry is not None and entry.revision == 0
+    for use in (lambda entry: client.replace(entry, 2), client.delete, client.transaction().require):
+        with pytest.raises(ValueError, match="buffered write"):
+            use(entry)
+    assert client.get("never committed") is None
+
+
+def test_concurrent_steps_of_a_transaction_see_each_other(address: str) -> None:
+    async def take(txn: quorate.AsyncKVTransaction, count: int) -> None:
+        stock = await txn.get("gathered")
+        assert stock is not None
+        txn.put("gathered", stock.json() - count)
+
+    async def main() -> None:
+        async with quorate.AsyncClient(address) as client:
+            await client.put("gathered", 10)
+            async with client.transaction() as txn:
+                await asyncio.gather(take(txn, 3), take(txn, 2))
+                await txn.commit()
+            assert (stock := await client.get("gathered")) and stock.json() == 5
+
+    asyncio.run(main())
+
+
+def test_explicit_commit_is_not_repeated(client: quorate.Client) -> None:
+    with client.transaction() as txn:
+        txn.get("early/read")
+        txn.put("early/read", 1)
+        txn.put("early/blind", 1)
+        txn.commit()
+        client.put("early/blind", 2)
+        txn.put("early/later", 3)
+        txn.commit()
+        client.put("early/read", 4)
+    assert [entry.json() for entry in client.scan("early/")] == [2, 3, 4]
+    txn.put("early/later", 5)
+    with pytest.raises(quorate.Conflict, match="'early/read'"):
+        txn.commit()
+
+
 def test_watch_reports_every_change(client: quorate.Client) -> None:
     with client.watch("watched/", prefix=True) as watch:
         client.put("watched/1", "x")

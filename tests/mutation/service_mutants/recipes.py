@@ -202,4 +202,14 @@ MUTANTS: Final = (
         ),
         check="config",
     ),
+    _recipe(
+        "transaction_ignores_own_writes",
+        "A transaction reads its own writes: it returns the key's stored value instead",
+        Change(
+            _TRANSACTION,
+            "return self._writes[encoded_key] if encoded_key in self._writes else self._read_set[encoded_key]",
+            "return self._read_set[encoded_key]",
+        ),
+        check="transaction",
+    ),
 )

@@ -20,7 +20,7 @@ from quorate.client.shared.config import (
     subclass_attributes,
 )
 from quorate.client.shared.context import ClientContext
-from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end
+from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end, stored_revision
 from quorate.common.duration import Duration, to_seconds
 from quorate.errors import Compacted, Conflict
 from quorate.net.wire.etcd import copying
@@ -355,4 +355,5 @@ class AsyncKVClient:
 
 
 def _compare_unchanged(entry: Entry) -> Compare:
-    return Compare(key=encode_key(entry.key), target=Compare.MOD, result=Compare.EQUAL, mod_revision=entry.revision)
+    revision = stored_revision(entry)
+    return Compare(key=encode_key(entry.key), target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)

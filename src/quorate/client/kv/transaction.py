@@ -8,7 +8,7 @@ from typing import Protocol, Self
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, passthrough
 from quorate.client.kv.lease import LeaseLike
 from quorate.client.shared.context import ClientContext
-from quorate.client.shared.values import Entry, Key, Value, decode_key, encode_key, encode_value
+from quorate.client.shared.values import Entry, Key, Value, decode_key, encode_key, encode_value, stored_revision
 from quorate.errors import Conflict, LockLost
 from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
@@ -44,7 +44,10 @@ class AsyncKVTransaction:
         self._read_set: dict[bytes, Entry | None] = {}
         self._expected_revisions: dict[tuple[bytes, int], None] = {}
         """Each key with a revision that it must have at commit; 0 if it must be missing.  A key can appear twice."""
-        self._writes: dict[bytes, RequestOp] = {}
+        self._writes: dict[bytes, Entry | None] = {}
+        """The buffered state of each written key; `None` if it is deleted."""
+        self._needs_commit = True
+        """False from a call of `commit` until the next write or condition."""
         self._required_locks: dict[bytes, tuple[LockLike, int]] = {}
         """Each required lock and its token, by key."""
         self.revision: int = 0
@@ -53,7 +56,8 @@ class AsyncKVTransaction:
     async def get(self, key: Key) -> Entry | None:
         """Read a key, and require it to be unchanged at commit.
 
-        Repeated reads of a key return the same entry. Reads do not see this transaction's buffered writes.
+        A read sees this transaction's own writes. The entry of such a write has no revisions and no version yet, so
+        they are 0. Otherwise, repeated reads of a key return the same entry.
 
         Args:
             key: The key to read.
@@ -65,15 +69,17 @@ class AsyncKVTransaction:
             Unavailable: The cluster did not respond within the timeout.
         """
         encoded_key = encode_key(key)
-        if encoded_key not in self._read_set:
+        if encoded_key not in self._writes and encoded_key not in self._read_set:
             result = await self._context.etcd.read(self._context.etcd.range, RangeRequest(key=encoded_key))
             self._expect(encoded_key, Entry._from_key_value(result.kvs[0]) if result.kvs else None)
-        return self._read_set[encoded_key]
+        # Another task may have written the key during the request.
+        return self._writes[encoded_key] if encoded_key in self._writes else self._read_set[encoded_key]
 
     def _expect(self, key: bytes, entry: Entry | None) -> None:
         """Add a commit condition.  It never replaces an earlier one: if two disagree, the commit must fail."""
+        self._expected_revisions[key, stored_revision(entry) if entry else 0] = None
         self._read_set.setdefault(key, entry)
-        self._expected_revisions[key, entry.revision if entry else 0] = None
+        self._needs_commit = True
 
     def require(self, what: Entry | LockLike) -> None:
         """Require that an entry is unchanged, or that a lock is still held, when the transaction commits.
@@ -86,14 +92,16 @@ class AsyncKVTransaction:
 
         Raises:
             RuntimeError: The lock is not acquired.
+            ValueError: The entry is a buffered write of another transaction, or one that was overwritten.
         """
-        if isinstance(what, Entry):
-            self._expect(encode_key(what.key), what)
-        else:
+        if not isinstance(what, Entry):
             self._required_locks[what._lock_key()] = what, what._lock_token()
+            self._needs_commit = True
+        elif what is not self._writes.get(key := encode_key(what.key)):  # No other client can change a buffered write.
+            self._expect(key, what)
 
     def require_missing(self, key: Key) -> None:
-        """Require that a key does not exist when the transaction commits.
+        """Require that a key does not exist in the cluster when the transaction commits, before its own writes.
 
         Args:
             key: The key that must be missing.
@@ -109,8 +117,9 @@ class AsyncKVTransaction:
             lease: Delete the key when this lease ends.
         """
         encoded_key = encode_key(key)
-        put = PutRequest(key=encoded_key, value=encode_value(value), lease=lease.id if lease is not None else 0)
-        self._writes[encoded_key] = RequestOp(request_put=put)
+        lease_id = 0 if lease is None else lease.id
+        self._writes[encoded_key] = Entry(decode_key(encoded_key), encode_value(value), 0, 0, 0, lease_id)
+        self._needs_commit = True
 
     def delete(self, key: Key) -> None:
         """Delete a key when the transaction commits.
@@ -118,8 +127,8 @@ class AsyncKVTransaction:
         Args:
             key: The key to delete.
         """
-        encoded_key = encode_key(key)
-        self._writes[encoded_key] = RequestOp(request_delete_range=DeleteRangeRequest(key=encoded_key))
+        self._writes[encode_key(key)] = None
+        self._needs_commit = True
 
     async def __aenter__(self) -> Self:
         return self
@@ -127,11 +136,11 @@ class AsyncKVTransaction:
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if exc_type is None:
+        if exc_type is None and self._needs_commit:
             await self.commit()
 
     async def commit(self) -> None:
-        """Apply the buffered writes atomically. The end of the `with` block calls this automatically.
+        """Apply the buffered writes atomically. The end of the `with` block calls this, unless you just did.
 
         Raises:
             Conflict: A key that was read or required has changed, so nothing was written.
@@ -139,6 +148,8 @@ class AsyncKVTransaction:
             Refused: The transaction was not committed for another reason.
             OutcomeUnknown: The response was lost, so the transaction may have been committed.
         """
+        self._needs_commit = False
+        writes = self._writes.copy()
         conditions = [
             Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)
             for key, revision in self._expected_revisions
@@ -152,15 +163,31 @@ class AsyncKVTransaction:
             ]
             read = RangeRequest(key=lock_key, max_create_revision=token, keys_only=True)
             lock_reads.append(RequestOp(request_range=read))
-        request = TxnRequest(compare=conditions, success=list(self._writes.values()), failure=lock_reads)
+        operations = [
+            RequestOp(request_delete_range=DeleteRangeRequest(key=key))
+            if entry is None
+            else RequestOp(request_put=PutRequest(key=key, value=entry.value, lease=entry.lease))
+            for key, entry in writes.items()
+        ]
+        request = TxnRequest(compare=conditions, success=operations, failure=lock_reads)
         result = await self._context.etcd.txn(request)
         if not result.succeeded:
             for (lock, _), response in zip(self._required_locks.values(), result.responses, strict=True):
                 if not response.response_range.kvs:
                     raise lock._lost_error()
-            keys = ", ".join(repr(decode_key(key)) for key in self._read_set)
+            keys = ", ".join(repr(decode_key(key)) for key in dict(self._expected_revisions.keys()))
             raise Conflict(f"nothing was changed: {keys} changed during the transaction")
         self.revision = result.header.revision
+        self._forget_committed(writes)
+
+    def _forget_committed(self, writes: dict[bytes, Entry | None]) -> None:
+        """Prepare for another commit, which must neither repeat these writes nor conflict with them."""
+        revisions = {key: self.revision if entry else 0 for key, entry in writes.items()}
+        self._expected_revisions = {(key, revisions.get(key, old)): None for key, old in self._expected_revisions}
+        for key, entry in writes.items():
+            self._read_set.pop(key, None)
+            if key in self._writes and self._writes[key] is entry:
+                del self._writes[key]
 
 
 class KVTransaction(SyncWrapper[AsyncKVTransaction]):
@@ -199,5 +226,5 @@ class KVTransaction(SyncWrapper[AsyncKVTransaction]):
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if exc_type is None:
+        if exc_type is None and self._wrapped._needs_commit:
             self.commit()

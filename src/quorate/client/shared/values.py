@@ -121,7 +121,10 @@ class Entry:
     key: str
     value: bytes
     revision: int
-    """The revision of the key's last change. Revisions are store-wide, so they also order changes to different keys."""
+    """The revision of the key's last change. Revisions are store-wide, so they also order changes to different keys.
+
+    It is 0 for a write that a transaction has buffered.
+    """
     create_revision: int
     version: int
     """The number of writes since the key was created, starting at 1."""
@@ -160,6 +163,15 @@ class Entry:
         """
         value = json.loads(self.value)
         return value if as_type is None else from_json_value(value, as_type)
+
+
+def stored_revision(entry: Entry) -> int:
+    """Return the revision with which a condition compares a key. Raises `ValueError` if the entry has none."""
+    if not entry.revision:  # As a condition, 0 would mean that the key is missing.
+        raise ValueError(
+            f"this entry of {entry.key!r} is a transaction's buffered write: read the key after the commit"
+        )
+    return entry.revision
 
 
 @stored_as("Change", module="quorate.client.shared.values")

@@ -80,13 +80,18 @@ async def hit_limiter(actor: RecipeActor) -> None:
 
 
 async def transfer(actor: RecipeActor) -> None:
-    """Move money between two accounts in a transaction, and check that the balances still add up to zero."""
+    """Move money between two accounts in a transaction, and check that the balances still add up to zero.
+
+    The withdrawal has two steps, so the second step must read the write of the first.
+    """
     client, amount = actor.client, actor.random.randint(1, 10)
     try:
         async with client.transaction() as transaction:
             left, right = await transaction.get("accounts/left"), await transaction.get("accounts/right")
             transaction.put("accounts/left", (left.json() if left else 0) - amount)
-            transaction.put("accounts/right", (right.json() if right else 0) + amount)
+            left = await transaction.get("accounts/left")
+            transaction.put("accounts/left", (left.json() if left else 0) - 1)
+            transaction.put("accounts/right", (right.json() if right else 0) + amount + 1)
     except Conflict:
         actor.world.coverage["transaction conflicts"] += 1
         return
