@@ -19,6 +19,7 @@ from quorate._version import __version__
 from quorate.cli.common.errors import EXIT_INTERRUPTED, CliError
 from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.common.text import escape_controls
 
 SECTIONS = MappingProxyType(
     {
@@ -115,6 +116,14 @@ class LazyGroup(click.Group):
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command, reporting file errors and unknown file formats without a traceback."""
+        try:
+            return self._invoke(ctx)
+        except click.ClickException as error:
+            # The message may repeat a client's text, and click prints it.
+            error.message = escape_controls(error.message, keep="\n\t")  # type: ignore[misc]
+            raise
+
+    def _invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
         except KeyboardInterrupt:

@@ -15,13 +15,15 @@ from click.core import ParameterSource
 
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, read_tokens
 from quorate.cli.common.errors import CliError
+from quorate.cli.common.paths import UserPath
+from quorate.common.user_files import read_text
 
 if TYPE_CHECKING:
     import ssl
 
 TOKEN_ENV_VAR: Final = "QUORATE_ADMIN_TOKEN"
 """Not to be confused with `QUORATE_FENCING_TOKEN`, which `quorate lock` passes to its child process."""
-_EXISTING_FILE: Final = click.Path(exists=True, dir_okay=False)
+_EXISTING_FILE: Final = UserPath(exists=True, dir_okay=False)
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -110,8 +112,8 @@ class Credentials:
 
 
 def load_token(file: Path) -> str:
-    """Return the first token in a file that has the format of a node's token file, or raise `CliError`."""
-    for line in file.read_text(errors="replace").splitlines():
+    """Return the first token in a file that has the format of a node's token file, or raise `CliError` or `OSError`."""
+    for line in read_text(file).splitlines():
         if words := re.sub(r"(?:^|\s)#.*", "", line).split():
             return words[-1]
     raise CliError(f"{file} contains no token")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from quorate.common.platforms import IS_POSIX
+from quorate.common.user_files import read_text
 
 DEFAULT_DATA_DIR: Final = Path("quorate-data")
 """The default data directory of `quorate up`."""
@@ -31,7 +32,7 @@ def _is_holder_running(lock_file: Path) -> bool:
         return False  # No cluster runs on Windows, and signal 0 is Ctrl-C there.
     # Testing the lock itself would take it for a moment, and could make a cluster fail to start.
     try:
-        os.kill(int(lock_file.read_text()), 0)
+        os.kill(int(read_text(lock_file)), 0)
     except (OSError, ValueError, OverflowError):
         return False
     return True
@@ -51,7 +52,7 @@ def local_endpoints(listener: str, directory: Path = DEFAULT_DATA_DIR) -> tuple[
     endpoints = []
     for file in files:
         try:
-            settings = tomllib.loads(file.read_text())
+            settings = tomllib.loads(read_text(file))
             listen = settings["listen"]
             if settings.get("role") == "data" and listener not in ("peer", "admin", *settings["services"]):
                 continue
@@ -70,6 +71,6 @@ def read_tokens(directory: Path) -> tuple[str, str]:
 
 def _read_token(file: Path) -> str:
     try:
-        return file.read_text().strip()
+        return read_text(file).strip()
     except (OSError, ValueError):
         return ""

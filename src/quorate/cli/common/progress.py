@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Self, TextIO
 
 from quorate.cli.common.terminal import is_styled_terminal
+from quorate.common.text import escape_controls
 
 if TYPE_CHECKING:
     from quorate.cli.common.progress_bar import ProgressBar
@@ -51,10 +52,10 @@ class ProgressDisplay:
             return
         if self._bar:
             self._next_update_at = now + REDRAW_INTERVAL_S
-            self._bar.draw(get_text(), done, total)
+            self._bar.draw(escape_controls(get_text()), done, total)
         else:
             self._next_update_at = now + LOG_INTERVAL_S
-            self._stream.write(f"{get_text()}\n")
+            self._stream.write(f"{escape_controls(get_text())}\n")
             self._stream.flush()
 
     def clear(self) -> None:
@@ -76,7 +77,7 @@ def spinner(stream: TextIO, text: str) -> Iterator[None]:
 
     bar = ProgressBar(stream, time.monotonic, animate=True)
     try:
-        bar.draw(text, 0, None)
+        bar.draw(escape_controls(text), 0, None)
         yield
     finally:
         bar.erase()

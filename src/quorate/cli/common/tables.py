@@ -6,7 +6,8 @@ import sys
 from collections.abc import Iterator, Sequence
 from types import MappingProxyType
 
-from quorate.cli.common.terminal import create_console, is_styled_terminal
+from quorate.cli.common.terminal import allow_styles, create_console, is_styled_terminal
+from quorate.common.text import escape_controls
 
 COLUMN_GAP = 2
 MIN_WRAP_WIDTH = 20
@@ -30,7 +31,7 @@ def render_table(
 ) -> str:
     """Format a table for standard output. `right_aligned` holds the headers of right-aligned columns."""
     render = _render_styled if is_styled_terminal(sys.stdout) else _render_plain
-    return render(headers, rows, right_aligned)
+    return render(headers, [[escape_controls(cell) for cell in row] for row in rows], right_aligned)
 
 
 def _render_styled(headers: Sequence[str], rows: Sequence[Sequence[str]], right_aligned: frozenset[str]) -> str:
@@ -58,7 +59,7 @@ def _render_styled(headers: Sequence[str], rows: Sequence[Sequence[str]], right_
                 styles = [STATE_STYLES.get((headers[column], row[column].partition(" ")[0]), "") for column in columns]
                 table.add_row(*(Text(row[column], style) for column, style in zip(columns, styles, strict=True)))
             console.print(table, "")
-    return capture.get().rstrip("\n")
+    return allow_styles(capture.get().rstrip("\n"))
 
 
 def _split_columns(widths: Sequence[int], max_width: int) -> Iterator[list[int]]:

@@ -1,4 +1,4 @@
-"""Detects what an output stream can display, and creates rich consoles for terminals.
+"""Prints text without control codes, detects what a stream can display, and creates rich consoles for terminals.
 
 Importing rich takes tens of milliseconds, so the CLI imports it only when it draws on a terminal.
 """
@@ -8,8 +8,33 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, TextIO
 
+import click
+
+from quorate.common.text import escape_controls
+
 if TYPE_CHECKING:
     from rich.console import Console
+
+
+def echo(text: str = "", *, err: bool = False, nl: bool = True) -> None:
+    """Print like `click.echo`, but escape the control characters, because any message may repeat a client's text.
+
+    Only the lines that were passed to `allow_styles` keep their escape sequences.
+    """
+    styled = _styled_lines()
+    lines = (line if line.strip() in styled else escape_controls(line, keep="\t") for line in text.split("\n"))
+    click.echo("\n".join(lines), err=err, nl=nl)
+
+
+def allow_styles(text: str) -> str:
+    """Let `echo` print the lines of `text` unchanged, and return it. Its content was escaped before it was styled."""
+    _styled_lines().update(line.strip() for line in text.split("\n"))
+    return text
+
+
+def _styled_lines() -> set[str]:
+    context = click.get_current_context(silent=True)
+    return set() if context is None else context.meta.setdefault(__name__, set())
 
 
 def supports_unicode(stream: TextIO) -> bool:

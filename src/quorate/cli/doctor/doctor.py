@@ -14,9 +14,11 @@ from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import endpoint_option
 from quorate.cli.common.errors import EXIT_FAILURE, EXIT_OUTCOME_UNKNOWN
+from quorate.cli.common.terminal import allow_styles, echo
 from quorate.cli.doctor.checks import Check, Result, run_checks
 from quorate.cli.doctor.stop_safety import reasons_not_to_stop
 from quorate.cli.doctor.survey import survey_cluster
+from quorate.common.text import escape_controls
 
 EPILOG = """\b
 Examples:
@@ -58,17 +60,18 @@ def doctor(endpoints: Endpoints, node: int | None, as_json: bool) -> None:
     if node is not None:
         reasons = reasons_not_to_stop(survey, node)
         answer = {"node": node, "can_stop": not reasons, "reasons": reasons}
-        click.echo(json.dumps(answer, indent=2) if as_json else _format_answer(node, reasons))
+        echo(json.dumps(answer, indent=2) if as_json else _format_answer(node, reasons))
         sys.exit(EXIT_FAILURE if reasons else 0)
     checks = run_checks(survey, _own_expiries(endpoints.credentials), time.time())
     worst = max(check.result for check in checks)
     if as_json:
-        click.echo(json.dumps({"result": worst.name.lower(), "checks": [*map(_check_to_dict, checks)]}, indent=2))
+        echo(json.dumps({"result": worst.name.lower(), "checks": [*map(_check_to_dict, checks)]}, indent=2))
     else:
         for check in checks:
             color = {Result.OK: "green", Result.SKIPPED: None, Result.FAIL: "red"}.get(check.result, "yellow")
             label = click.style(f"{check.result.name.lower():7}", fg=color)
-            click.echo(f"{label}  {check.name:13}  {_summarize(check)}")
+            summary = escape_controls(_summarize(check), keep="\n")
+            echo(allow_styles(f"{label}  {check.name:13}  {summary}"))
     sys.exit({Result.FAIL: EXIT_FAILURE, Result.UNKNOWN: EXIT_OUTCOME_UNKNOWN}.get(worst, 0))
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorate.cli.common.errors import CliError
+from quorate.cli.common.terminal import echo
 from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, require_nonempty, run_with_store
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ def delete(cluster: ConnectionConfig, key: str, prefix: bool, yes: bool) -> None
     if not deleted:
         raise CliError(f"no key starts with {key!r}")
     if sys.stdout.isatty():
-        click.echo(f"{deleted:,} deleted")
+        echo(f"{deleted:,} deleted")
 
 
 async def _count_keys(store: KeyValueClient, prefix: str) -> int:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from quorate.cli.common.errors import UnavailableError
+from quorate.cli.common.terminal import echo
 from quorate.cli.kv.connect import ClusterUnreachableError, ConnectionConfig, cluster_options
 from quorate.cli.kv.run_locked import (
     EXIT_CODES_HELP,
@@ -17,6 +18,7 @@ from quorate.cli.kv.run_locked import (
     run_with_lock,
     task_options,
 )
+from quorate.common.text import escape_controls
 
 if TYPE_CHECKING:
     from quorate.cli.kv.connect import KeyValueClient, Lock
@@ -54,7 +56,7 @@ def elect(cluster: ConnectionConfig, task: LockedCommand, repeat: bool) -> None:
             log(f"{leader.value} is the leader")
 
     def log(text: str) -> None:
-        click.echo(f"{task.name}: {text}", err=True)
+        echo(escape_controls(f"{task.name}: {text}"), err=True)
 
     attempts = 0
     while True:
@@ -65,7 +67,7 @@ def elect(cluster: ConnectionConfig, task: LockedCommand, repeat: bool) -> None:
             # Failing to connect on the first attempt suggests a wrong address. Later outages are probably temporary.
             if not repeat or (attempts == 1 and isinstance(error, ClusterUnreachableError)):
                 raise
-            click.echo(error.message, err=True)
+            echo(error.message, err=True)
         else:
             if not repeat or result.shutdown_requested:
                 result.exit()

@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from quorate.cli.common.terminal import echo
 from quorate.cli.kv.connect import ConnectionConfig, cluster_options
 from quorate.cli.kv.run_locked import EXIT_CODES_HELP, LOCK_LOSS_HELP, LockedCommand, run_with_lock, task_options
+from quorate.common.text import escape_controls
 
 if TYPE_CHECKING:
     from quorate.cli.kv.connect import Lock
@@ -42,7 +44,7 @@ def lock(cluster: ConnectionConfig, task: LockedCommand) -> None:
         await asyncio.sleep(REPORT_HOLDER_DELAY_S)
         if sys.stderr.isatty():
             for holder in await pending_lock.holders():
-                click.echo(f"waiting for {task.name}: held by {holder.owner}", err=True)
+                echo(escape_controls(f"waiting for {task.name}: held by {holder.owner}"), err=True)
 
     run_with_lock(
         cluster, task, lambda store: store.lock(task.name, ttl=task.ttl_s, timeout=task.timeout_s), report_holders

@@ -7,20 +7,25 @@ import sys
 from base64 import b64encode
 from typing import TYPE_CHECKING
 
+from quorate.common.text import escape_controls
+
 if TYPE_CHECKING:
     from quorate.client.shared.values import Entry
 
 
 def write_value(data: bytes) -> None:
-    """Write raw bytes to stdout, adding a final newline only on a terminal."""
-    out = sys.stdout.buffer
-    out.write(data + b"\n" if sys.stdout.isatty() and not data.endswith(b"\n") else data)
-    out.flush()
+    """Write raw bytes to stdout. A terminal gets them with control characters escaped, and a final newline."""
+    if sys.stdout.isatty():
+        text = escape_controls(data.decode(errors="backslashreplace"), keep="\n\t")
+        data = text.removesuffix("\n").encode() + b"\n"
+    sys.stdout.buffer.write(data)
+    sys.stdout.buffer.flush()
 
 
 def write_line(text: str, *, flush: bool = False) -> None:
-    """Write a line to stdout, preserving the original bytes of keys that are not valid UTF-8."""
-    sys.stdout.buffer.write(text.encode("utf-8", "surrogateescape") + b"\n")
+    """Write a line to stdout. A pipe or a file gets the original bytes of a key, and a terminal gets them escaped."""
+    data = encode_key(text)
+    sys.stdout.buffer.write((escape_line(data).encode() if sys.stdout.isatty() else data) + b"\n")
     if flush:
         sys.stdout.buffer.flush()
 
@@ -46,10 +51,9 @@ def text_or_base64(name: str, data: bytes) -> dict[str, object]:
 
 
 def to_json(data: dict[str, object]) -> str:
-    return json.dumps(data, ensure_ascii=False)
+    return escape_controls(json.dumps(data, ensure_ascii=False))
 
 
 def escape_line(data: bytes) -> str:
     """Decode `data` to a single line, writing line breaks and other control characters as Python escape sequences."""
-    text = data.decode(errors="backslashreplace")
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+    return escape_controls(data.decode(errors="backslashreplace"))

@@ -9,11 +9,16 @@ from typing import TYPE_CHECKING
 import click
 
 from quorate.cli.common.errors import CliError
+from quorate.cli.common.paths import UserPath
 from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, require_nonempty, run_with_store
 from quorate.cli.kv.output import encode_key, text_or_base64, to_json, write_line
+from quorate.common.user_files import read_bytes
 
 if TYPE_CHECKING:
     from quorate.cli.kv.connect import KeyValueClient
+
+MAX_VALUE_BYTES = 64 << 20
+"""The highest `limits.max_request_bytes` that a node accepts."""
 
 EPILOG = f"""\b
 Examples:
@@ -29,7 +34,7 @@ Examples:
 @click.command(epilog=EPILOG)
 @click.argument("key", callback=require_nonempty)
 @click.argument("value", required=False)
-@click.option("--file", type=click.Path(path_type=Path), metavar="FILE", help="Read the value from a file.")
+@click.option("--file", type=UserPath(path_type=Path), metavar="FILE", help="Read the value from a file.")
 @click.option("--if-missing", is_flag=True, help="Write only if the key does not exist.")
 @click.option(
     "--if-revision",
@@ -79,11 +84,11 @@ def _read_value(value: str | None, file: Path | None) -> bytes:
         if value is not None:
             raise click.UsageError("VALUE and --file are mutually exclusive")
         try:
-            return file.read_bytes()
+            return read_bytes(file, MAX_VALUE_BYTES)
         except OSError as error:
-            raise click.BadParameter(str(error), param_hint="--file") from error
+            raise click.BadParameter(f"{file}: {error.strerror}", param_hint="--file") from error
     if value is not None and value != "-":
         return value.encode("utf-8", "surrogateescape")
     if value is None and sys.stdin.isatty():
         raise click.UsageError("missing value: pass VALUE, --file, or - to read standard input")
-    return sys.stdin.buffer.read()
+    return read_bytes(sys.stdin.buffer, MAX_VALUE_BYTES)

@@ -15,6 +15,7 @@ import click
 
 from quorate.cli.common.errors import CliError, InvalidConfigError, UnavailableError
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.kv.connect import (
     CONSUL_SCHEME,
     ZOOKEEPER_SCHEME,
@@ -87,7 +88,7 @@ def sql(dialect: str) -> None:
     """Print the SQL that creates the manager's table, for a migration."""
     from quorate.client.twophase.schema import create_table_sql
 
-    click.echo(create_table_sql(dialect), nl=False)
+    echo(create_table_sql(dialect), nl=False)
 
 
 @twophase.command("list", epilog=EPILOG)
@@ -144,11 +145,11 @@ def recover(cluster: ConnectionConfig, name: str, participants: Sequence[str], t
         if any(isinstance(error, CannotStart) for error in found.failures.values()):
             return found
         if watch:
-            click.echo(f"Recovering the transactions of {name!r}. Press Ctrl-C to stop.", err=True)
+            echo(f"Recovering the transactions of {name!r}. Press Ctrl-C to stop.", err=True)
             runtime.start_recovery()
             await asyncio.Event().wait()
         if found.transactions:
-            click.echo(f"Transactions in doubt: {len(found.transactions)}. Trying for up to {timeout:g} s.", err=True)
+            echo(f"Transactions in doubt: {len(found.transactions)}. Trying for up to {timeout:g} s.", err=True)
         while True:
             failures = await runtime.recover_once()
             found = await _survey_again(runtime, found.transactions)
@@ -181,10 +182,10 @@ def resolve(
     if not yes and sys.stdin.isatty():
         found = _run(cluster, name, participants, in_doubt.survey)
         if matching := [each for each in found.transactions if each.id == transaction]:
-            click.echo(_render(matching), err=True)
+            echo(_render(matching), err=True)
             click.confirm(f"A wrong choice cannot be undone. Run {action}?", abort=True, err=True)
     _run(cluster, name, participants, lambda runtime: in_doubt.resolve(runtime, transaction, action))
-    click.echo(f"resolved {transaction}: {action}")
+    echo(f"resolved {transaction}: {action}")
 
 
 async def _survey_again(runtime: Runtime, earlier: Sequence[InDoubt]) -> Survey:
@@ -201,9 +202,9 @@ def _report(found: Survey, as_json: bool) -> None:
     errors = {name: describe(error) for name, error in found.failures.items()}
     errors |= dict.fromkeys(found.omitted, "it was not checked: add it with --participant")
     if as_json:
-        click.echo(json.dumps({"transactions": [*map(asdict, found.transactions)], "errors": errors}, indent=2))
+        echo(json.dumps({"transactions": [*map(asdict, found.transactions)], "errors": errors}, indent=2))
     elif found.transactions or not errors:
-        click.echo(_render(found.transactions) if found.transactions else "No transaction is in doubt.")
+        echo(_render(found.transactions) if found.transactions else "No transaction is in doubt.")
     if errors:
         is_wrong = found.omitted or any(isinstance(error, CannotStart) for error in found.failures.values())
         error_type = InvalidConfigError if is_wrong else UnavailableError

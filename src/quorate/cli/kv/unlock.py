@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, cast
 import click
 
 from quorate.cli.common.errors import CliError
+from quorate.cli.common.terminal import echo
 from quorate.cli.kv.connect import ZOOKEEPER_SCHEME, ConnectionConfig, cluster_options, require_nonempty, run_with_store
 from quorate.cli.kv.output import escape_line
 
@@ -74,7 +75,7 @@ def unlock(cluster: ConnectionConfig, name: str, token: int | None, kind: str, y
         cluster, lambda store: _create_recipe(store, kind, name).force_release(holder.token), mutates=True, recipes=True
     ):
         raise CliError(f"{_describe_holder(holder)} no longer holds {description}. Nothing was released.")
-    click.echo(f"released {description}, held by {_describe_holder(holder)}")
+    echo(f"released {description}, held by {_describe_holder(holder)}")
 
 
 def _create_recipe(store: KeyValueClient, kind: str, name: str) -> AsyncBaseLock:

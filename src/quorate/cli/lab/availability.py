@@ -16,9 +16,11 @@ from typing import TYPE_CHECKING, Literal
 import click
 
 from quorate.cli.common.errors import CliError
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.plots import html_page, inline_svg, render_figure, require_matplotlib
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.lab.availability_graph import GraphSpec, parse_graph_options
 from quorate.common.docs_links import docs_help
 from quorate.lab.textbook.availability import (
@@ -241,7 +243,7 @@ Exit codes:
 @click.option(
     "--graph",
     "graph_file",
-    type=click.Path(path_type=Path, allow_dash=True),
+    type=UserPath(path_type=Path, allow_dash=True),
     help="Read the nodes and links from a file, or from standard input with -.",
 )
 @click.option(
@@ -258,7 +260,7 @@ Exit codes:
 @click.option(
     "--plot",
     "plot_file",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=UserPath(path_type=Path, dir_okay=False),
     help="Also plot the results over a range of node failure probabilities, to a .svg, .png or .html file.",
 )
 @click.option(
@@ -310,16 +312,16 @@ def availability(
         check_plot_file(plot_file)
     columns = compute_columns(graph, decisions, coordinator)
     text = render_report(spec, graph, decisions, columns, coordinator)
-    click.echo(text)
+    echo(text)
     if plot_file is not None:
         try:
             write_plot(plot_file, compute_curves(spec, decisions, columns), spec.title(), text)
         except OSError as error:
             raise CliError(f"cannot write {plot_file}: {error.strerror}") from error
-        click.echo(f"\nWrote the plot to {plot_file}.")
+        echo(f"\nWrote the plot to {plot_file}.")
     if states is not None:
         any_direct = unavailability(graph.node_failure, columns[1].failure_by_node_set[0])
-        click.echo(f"\n{compare_with_simulation(graph, protocol, states, seed, any_direct)}")
+        echo(f"\n{compare_with_simulation(graph, protocol, states, seed, any_direct)}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,10 @@ from quorate.checking.history import HistoryError, Operation, format_value, read
 from quorate.checking.jepsen import read_jepsen
 from quorate.checking.linearizability import DEFAULT_MAX_STEPS, CheckResult, check
 from quorate.checking.models import MODELS, Model
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import echo
 from quorate.common.docs_links import docs_help
 
 EXIT_INVALID = 1
@@ -65,7 +67,7 @@ cluster, use `quorate schema check`.
 
 
 @click.command("check-history", epilog=EPILOG)
-@click.argument("file", metavar="FILE", type=click.Path(path_type=Path, allow_dash=True))
+@click.argument("file", metavar="FILE", type=UserPath(path_type=Path, allow_dash=True))
 @click.option(
     "--model",
     "model_name",
@@ -111,7 +113,7 @@ def check_history(file: Path, model_name: str, file_format: str, independent: bo
         raise _UnreadableHistoryError(f"cannot read {_display_name(file)}: {error.strerror}") from error
     except KeyboardInterrupt:
         # Click would exit with code 1, which this command uses for an invalid history.
-        click.echo("Interrupted before reaching a verdict.", err=True)
+        echo("Interrupted before reaching a verdict.", err=True)
         sys.exit(EXIT_INTERRUPTED)
     except click.ClickException:
         raise
@@ -177,13 +179,13 @@ def _looks_like_json(content: bytes) -> bool:
 
 def _print_result(result: CheckResult, model_name: str, elapsed_s: float) -> None:
     keys = f" on {result.keys:,} keys" if result.keys > 1 else ""
-    click.echo(
+    echo(
         f"{result.verdict.value}: {result.operations:,} operations{keys} of a {model_name}, "
         f"{result.steps:,} steps, {elapsed_s:.1f} s"
     )
     key_suffix = "" if result.key is None else f" on key {format_value(result.key)}"
     if result.verdict.value == "undecided":
-        click.echo(
+        echo(
             f"The search reached the step limit{key_suffix}. The history may or may not be valid; try a higher "
             "--max-steps."
         )
@@ -194,28 +196,26 @@ def _print_result(result: CheckResult, model_name: str, elapsed_s: float) -> Non
 def _print_counterexample(result: CheckResult, key_suffix: str) -> None:
     count = len(result.counterexample)
     subject = "This operation" if count == 1 else f"These {count} operations"
-    click.echo(f"\n{subject}{key_suffix} cannot be linearized, regardless of the other operations:\n")
+    echo(f"\n{subject}{key_suffix} cannot be linearized, regardless of the other operations:\n")
     shown = result.counterexample[-MAX_OPERATIONS_SHOWN:]
     if len(shown) < count:
-        click.echo(f"({count - len(shown)} earlier operations omitted)")
+        echo(f"({count - len(shown)} earlier operations omitted)")
     lines = _render_timelines(shown)
     rows = [
         [str(op.line), format_value(op.process), _format_operation(op), line]
         for op, line in zip(shown, lines, strict=True)
     ]
-    click.echo(
-        render_table(["line", "process", "operation", "time"], rows, right_aligned=frozenset({"line", "process"}))
-    )
+    echo(render_table(["line", "process", "operation", "time"], rows, right_aligned=frozenset({"line", "process"})))
     if result.stuck or result.order:
-        click.echo("\nLongest valid order found:\n")
+        echo("\nLongest valid order found:\n")
         first = max(0, len(result.order) - MAX_OPERATIONS_SHOWN)
         if first:
-            click.echo(f"  ... {first} operations")
+            echo(f"  ... {first} operations")
         for number, operation in enumerate(result.order[first:], first + 1):
-            click.echo(f"  {number}. {_format_operation(operation)} (line {operation.line})")
-        click.echo(f"  Then {result.state}.")
+            echo(f"  {number}. {_format_operation(operation)} (line {operation.line})")
+        echo(f"  Then {result.state}.")
         for operation in result.stuck[:MAX_OPERATIONS_SHOWN]:
-            click.echo(f"  {_format_operation(operation)} (line {operation.line}) cannot follow.")
+            echo(f"  {_format_operation(operation)} (line {operation.line}) cannot follow.")
 
 
 def _render_timelines(operations: Sequence[Operation]) -> list[str]:

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 import click
 
 from quorate.cli.common.errors import CliError, CommandInterruptedError
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.plots import require_matplotlib
 from quorate.cli.common.progress import ProgressDisplay
+from quorate.cli.common.terminal import echo
 from quorate.common.docs_links import docs_help
 from quorate.node.config.config import MAX_CORE_NODES
 from quorate.node.config.protocols import quorum_sizes
@@ -105,7 +107,7 @@ class ProtocolChoice(StringChoice):
 @click.option("--real/--no-real", default=True, help="Also measure real nodes on this machine.  [default: real]")
 @click.option(
     "--output",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=UserPath(path_type=Path, file_okay=False),
     metavar="DIR",
     help="Also write an HTML report with plots to this directory.",
 )
@@ -178,19 +180,19 @@ def compare(
     finally:
         progress.clear()
     if real and len(real_names) < len(options.variants):
-        click.echo(
+        echo(
             f"{', '.join(custom_quorums)}: not measured with real nodes, because the real clusters have "
             f"{REAL_NODE_COUNT} nodes.",
             err=True,
         )
     if wants_json:
-        click.echo(results_to_json(options, simulated, real_results).decode(), nl=False)
+        echo(results_to_json(options, simulated, real_results).decode(), nl=False)
     else:
         sections = (section.render() for section in build_sections(options, simulated, real_results))
-        click.echo("\n\n\n".join([format_introduction(options), *sections]))
+        echo("\n\n\n".join([format_introduction(options), *sections]))
     if output is not None:
         write_report(output, options, simulated, real_results)
-        click.echo(f"\nWrote the report to {output / REPORT_FILE}.", err=wants_json)
+        echo(f"\nWrote the report to {output / REPORT_FILE}.", err=wants_json)
 
 
 def _prepare_directory(output: Path | None) -> Path:

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import click
 
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.tables import render_table
-from quorate.cli.common.terminal import supports_unicode
+from quorate.cli.common.terminal import echo, supports_unicode
 from quorate.lab.demos.api import DEMO_NAMES, DEMO_TITLES, load_demo
 from quorate.player.text import Language, Text, translate
 from quorate.simulation.tracing.diagram import wrap
@@ -37,7 +38,7 @@ def _complete_name(ctx: click.Context, parameter: click.Parameter, prefix: str) 
 @click.argument("name", required=False, shell_complete=_complete_name)
 @click.option("--broken", is_flag=True, help="Run the same scenario without the mechanism, to show the anomaly.")
 @click.option(
-    "--svg", type=click.Path(dir_okay=False, path_type=Path), help="Also save the diagram to FILE as an SVG image."
+    "--svg", type=UserPath(dir_okay=False, path_type=Path), help="Also save the diagram to FILE as an SVG image."
 )
 def demo(name: str | None, broken: bool, svg: Path | None) -> None:
     """Show one idea of distributed systems in a simulated run.
@@ -64,7 +65,7 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
             (each, say(Text("{name}: {text}", name=title, text=load_demo(each).summary)))
             for each, title in DEMO_TITLES.items()
         ]
-        click.echo(render_table([*map(say, headers)], rows))
+        echo(render_table([*map(say, headers)], rows))
         return
     if name not in DEMO_NAMES:
         raise click.UsageError(f"No such demo '{name}'. {_suggest(name)}")
@@ -74,16 +75,16 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
     events = outcome.events_in(language)
     diagram = render_demo_text(events, width, show_clocks=outcome.show_clocks, ascii_only=ascii_only, language=language)
     title = Text("{title} (broken)", title=DEMO_TITLES[name]) if broken else DEMO_TITLES[name]
-    click.echo(f"{diagram}\n\n{say(title)}")
+    echo(f"{diagram}\n\n{say(title)}")
     for line in say(outcome.conclusion).splitlines():
-        click.echo("\n".join(wrap(line, min(width, MAX_PROSE_WIDTH))))
+        echo("\n".join(wrap(line, min(width, MAX_PROSE_WIDTH))))
     command = f"quorate lab {name}{' --broken' if broken else ''}"
-    click.echo()
-    click.echo(say(Text("Digest: {digest}", digest=outcome.digest())))
-    click.echo(say(Text("Step through this run in the browser: {command}", command=command)))
+    echo()
+    echo(say(Text("Digest: {digest}", digest=outcome.digest())))
+    echo(say(Text("Step through this run in the browser: {command}", command=command)))
     if svg is not None:
         svg.write_text(outcome.svg(language), encoding="utf-8")
-        click.echo(say(Text("Saved the diagram to {file}.", file=svg)), err=True)
+        echo(say(Text("Saved the diagram to {file}.", file=svg)), err=True)
 
 
 def _language_for(encoding: str) -> Language:

@@ -6,6 +6,7 @@ import re
 
 import click
 
+from quorate.cli.common.terminal import echo
 from quorate.lab.reading import docs_dir, heading_anchor
 
 EPILOG = """\b
@@ -26,7 +27,7 @@ def docs(page: str | None) -> None:
     directory = docs_dir()
     pages = sorted(file.relative_to(directory).as_posix() for file in directory.rglob("*.md"))
     if page is None:
-        click.echo("\n".join(pages))
+        echo("\n".join(pages))
         return
     name, _, anchor = page.removeprefix("docs/").partition("#")
     if name not in pages:

@@ -9,6 +9,8 @@ from pathlib import Path
 import click
 
 from quorate.cli.common.errors import EXIT_FAILURE, CliError
+from quorate.cli.common.paths import UserPath
+from quorate.cli.common.terminal import echo
 from quorate.lab.exercises.check import EXERCISES, check_solution, starter_of
 from quorate.lab.exercises.solution import SolutionError
 from quorate.player.page import render_page
@@ -36,8 +38,8 @@ def exercise(context: click.Context) -> None:
 def list_() -> None:
     """List the exercises."""
     for name, each in EXERCISES.items():
-        click.echo(f"{name:24}{each.title}")
-    click.echo("\nBegin with: quorate exercise start NAME")
+        echo(f"{name:24}{each.title}")
+    echo("\nBegin with: quorate exercise start NAME")
 
 
 @exercise.command(epilog="\b\nExample:\n  quorate exercise start raft-rules")
@@ -53,11 +55,11 @@ def start(name: str) -> None:
             file.write(source)
     except FileExistsError as error:
         raise CliError(f"{file_name} already exists. To start again, rename or delete it.") from error
-    click.echo(f"Wrote {file_name}. Read it, and then run: quorate exercise check {file_name}")
+    echo(f"Wrote {file_name}. Read it, and then run: quorate exercise check {file_name}")
 
 
 @exercise.command(epilog="\b\nExample:\n  quorate exercise check raft_rules.py")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=UserPath(exists=True, dir_okay=False, path_type=Path))
 def check(file: Path) -> None:
     """Run a solution under crashes and network faults.
 
@@ -70,15 +72,15 @@ def check(file: Path) -> None:
     except SolutionError as error:
         raise CliError(error.text) from error
     if result.failure is None:
-        click.echo(f"Passed: {file} was safe and made progress in all {result.trial_count} runs of {result.exercise}.")
+        echo(f"Passed: {file} was safe and made progress in all {result.trial_count} runs of {result.exercise}.")
         return
     for number, (frame, output) in enumerate(zip(result.failure.frames, result.output, strict=True)):
-        click.echo(f"{number:4}  {frame.sentence}")
+        echo(f"{number:4}  {frame.sentence}")
         for line in output.splitlines():
-            click.echo(f"      | {line}")
+            echo(f"      | {line}")
         if frame.violation is not None:
             explanation = textwrap.fill(f"Failed: {frame.violation.explanation}", 100)
-            click.echo(f"\n{explanation}\n\n{frame.violation.report}\n")
+            echo(f"\n{explanation}\n\n{frame.violation.report}\n")
     page.write_text(render_page(result.failure), encoding="utf-8")
-    click.echo(f"Watch this run in a browser: {page.absolute().as_uri()}")
+    echo(f"Watch this run in a browser: {page.absolute().as_uri()}")
     sys.exit(EXIT_FAILURE)

@@ -16,6 +16,7 @@ from urllib.parse import urlencode
 
 import click
 
+from quorate.cli.common.terminal import echo
 from quorate.lab.demos.api import DEMO_NAMES
 from quorate.lab.interactive.actions import InvalidLink
 from quorate.lab.interactive.link import Link, parse_link, split_fields
@@ -107,8 +108,8 @@ def _replay(link: str) -> int:
     frames, digest = _replay_scenario(fields) if "scenario" in fields else _replay_actions(parse_link(fields))
     violations = [frame.violation for frame in frames if frame.violation is not None]
     for violation in violations:
-        click.echo(f"Violation: {violation.explanation}\n{violation.report}".strip())
-    click.echo(f"Digest: {digest}")
+        echo(f"Violation: {violation.explanation}\n{violation.report}".strip())
+    echo(f"Digest: {digest}")
     return 1 if violations else 0
 
 
@@ -132,7 +133,7 @@ def _replay_actions(link: Link) -> tuple[Sequence[Frame], str]:
 
 
 def _print_step(at: int, time_ms: float, sentence: str) -> None:
-    click.echo(f"{at:4} {time_ms:6.0f} ms  {sentence}")
+    echo(f"{at:4} {time_ms:6.0f} ms  {sentence}")
 
 
 def _has_display() -> bool:
@@ -149,7 +150,7 @@ async def _serve(port: int, allowed_hosts: Sequence[str], link: str, opens_brows
         problem = f"cannot listen on port {port}: it is in use" if is_in_use else error.strerror
         raise click.ClickException(f"{problem}. Choose another with --port.") from error
     try:
-        click.echo(f"The laboratory is at {url}\nPress Ctrl-C to stop it.")
+        echo(f"The laboratory is at {url}\nPress Ctrl-C to stop it.")
         if opens_browser:
             threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
         await asyncio.Event().wait()

@@ -24,9 +24,10 @@ import msgspec
 from click.core import ParameterSource
 
 from quorate.cli.common.errors import EXIT_FAILURE, EXIT_UNAVAILABLE
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.progress import REDRAW_INTERVAL_S, ProgressDisplay
 from quorate.cli.common.tables import render_table
-from quorate.cli.common.terminal import supports_unicode
+from quorate.cli.common.terminal import echo, supports_unicode
 from quorate.common.docs_links import docs_help
 from quorate.node.config.config import MAX_MEMBERS
 from quorate.node.config.protocols import PROTOCOL_NAMES
@@ -293,7 +294,7 @@ class CountRange(RangeType):
 )
 @click.option(
     "--resume",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     metavar="FILE",
     help="Record finished seeds in this journal, and skip those that it already holds.",
 )
@@ -304,16 +305,16 @@ class CountRange(RangeType):
 @click.option(
     "--plan",
     "plan_file",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     metavar="FILE",
     help="Run a plan from a file.",
 )
 @click.option(
-    "--trace", type=click.Path(path_type=Path), metavar="FILE", help="Write the events of a single run as JSON Lines."
+    "--trace", type=UserPath(path_type=Path), metavar="FILE", help="Write the events of a single run as JSON Lines."
 )
 @click.option(
     "--diagram",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     metavar="FILE",
     help="Write the end of a single run as one HTML file, with a player and a diagram.",
 )
@@ -330,7 +331,7 @@ class CountRange(RangeType):
 )
 @click.option(
     "--output",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     default=Path(),
     metavar="DIR",
     help="Directory for the plan, trace and diagram of a failure.  [default: the current directory]",
@@ -367,7 +368,7 @@ def simulate(
     """Test simulated clusters under faults and check every history."""
     simulator = load_simulator()
     if list_faults:
-        click.echo(render_table(["fault", "description"], list(simulator.faults.items())))
+        echo(render_table(["fault", "description"], list(simulator.faults.items())))
         return
     _check_option_conflicts(ctx)
     if plan_file is not None:
@@ -587,7 +588,7 @@ class SimulateCommand:
             interrupted = True
             self._print("Interrupted.")
         for problem in filter(None, (cluster_error, *self.write_errors)):
-            click.echo(f"Error: {problem}", err=True)
+            echo(f"Error: {problem}", err=True)
         if self.options.as_json:
             data = report.totals_to_json(self.totals, elapsed_s) | {
                 "interrupted": interrupted,
@@ -596,7 +597,7 @@ class SimulateCommand:
                 "write_errors": self.write_errors,
                 "cluster_error": cluster_error or None,
             }
-            click.echo(json.dumps(data, indent=2))
+            echo(json.dumps(data, indent=2))
         if interrupted:
             return EXIT_INTERRUPTED
         if self.totals.failures or missing:
@@ -634,7 +635,7 @@ class SimulateCommand:
                 if summary.check:
                     self.progress.clear()
                     if options.keep_going:
-                        click.echo(f"seed {summary.plan.seed}: {summary.check}", err=True)
+                        echo(f"seed {summary.plan.seed}: {summary.check}", err=True)
 
     def _resume(self, stack: ExitStack, path: Path) -> Journal:
         """Open the journal until `stack` closes, and add its finished runs to the totals."""
@@ -656,12 +657,12 @@ class SimulateCommand:
         else:
             # Print this even with --json, because the wait has no time limit.
             self.progress.clear()
-            click.echo("The Dask cluster has no workers; waiting.", err=True)
+            echo("The Dask cluster has no workers; waiting.", err=True)
 
     def _notify(self, text: str) -> None:
         self.progress.clear()
         if not self.options.as_json:
-            click.echo(text, err=True)
+            echo(text, err=True)
 
     def _progress_text(self) -> str:
         totals, elapsed_s = self.totals, max(time.monotonic() - self.started_s, 0.001)
@@ -837,7 +838,7 @@ class SimulateCommand:
 
     def _print(self, text: str) -> None:
         if text and not self.options.as_json:
-            click.echo(text)
+            echo(text)
 
 
 def _files_for_seed(options: CampaignOptions, failed: Summary) -> FailureFiles:

@@ -17,7 +17,10 @@ import click
 from quorate.cli.common.credentials import certificate_options, create_tls_context, load_token
 from quorate.cli.common.discovery import local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError, UnavailableError
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.progress import ProgressDisplay
+from quorate.cli.common.terminal import echo
+from quorate.common.text import escape_controls, split_list
 from quorate.errors import QuorateError, Unavailable
 
 if TYPE_CHECKING:
@@ -39,7 +42,7 @@ the start of the export. For a backup, use `quorate snapshot save`.
 @click.option(
     "-o",
     "--output",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     help="File to write. It appears only once the export is complete.  [default: standard output]",
 )
 @click.option("--force", is_flag=True, help="Overwrite the file if it exists.")
@@ -52,7 +55,7 @@ the start of the export. For a backup, use `quorate snapshot save`.
 )
 @click.option(
     "--token-file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=UserPath(exists=True, dir_okay=False, path_type=Path),
     help="File with one of the tokens in the nodes' objects.token_file.",
 )
 @click.option("--timeout", type=float, default=30, show_default=True, metavar="SECONDS", help="Time for each page.")
@@ -76,8 +79,8 @@ def export(
     from quorate.client.objects.sender import RequestSender
 
     tls = create_tls_context(ca, cert, key_file) if ca or cert else None
-    addresses = url.split(",") if url else local_endpoints("objects", local_cluster_dir()) or ["localhost:8000"]
-    urls = [address if "://" in address or not tls else f"https://{address.strip()}" for address in addresses]
+    addresses = split_list(url) if url else local_endpoints("objects", local_cluster_dir()) or ["localhost:8000"]
+    urls = [address if "://" in address or not tls else f"https://{address}" for address in addresses]
     if tls and any("http://" in address for address in urls):
         raise click.UsageError("--ca and --cert need an https:// URL")
     headers = {"authorization": f"Bearer {load_token(token_file)}"} if token_file else {}
@@ -94,7 +97,7 @@ def export(
     except (QuorateError, OSError) as error:
         error_type = UnavailableError if isinstance(error, Unavailable) else CliError
         raise error_type(f"the export failed, and {outcome}: {error}") from error
-    click.echo(f"exported {count:,} object{'' if count == 1 else 's'}", err=True)
+    echo(f"exported {count:,} object{'' if count == 1 else 's'}", err=True)
 
 
 async def _write_lines(sender: RequestSender, classes: Sequence[str], stream: IO[bytes]) -> int:
@@ -107,6 +110,7 @@ async def _write_lines(sender: RequestSender, classes: Sequence[str], stream: IO
                 async for name, lines in pages:
                     if stream.isatty():
                         progress.clear()
+                        lines = [escape_controls(line.decode(), keep="\n").encode() for line in lines]
                     stream.writelines(lines)
                     stream.flush()
                     count += len(lines)

@@ -15,9 +15,13 @@ import click
 from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.endpoints import endpoint_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
+from quorate.cli.common.paths import UserFile
 from quorate.cli.common.progress import ProgressDisplay
-from quorate.cli.objects.session import RepairSession, parse_record, printable, unknown_outcome
+from quorate.cli.common.terminal import echo
+from quorate.cli.objects.session import RepairSession, parse_record, unknown_outcome
 from quorate.common.docs_links import docs_help
+from quorate.common.text import escape_controls
+from quorate.common.user_files import read_lines
 from quorate.objects.protocol.repair_messages import (
     MAX_WRITE_OBJECTS,
     ObjectRecord,
@@ -42,12 +46,12 @@ Exit codes:
   69   the cluster could not be reached
   130  the command was interrupted
 
-It is safe to repeat an import.
+An unreadable file also gives exit code 1. It is safe to repeat an import.
 """ + docs_help("guides/object-repair.md")
 
 
 @click.command("import", epilog=EPILOG)
-@click.argument("file", type=click.File("rb"))
+@click.argument("file", type=UserFile("rb"))
 @click.option("--overwrite", is_flag=True, help="Also replace the objects that have changed since the export.")
 @endpoint_option
 def import_(endpoints: Endpoints, file: IO[bytes], overwrite: bool) -> None:
@@ -61,8 +65,10 @@ def import_(endpoints: Endpoints, file: IO[bytes], overwrite: bool) -> None:
         job.run(file)
     except KeyboardInterrupt:
         raise CommandInterruptedError("the import was interrupted. Repeat the command to complete it.") from None
+    except OSError as error:
+        raise CliError(f"the import stopped, because {file.name} cannot be read: {error.strerror}") from error
     finally:
-        click.echo(job.summary())
+        echo(job.summary())
     if job.counts["conflict"]:
         raise CliError("some objects have changed since the export. To discard those changes, add --overwrite.")
     if job.counts["invalid"]:
@@ -97,7 +103,7 @@ class _Import:
         """Yield records by line number. The objects of a batch are written concurrently, so their keys must differ."""
         batch: dict[int, ObjectRecord] = {}
         start_bytes = 0
-        for number, line in enumerate(file, 1):
+        for number, line in enumerate(read_lines(file), 1):
             self._read_bytes += len(line)
             if not line.strip():
                 continue
@@ -131,4 +137,4 @@ class _Import:
         self.counts[outcome] += 1
         if problem:
             self._progress.clear()
-            click.echo(f"line {number}: {printable(problem)}", err=True)
+            echo(f"line {number}: {escape_controls(problem)}", err=True)

@@ -17,9 +17,13 @@ from msgspec.structs import replace
 from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.endpoints import endpoint_option
 from quorate.cli.common.errors import CliError
-from quorate.cli.objects.session import RepairSession, parse_record, printable, unknown_outcome
+from quorate.cli.common.paths import UserFile
+from quorate.cli.common.terminal import echo
+from quorate.cli.objects.session import RepairSession, parse_record, unknown_outcome
 from quorate.cli.ops.task import list_tasks, render_tasks
 from quorate.common.docs_links import docs_help
+from quorate.common.text import escape_controls
+from quorate.common.user_files import read_text
 from quorate.objects.protocol.repair_messages import (
     DeleteRequest,
     ObjectRecord,
@@ -71,14 +75,14 @@ def show(endpoints: Endpoints, class_name: str, key: str, stored: bool) -> None:
         if error.message.endswith("does not exist") and (tasks := _fetch_tasks(endpoints, class_name, key)):
             raise CliError(f"{error.message}, but it has tasks:\n{render_tasks(tasks)}") from error
         raise
-    click.echo(_format(record, _fetch_tasks(endpoints, class_name, key)))
+    echo(_format(record, _fetch_tasks(endpoints, class_name, key)).decode())
 
 
 @object_.command(epilog=EPILOG)
 @class_argument
 @click.argument("key")
 @click.option("--set", "assignments", multiple=True, metavar="FIELD=JSON", help="Set a field. Can be repeated.")
-@click.option("--file", type=click.File("rb"), help="Read the edited output of `show` from a file, or from - (stdin).")
+@click.option("--file", type=UserFile("rb"), help="Read the edited output of `show` from a file, or from - (stdin).")
 @revision_option
 @stored_option
 @endpoint_option
@@ -98,7 +102,7 @@ def edit(
     session, values = RepairSession(endpoints), dict(map(_parse_assignment, assignments))
     if file is not None and (values or stored):
         raise click.UsageError("--file cannot be combined with --set or --stored")
-    record = _fetch(session, class_name, key, stored) if file is None else _parse(file.read(), class_name, key)
+    record = _fetch(session, class_name, key, stored) if file is None else _parse(file, class_name, key)
     if revision not in (None, record.revision):
         raise CliError(f"nothing was changed: expected revision {revision}, but found revision {record.revision}")
     if file is None and not values:
@@ -127,10 +131,10 @@ def _fetch_tasks(endpoints: Endpoints, class_name: str, key: str) -> list[TaskIn
     try:
         tasks, next_id = asyncio.run(list_tasks(endpoints, {"object": f"{class_name}/{key}"}, MAX_SHOWN_TASKS))
     except CliError as error:
-        click.echo(f"the object's tasks are not shown: {error.message}", err=True)
+        echo(f"the object's tasks are not shown: {error.message}", err=True)
         return []
     if next_id is not None:
-        click.echo("more tasks may follow: use `quorate task list --object CLASS/KEY`", err=True)
+        echo("more tasks may follow: use `quorate task list --object CLASS/KEY`", err=True)
     return tasks
 
 
@@ -145,9 +149,9 @@ def _edit_interactively(session: RepairSession, record: ObjectRecord) -> None:
         file.write(_format(record) + b"\n")
     try:
         click.edit(filename=file.name)
-        _write(session, _parse(Path(file.name).read_bytes(), record.class_name, record.key))
+        _write(session, _parse(Path(file.name), record.class_name, record.key))
     except BaseException:
-        click.echo(f"Your text is kept in {file.name}.", err=True)
+        echo(f"Your text is kept in {file.name}.", err=True)
         raise
     Path(file.name).unlink()
 
@@ -157,11 +161,11 @@ def _format(record: ObjectRecord, tasks: Sequence[TaskInfo] = ()) -> bytes:
     return msgspec.json.format(record.to_line().removesuffix(b"}") + end, indent=2)
 
 
-def _parse(data: bytes, class_name: str, key: str) -> ObjectRecord:
+def _parse(source: Path | IO[bytes], class_name: str, key: str) -> ObjectRecord:
     from quorate.objects.model.base import to_url_name
 
     try:
-        record = parse_record(data)
+        record = parse_record(read_text(source).encode())
     except ValueError as error:
         raise CliError(f"expected a document like that of `quorate object show`: {error}") from error
     if (to_url_name(record.class_name), record.key) != (to_url_name(class_name), key):
@@ -183,8 +187,8 @@ def _report(response: WriteResponse, class_name: str, key: str) -> None:
     if result.outcome == "unknown":
         raise unknown_outcome(result.problem)
     if result.problem:
-        raise CliError(f"{name} was not changed: {printable(result.problem)}")
+        raise CliError(f"{name} was not changed: {escape_controls(result.problem)}")
     if result.revision:
-        click.echo(f"{name}: {result.outcome}, revision {result.revision}")
+        echo(f"{name}: {result.outcome}, revision {result.revision}")
     else:
-        click.echo(f"{name}: {'deleted' if result.outcome == 'deleted' else 'does not exist'}")
+        echo(f"{name}: {'deleted' if result.outcome == 'deleted' else 'does not exist'}")

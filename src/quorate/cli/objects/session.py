@@ -15,6 +15,7 @@ from quorate.cli.common.admin_client import (
 )
 from quorate.cli.common.endpoints import find_node
 from quorate.cli.common.errors import CliError, OutcomeUnknownError, UnavailableError
+from quorate.common.text import escape_controls
 from quorate.node.config.address import Address
 from quorate.objects.protocol.repair_messages import MAX_WRITE_BYTES, ObjectRecord, WriteResponse
 from quorate.values.json_members import reject_repeated_members
@@ -42,7 +43,7 @@ class RepairSession:
         try:
             return await post_json(self._address, credentials, f"/objects/{route}", data, response_type, TIMEOUT_S)
         except (AccessDeniedError, InvalidRequestError) as error:
-            raise CliError(printable(str(error))) from error
+            raise CliError(escape_controls(str(error))) from error
         except AdminRequestError as error:
             if response_type is WriteResponse:
                 raise unknown_outcome(f"{self._address}: {error}") from error
@@ -63,8 +64,3 @@ def parse_record(data: bytes) -> ObjectRecord:
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(str(error)) from error
     return record
-
-
-def printable(text: str) -> str:
-    """Remove control characters. An error may repeat a stored value, which must not control the terminal."""
-    return "".join(character if character.isprintable() else " " for character in text)

@@ -12,6 +12,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from quorate.cli.common.errors import CliError, UnavailableError
+from quorate.cli.common.terminal import echo
 from quorate.cli.kv.connect import ConnectionConfig, cluster_options
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import EtcdClientError
@@ -65,7 +66,7 @@ def enable(cluster: ConnectionConfig, applications: tuple[str, ...], keep_existi
         for name in applications:
             check_application_name(name, operator.name)
         await editor.enable(operator.name, applications, keep_existing=keep_existing)
-        click.echo("authentication is enabled")
+        echo("authentication is enabled")
 
     _run(cluster, run)
 
@@ -83,9 +84,7 @@ def add(cluster: ConnectionConfig, name: str, is_root: bool) -> None:
     async def run(editor: AuthEditor) -> None:
         await (editor.add_operator if is_root else editor.add_application)(name)
         if not (await editor.status()).enabled:
-            click.echo(
-                "Warning: every client has full access until you run `quorate auth enable --keep-existing`.", err=True
-            )
+            echo("Warning: every client has full access until you run `quorate auth enable --keep-existing`.", err=True)
 
     _run(cluster, run)
 
@@ -124,7 +123,7 @@ class AuthEditor:
 
     async def add_operator(self, name: str) -> None:
         await self._add_user(name, ROOT)
-        click.echo(f"{name} has full access")
+        echo(f"{name} has full access")
 
     async def add_application(self, name: str) -> None:
         check_application_name(name)
@@ -143,7 +142,7 @@ class AuthEditor:
         for prefix, access in grants.items():
             permission = pb.Permission(permType=access, key=prefix, range_end=prefix_range_end(prefix))
             await self._change("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name=name, perm=permission))
-        click.echo(f"{name} may use the keys, locks and other recipes whose names start with {name}/")
+        echo(f"{name} may use the keys, locks and other recipes whose names start with {name}/")
 
     async def _refuse_existing_users(self, state: str) -> None:
         users = [*(await self._call("UserList", Empty(), pb.AuthUserListResponse)).users]

@@ -15,7 +15,9 @@ import click
 from click.decorators import FC
 
 from quorate.cli.common.errors import CliError
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.ops.config_template import render_host_config
 from quorate.cli.ops.hosts.directories import WHEEL_PATTERN, ClusterDirectories, peer_address
 from quorate.common.docs_links import docs_help
@@ -65,7 +67,7 @@ offline: anyone who has it can impersonate any node or user.
 directory_option = click.option(
     "--dir",
     "directory",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=UserPath(path_type=Path, file_okay=False),
     default=DEFAULT_CERTS_DIR,
     show_default=True,
     metavar="DIR",
@@ -97,7 +99,7 @@ def certs() -> None:
 @click.option(
     "--wheels",
     "wheel_directory",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=UserPath(exists=True, file_okay=False, path_type=Path),
     metavar="DIR",
     help="Directory with wheels of this version, which the hosts install instead of the published package.",
 )
@@ -144,8 +146,8 @@ def cluster_(
             ca.issue(kind, name, host_names, days)
             written = directories.write(CertificateIdentity(cluster, kind, name))
             rows.append([str(directory / written.relative_to(root)), f"{kind} {name}"])
-    click.echo(render_table(["directory", "for"], rows))
-    click.echo(
+    echo(render_table(["directory", "for"], rows))
+    echo(
         f"\nKeep {directory / CA_FILE_STEM}.key secret, and off the hosts.\n"
         "Copy each host's directory to it, and run its `install.sh --bootstrap` as root.\n"
         f"Then source the operator's env.sh, and run `quorate auth enable {client}`."
@@ -176,9 +178,9 @@ def authority(cluster: str, directory: Path, days: int) -> None:
     """
     with _translate_errors(directory):
         CertificateAuthority.create(directory, cluster, days)
-    click.echo(f"{directory / CA_FILE_STEM}.pem  copy this to every node and client")
-    click.echo(f"{directory / CA_FILE_STEM}.key  keep this secret: it signs certificates")
-    click.echo(f"{directory / CRL_FILE} the list of revoked certificates, for tls.crl on every node")
+    echo(f"{directory / CA_FILE_STEM}.pem  copy this to every node and client")
+    echo(f"{directory / CA_FILE_STEM}.key  keep this secret: it signs certificates")
+    echo(f"{directory / CRL_FILE} the list of revoked certificates, for tls.crl on every node")
 
 
 @certs.command()
@@ -260,12 +262,12 @@ def revoke(targets: tuple[str, ...], serials: tuple[str, ...], directory: Path) 
             directories.copy_revocation_list()
     for serial, found in chosen.items():
         holder = f"which is not in {directory}: check the number" if found is None else _format_subject(found)
-        click.echo(f"revoked {format_serial(serial)}, {holder}")
+        echo(f"revoked {format_serial(serial)}, {holder}")
     holders = {found.identity for found in chosen.values() if found is not None and found.identity is not None}
     for other in known:
         if other.identity in holders and other.serial not in revoked:
-            click.echo(f"not revoked: {other.path}, another certificate of {_format_subject(other)}")
-    click.echo(f"Install {directory / CRL_FILE} ({count} revoked in total) as tls.crl on every node.")
+            echo(f"not revoked: {other.path}, another certificate of {_format_subject(other)}")
+    echo(f"Install {directory / CRL_FILE} ({count} revoked in total) as tls.crl on every node.")
 
 
 def _select(ca: CertificateAuthority, known: list[CertificateInfo], target: str) -> list[CertificateInfo]:
@@ -312,7 +314,7 @@ def list_(directory: Path, as_json: bool) -> None:
             }
             for certificate in certificates
         ]
-        click.echo(json.dumps({"certificates": described, "revoked_serials": [*map(format_serial, revoked)]}, indent=2))
+        echo(json.dumps({"certificates": described, "revoked_serials": [*map(format_serial, revoked)]}, indent=2))
         return
     now = datetime.datetime.now(datetime.UTC)
     rows = [
@@ -327,7 +329,7 @@ def list_(directory: Path, as_json: bool) -> None:
     ]
     listed = {certificate.serial for certificate in certificates}
     rows += [["-", "-", "-", format_serial(serial), "REVOKED"] for serial in revoked if serial not in listed]
-    click.echo(render_table(["file", "for", "hosts", "serial", "valid until"], rows))
+    echo(render_table(["file", "for", "hosts", "serial", "valid until"], rows))
 
 
 def _issue(directory: Path, kind: IdentityKind, name: str, hosts: tuple[str, ...], days: int) -> None:
@@ -343,9 +345,9 @@ def _issue(directory: Path, kind: IdentityKind, name: str, hosts: tuple[str, ...
     with _translate_errors(directory):
         ca = CertificateAuthority.open(directory)
         path = ca.issue(kind, name, hosts, days)
-    click.echo(f"{path}\n{path.with_suffix('.key')}")
+    echo(f"{path}\n{path.with_suffix('.key')}")
     if directories:
-        click.echo(f"{directories.write(CertificateIdentity(ca.cluster, kind, name))}/")
+        echo(f"{directories.write(CertificateIdentity(ca.cluster, kind, name))}/")
 
 
 def _format_subject(certificate: CertificateInfo) -> str:

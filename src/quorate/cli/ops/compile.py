@@ -7,6 +7,7 @@ import time
 import click
 
 from quorate.cli.common.errors import CliError, UnavailableError
+from quorate.cli.common.terminal import echo
 from quorate.common.compilation.build import CompilationError, MissingToolsError, build
 from quorate.common.compilation.finder import NODE, SIMULATOR, BuildState, build_state
 
@@ -42,12 +43,12 @@ def compile_(check: bool, simulator: bool) -> None:
     target = SIMULATOR if simulator else NODE
     state = build_state(target)
     if check:
-        click.echo(f"{'the simulator runs' if simulator else 'nodes run'} {state.value}")
+        echo(f"{'the simulator runs' if simulator else 'nodes run'} {state.value}")
         raise SystemExit(state is not BuildState.CURRENT)
     if state is BuildState.CURRENT:
         return
     duration = "a few minutes" if simulator else "one to two minutes on two cores"
-    click.echo(f"Compiling the performance-critical modules, which takes {duration} ...")
+    echo(f"Compiling the performance-critical modules, which takes {duration} ...")
     notice = "Simulations will be slower, but give the same results." if simulator else FALLBACK_NOTICE
     started_s = time.monotonic()
     try:
@@ -56,4 +57,4 @@ def compile_(check: bool, simulator: bool) -> None:
         raise UnavailableError(f"{error}\n{notice}") from error
     except (CompilationError, OSError) as error:
         raise CliError(f"{error}\n{notice}") from error
-    click.echo(f"Compiled in {time.monotonic() - started_s:.0f} s.")
+    echo(f"Compiled in {time.monotonic() - started_s:.0f} s.")

@@ -11,6 +11,7 @@ import click
 
 from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.endpoints import endpoint_option, find_node
+from quorate.cli.common.terminal import echo
 from quorate.node.config.address import Address
 from quorate.node.security.browser_sessions import LINK_TTL_S, create_login_code
 
@@ -31,7 +32,7 @@ def console(endpoints: Endpoints) -> None:
     """Print a link to the cluster's web console."""
     address, _ = asyncio.run(find_node(endpoints))
     credentials = endpoints.credentials
-    click.echo(console_link(address, credentials.write_token, "http" if credentials.tls is None else "https"))
+    echo(console_link(address, credentials.write_token, "http" if credentials.tls is None else "https"))
 
 
 def link_for_output(address: Address, token: str, output_fd: int = 1) -> str:

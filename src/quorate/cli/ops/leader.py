@@ -30,6 +30,7 @@ from quorate.cli.common.endpoints import (
 )
 from quorate.cli.common.errors import EXIT_FAILURE, CliError
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.ops.member_change import check_change_response, submit_change
 from quorate.net.wire.admin import ChangeResponse
 from quorate.node.config.address import Address
@@ -69,9 +70,9 @@ def list_leaders(endpoints: Endpoints, as_json: bool) -> None:
     view = _query_formed_cluster(endpoints)
     if as_json:
         groups = [_group_to_dict(view, group) for group in view.group_names]
-        click.echo(json.dumps({"groups": groups, "unreachable_leaders": view.unreachable_leader_warnings()}, indent=2))
+        echo(json.dumps({"groups": groups, "unreachable_leaders": view.unreachable_leader_warnings()}, indent=2))
     else:
-        click.echo(_format_leaders(view))
+        echo(_format_leaders(view))
     if any(view.leadership(group) is None for group in view.group_names):
         sys.exit(EXIT_FAILURE)
 
@@ -206,7 +207,7 @@ async def _transfer_leadership(
         before = view.leadership(group)
         if before is not None:
             if before.leader == to:
-                click.echo(f"{service}: node {to} is already the leader")
+                echo(f"{service}: node {to} is already the leader")
                 return
             admin = next(node.admin for node in view.nodes if node.node == before.leader)
             assert admin is not None
@@ -228,7 +229,7 @@ async def _transfer_leadership(
         await asyncio.sleep(POLL_INTERVAL_S)
     check_change_response(response, dry_run=dry_run, force=False, status_command=status_command)
     if dry_run:
-        click.echo(f"{service}: node {before.leader} is the leader")
+        echo(f"{service}: node {before.leader} is the leader")
         return
     while True:
         current_view = await query()
@@ -243,7 +244,7 @@ async def _transfer_leadership(
                 f"`{status_command}`."
             )
         await asyncio.sleep(POLL_INTERVAL_S)
-    click.echo(
+    echo(
         f"{service}: transferred leadership from node {before.leader} to node {after.leader} "
         f"({' '.join(after.term_label)}) in {time.monotonic() - requested_s:.2f} s"
     )

@@ -15,6 +15,7 @@ from quorate.cli.common.cluster_status import ClusterView, admin_address, query_
 from quorate.cli.common.endpoints import Command, endpoint_option, fetch_cluster_view, format_command, timeout_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.ops.config_template import NodeSpec, listening_addresses, render_node_config, start_command
 from quorate.cli.ops.member_change import MembershipWaiter, change_members
 from quorate.common.docs_links import docs_help
@@ -118,7 +119,7 @@ def list_members(endpoints: Endpoints, as_json: bool) -> None:
     view = fetch_cluster_view(endpoints)
     if not view.statuses():
         raise CliError("the nodes stopped responding; try again")
-    click.echo(json.dumps(members_to_dict(view), indent=2) if as_json else format_members(view))
+    echo(json.dumps(members_to_dict(view), indent=2) if as_json else format_members(view))
 
 
 def best_membership_source(view: ClusterView) -> NodeStatus:
@@ -392,7 +393,7 @@ def _run_change(
         if options.dry_run:
             return
         if options.no_wait:
-            click.echo(
+            echo(
                 f"committed as version {response.version}. The groups apply it in the background; follow it with "
                 f"`{status_command}`"
             )
@@ -401,7 +402,7 @@ def _run_change(
         try:
             await waiter.wait(is_complete, 0)
             if waiter.latest is not None and (message := pending_message(waiter.latest, status)) is not None:
-                click.echo(message)
+                echo(message)
             members = await waiter.wait(is_complete, timeout_s)
         except asyncio.CancelledError:
             # `asyncio.run` cancels this task on Ctrl-C.
@@ -417,7 +418,7 @@ def _run_change(
             )
         await _wait_for_rollback(status, members, options)
         if (message := success_message(members, status)) is not None:
-            click.echo(message)
+            echo(message)
 
     asyncio.run(run())
 
@@ -442,9 +443,9 @@ async def _wait_for_rollback(before: NodeStatus, members: MemberList, options: C
             f"the member was removed, but the rollback of its object code has not finished after {options.timeout_s:g} "
             f"s. It continues in the background: follow it with `{format_command('status', options.endpoints)}`."
         ) from None
-    click.echo("no other member has the newest object code, so its rollout has ended")
+    echo("no other member has the newest object code, so its rollout has ended")
     for message in dict.fromkeys(name for report in reports for name in report.stranded):
-        click.echo(f"warning: stored data needs that code: {message}")
+        echo(f"warning: stored data needs that code: {message}")
 
 
 def single_voter_warning(members: MemberList) -> str:

@@ -7,8 +7,6 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
-import click
-
 from quorate.cli.common.admin_client import (
     AccessDeniedError,
     AdminRequestError,
@@ -23,6 +21,7 @@ from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import find_node, format_command
 from quorate.cli.common.errors import CliError, CommandInterruptedError, OutcomeUnknownError
 from quorate.cli.common.progress import ProgressDisplay
+from quorate.cli.common.terminal import echo
 from quorate.net.wire.admin import ChangeResponse, MemberList, NodeStatus
 from quorate.node.config.address import Address
 
@@ -67,7 +66,7 @@ async def submit_change(
     for line in response.lines:
         # Skip the problem and the danger here. `check_change_response` prints them last, with advice.
         if not any(reason is not None and reason in line for reason in (response.problem, response.danger)):
-            click.echo(line)
+            echo(line)
     return response
 
 
@@ -80,9 +79,9 @@ def check_change_response(response: ChangeResponse, *, dry_run: bool, force: boo
     if response.danger is not None:
         if not force:
             raise CliError(f"{_as_sentence(response.danger)}{unchanged} To proceed anyway, use --force.")
-        click.echo(f"forced: {response.danger}")
+        echo(f"forced: {response.danger}")
     if dry_run:
-        click.echo("dry run: nothing was changed")
+        echo("dry run: nothing was changed")
     elif not response.done:
         raise CliError(
             f"the node did not make the change and gave no reason. See `{status_command}` for the current state."
@@ -136,9 +135,7 @@ async def _wait_for_drain(
         f"The node is still a member, and its drain continues: follow it with "
         f"`{format_command('shard list', endpoints)}`, and run this command again to remove the node."
     )
-    click.echo(
-        f"draining the node: {total} replicas must move" if total else "waiting for the node's running activities"
-    )
+    echo(f"draining the node: {total} replicas must move" if total else "waiting for the node's running activities")
     deadline_s = loop.time() + timeout_s
     with ProgressDisplay(sys.stderr) as progress:
         while any(remaining := (response.replicas_to_drain, response.attempts_to_drain)):
@@ -232,7 +229,7 @@ class MembershipWaiter:
             if group not in members.pending_groups and self._reported_versions.get(group) != members.version:
                 self._reported_versions[group] = members.version
                 progress.clear()
-                click.echo(f"group {self._group_name(group)}: applied version {members.version}")
+                echo(f"group {self._group_name(group)}: applied version {members.version}")
 
     async def _poll_members(self) -> MemberList | None:
         """Fetch the member list from the first node that responds. Nodes that fail move to the end of the list."""

@@ -16,6 +16,7 @@ from quorate.cli.common.endpoints import endpoint_option, find_node, format_comm
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.ops.member_change import POLL_INTERVAL_S, check_change_response, submit_change
 from quorate.common.docs_links import docs_help
 from quorate.net.wire.admin import ServiceStatus
@@ -57,7 +58,7 @@ def list_services(endpoints: Endpoints, as_json: bool) -> None:
     """List the services, and the addresses of those that are enabled."""
     _, services = asyncio.run(_find_services(endpoints))
     if as_json:
-        click.echo(json.dumps({"services": msgspec.to_builtins([*services.values()])}, indent=2))
+        echo(json.dumps({"services": msgspec.to_builtins([*services.values()])}, indent=2))
         return
     rows = [
         [s.name, "enabled", str(s.protocol), str(s.group), _serving_count(s), _addresses(s) or "-"]
@@ -65,12 +66,12 @@ def list_services(endpoints: Endpoints, as_json: bool) -> None:
         else [s.name, "disabled", "-", "-", "-", "-"]
         for s in services.values()
     ]
-    click.echo(render_table(["service", "state", "protocol", "group", "serving", "addresses"], rows))
+    echo(render_table(["service", "state", "protocol", "group", "serving", "addresses"], rows))
     for status in services.values():
         for problem in status.problems():
-            click.echo(problem)
+            echo(problem)
         for node in (member.node for member in status.members if member.state == "starting"):
-            click.echo(f"node {node} does not serve {status.name} yet. If this persists, check its log")
+            echo(f"node {node} does not serve {status.name} yet. If this persists, check its log")
 
 
 @service.command(
@@ -161,7 +162,7 @@ def _run_change(
             response = await submit_change(address, endpoints.credentials, f"/services/{change}", body, status_command)
             check_change_response(response, dry_run=False, force=False, status_command=status_command)
             if response.changed:
-                click.echo(f"committed; waiting for the members to {'start' if change == 'enable' else 'stop'} {name}")
+                echo(f"committed; waiting for the members to {'start' if change == 'enable' else 'stop'} {name}")
             return response.changed, await _wait(address, endpoints, name, change == "enable", timeout_s)
         except asyncio.CancelledError:
             # `asyncio.run` cancels this task on Ctrl-C.
@@ -170,9 +171,9 @@ def _run_change(
     with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
         changed, result = asyncio.run(run())
     if as_json:
-        click.echo(json.dumps({"changed": changed, **msgspec.to_builtins(result)}, indent=2))
+        echo(json.dumps({"changed": changed, **msgspec.to_builtins(result)}, indent=2))
     elif changed or result.enabled:
-        click.echo(describe(result))
+        echo(describe(result))
 
 
 async def _wait(address: Address, endpoints: Endpoints, name: str, enabled: bool, timeout_s: float) -> ServiceStatus:

@@ -35,6 +35,7 @@ from quorate.cli.common.exposure_check import (
     weaker_listener_warnings,
 )
 from quorate.cli.common.tables import format_bytes, render_table
+from quorate.cli.common.terminal import echo
 from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
 from quorate.net.wire.admin import EventualStatus, GroupStatus, Severity
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols
@@ -79,7 +80,7 @@ def status(endpoints: Endpoints, as_json: bool, show_all: bool) -> None:
     protected than its peers. Otherwise exits with code 0, even if a minority of the nodes is stopped.
     """
     view = fetch_cluster_view(endpoints)
-    click.echo(json.dumps(status_to_dict(view), indent=2) if as_json else format_status(view, show_all=show_all))
+    echo(json.dumps(status_to_dict(view), indent=2) if as_json else format_status(view, show_all=show_all))
     if (
         not view.all_services_have_leader()
         or view.critical_conditions()

@@ -16,6 +16,7 @@ from quorate.cli.common.admin_client import AdminRequestError, Endpoints, fetch_
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command
 from quorate.cli.common.errors import CliError
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.ops.member_change import check_change_response, submit_change
 from quorate.objects.protocol.task_info import TaskFilter, TaskInfo
 
@@ -55,9 +56,9 @@ def list_(endpoints: Endpoints, target: str | None, state: str | None, limit: in
     if as_json:
         _print_json({"tasks": tasks, "next": next_id})
         return
-    click.echo(render_tasks(tasks) if tasks else "no tasks")
+    echo(render_tasks(tasks) if tasks else "no tasks")
     if next_id is not None:
-        click.echo(f"more tasks may follow: add --after {next_id}", err=True)
+        echo(f"more tasks may follow: add --after {next_id}", err=True)
 
 
 @task.command(epilog=EPILOG)
@@ -144,7 +145,7 @@ async def _change(endpoints: Endpoints, action: str, outcome: str, task_ids: Seq
                 continue
             done.append(task_id)
             if not as_json:
-                click.echo(f"{outcome} {task_id}")
+                echo(f"{outcome} {task_id}")
     finally:
         if as_json:
             _print_json({outcome: done, "problems": problems})
@@ -161,10 +162,8 @@ def _to_row(info: TaskInfo) -> tuple[str, ...]:
     times = {"started": info.started_at, "retry" if info.attempts else "due": info.due_at, "failed": info.failed_at}
     time_text = next((f"{event} {time:%Y-%m-%d %H:%M:%S}" for event, time in times.items() if time), "")
     state, node = "running" if info.is_running else info.state, "" if info.node is None else str(info.node)
-    # An error may repeat a client's input, which must not control the terminal.
-    target, error = ("".join(c if c.isprintable() else " " for c in text) for text in (info.target, info.error or ""))
-    return info.id, ",".join(info.objects), state, target, str(info.attempts), node, time_text, error
+    return info.id, ",".join(info.objects), state, info.target, str(info.attempts), node, time_text, info.error or ""
 
 
 def _print_json(document: object) -> None:
-    click.echo(msgspec.json.format(msgspec.json.encode(document), indent=2).decode())
+    echo(msgspec.json.format(msgspec.json.encode(document), indent=2).decode())

@@ -12,7 +12,9 @@ import click
 
 from quorate.cli.common.cluster_dir import check_node_format
 from quorate.cli.common.errors import EXIT_FAILURE, CliError
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.tables import format_bytes
+from quorate.cli.common.terminal import echo
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.protocols import strip_quorum_sizes
 
@@ -56,7 +58,7 @@ def wal() -> None:
 
 
 @wal.command(epilog=EPILOG)
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
+@click.argument("directory", metavar="DIR", type=UserPath(path_type=Path))
 @click.option("--verify-only", is_flag=True, help="Print only errors and a summary, not the records.")
 def inspect(directory: Path, verify_only: bool) -> None:
     """Print and verify the write-ahead log of a stopped node.
@@ -114,21 +116,21 @@ def _print_wal(disk: PosixDisk, data_dir: Path, wal_dir_name: str, verify_only: 
         if isinstance(item, InspectedRecord):
             records += 1
             if not verify_only:
-                click.echo(_format_record(item, term_formatters))
+                echo(_format_record(item, term_formatters))
         elif isinstance(item, InspectedSegment):
             segments += 1
             if not verify_only:
                 suffix = "" if item.is_started else ", not started"
-                click.echo(f"{data_dir / item.file}: {format_bytes(item.size_bytes)}{suffix}")
+                echo(f"{data_dir / item.file}: {format_bytes(item.size_bytes)}{suffix}")
                 if item.is_started:
-                    click.echo(f"{'offset':>12} {'group':>10} {'kind':<10}{'index':>12} {'term':>11} {'bytes':>9}")
+                    echo(f"{'offset':>12} {'group':>10} {'kind':<10}{'index':>12} {'term':>11} {'bytes':>9}")
         elif isinstance(item, WalCorruption):
             corruptions += 1
-            click.echo(f"CORRUPT: {data_dir / item.file} at offset {item.offset}: {item.reason}", err=True)
+            echo(f"CORRUPT: {data_dir / item.file} at offset {item.offset}: {item.reason}", err=True)
         else:
-            click.echo(f"torn tail: {data_dir / item.file} at offset {item.offset}, {item.discarded_bytes} bytes")
+            echo(f"torn tail: {data_dir / item.file} at offset {item.offset}, {item.discarded_bytes} bytes")
     summary = f"{corruptions} corrupt regions" if corruptions else "all checksums are valid"
-    click.echo(f"{records} records in {segments} segments: {summary}")
+    echo(f"{records} records in {segments} segments: {summary}")
     return not corruptions
 
 

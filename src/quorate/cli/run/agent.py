@@ -13,6 +13,8 @@ from typing import Any
 import click
 
 from quorate.cli.common.errors import InvalidConfigError
+from quorate.cli.common.paths import UserPath
+from quorate.cli.common.terminal import echo
 from quorate.common.docs_links import docs_help
 
 EPILOG = """\b
@@ -31,7 +33,7 @@ Exit codes:
   74  a file in the data directory is corrupt
   78  invalid configuration; a restart will not help
 """ + docs_help("operations/consul-agent.md")
-_PATH = click.Path(path_type=Path)
+_PATH = UserPath(path_type=Path)
 
 
 @click.command(epilog=EPILOG)
@@ -102,11 +104,11 @@ def agent(
     if not check:
         sys.exit(run_agent(config, load))
     _print_accepted_settings(config.warnings, config.notes)
-    click.echo("The configuration is valid.")
+    echo("The configuration is valid.")
 
 
 def _print_accepted_settings(warnings: Sequence[str], notes: Sequence[str]) -> None:
     for note in notes:
-        click.echo(f"Note: {note}", err=True)
+        echo(f"Note: {note}", err=True)
     for warning in warnings:
-        click.echo(f"Warning: {warning}", err=True)
+        echo(f"Warning: {warning}", err=True)

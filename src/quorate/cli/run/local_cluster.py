@@ -16,8 +16,6 @@ from itertools import takewhile
 from pathlib import Path
 from types import MappingProxyType
 
-import click
-
 from quorate.cli.common.admin_client import AdminRequestError, Endpoints
 from quorate.cli.common.cluster_dir import (
     SECRET_FILE,
@@ -46,6 +44,7 @@ from quorate.cli.common.discovery import (
 from quorate.cli.common.errors import EXIT_INVALID_CONFIG, CliError
 from quorate.cli.common.ports import HOST, BasePorts
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.ops.console import link_for_output
 from quorate.cli.ops.shard import ShardAdmin, reshard_progress
 from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor, tail
@@ -138,7 +137,7 @@ def _create_node_command(cluster_dir: Path, config: NodeConfig, formation: Forma
 def print_line(line: str) -> None:
     """Print a line, ignoring errors from a closed pipe or terminal."""
     try:
-        click.echo(line)
+        echo(line)
     except OSError:
         # Losing the output must not stop the cluster. Send later lines, and the flush at exit, to /dev/null.
         devnull_fd = os.open(os.devnull, os.O_WRONLY)

@@ -15,6 +15,8 @@ from typing import Any, NoReturn
 import click
 
 from quorate.cli.common.errors import InvalidConfigError
+from quorate.cli.common.paths import UserPath
+from quorate.cli.common.terminal import echo
 from quorate.common.docs_links import docs_help
 from quorate.node.config.config import ConfigError, NodeConfig, SettingValue
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES
@@ -80,12 +82,12 @@ def _listen_options(command: Callable[..., None]) -> Callable[..., None]:
     "--config",
     "file",
     metavar="FILE",
-    type=click.Path(readable=False, path_type=Path),
+    type=UserPath(readable=False, path_type=Path),
     help="Configuration file, in TOML. Optional if environment variables provide the settings.",
 )
 @click.option("--node", "node_id", type=int, metavar="ID", help="ID of this node in [members].")
 @click.option(
-    "--data", type=click.Path(path_type=Path), metavar="DIR", help="Directory for the write-ahead log and snapshots."
+    "--data", type=UserPath(path_type=Path), metavar="DIR", help="Directory for the write-ahead log and snapshots."
 )
 @click.option(
     "--protocol",
@@ -153,7 +155,7 @@ def node_variables(stop_with_fd: int | None) -> Mapping[str, str]:
 def load_node_config(file: Path | None, variables: Mapping[str, str], overrides: dict[str, SettingValue]) -> NodeConfig:
     """Load a node's configuration and check its listeners, or raise `InvalidConfigError`."""
     for name in ignored_variables(variables):
-        click.echo(f"Warning: the environment variable {name} is not a setting, and is ignored.", err=True)
+        echo(f"Warning: the environment variable {name} is not a setting, and is ignored.", err=True)
     try:
         return resolve_config(file, variables, overrides)
     except ConfigError as error:

@@ -14,11 +14,14 @@ import msgspec
 from quorate.cli.common.admin_client import AdminRequestError, Endpoints, request_schema_check
 from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view, find_node, format_command
 from quorate.cli.common.errors import EXIT_FAILURE, CliError, UnavailableError
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.tables import render_table
-from quorate.cli.objects.session import RepairSession, printable
+from quorate.cli.common.terminal import echo
+from quorate.cli.objects.session import RepairSession
 from quorate.cli.ops.member_change import submit_change
 from quorate.cli.run.serve import load_schema
 from quorate.common.docs_links import docs_help
+from quorate.common.text import escape_controls
 from quorate.net.wire.admin import ClientReport, RegisteredSchema, SchemaCheck
 
 CHECK_TIMEOUT_S = 30.0
@@ -63,7 +66,7 @@ def schema() -> None:
 
 
 @schema.command(epilog=CHECK_EPILOG)
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=UserPath(path_type=Path))
 @click.option("--migrate", is_flag=True, help="Also load every stored object with the code, and name those that fail.")
 @click.option("--fail-on-broken-clients", is_flag=True, help="Exit with 1 if requests of old clients could fail.")
 @click.option(
@@ -96,13 +99,13 @@ def check(
     elif not result.compatible:
         raise CliError("\n".join([f"{file} is incompatible with the stored data:", *result.problems]))
     elif report is not None and report.failed:
-        lines = [printable(f"{each.class_name} {each.key!r}: {each.error}") for each in report.failed]
+        lines = [escape_controls(f"{each.class_name} {each.key!r}: {each.error}") for each in report.failed]
         raise CliError("\n".join([f"{file} cannot migrate {len(lines):,} of {report.checked:,} objects:", *lines]))
     else:
         known = "has a new schema" if result.number is None else f"has schema {result.number}"
-        click.echo(f"{file} is compatible with the stored data, and {known}")
+        echo(f"{file} is compatible with the stored data, and {known}")
         if report is not None:
-            click.echo(f"loaded {report.checked:,} object{'' if report.checked == 1 else 's'} without an error")
+            echo(f"loaded {report.checked:,} object{'' if report.checked == 1 else 's'} without an error")
         if result.number is None or result.clients != ClientReport():
             _print_client_report(result.clients)
     if not result.compatible or (report is not None and report.failed):
@@ -118,15 +121,15 @@ def check(
 
 def _print_client_report(report: ClientReport) -> None:
     if not report.old_clients and not report.reset_fields:
-        click.echo("old clients keep working")
+        echo("old clients keep working")
     for heading, problems in (
         ("warning: old clients can lose data:", report.reset_fields),
         ("warning: old clients can fail once a node has this code:", report.old_clients),
         ("new clients can fail until the nodes have this code:", report.new_clients),
     ):
         if problems:
-            click.echo("\n  ".join([heading, *map(str, problems)]))
-    click.echo(f"deployment order: {ORDER_ADVICE[report.order]}")
+            echo("\n  ".join([heading, *map(str, problems)]))
+    echo(f"deployment order: {ORDER_ADVICE[report.order]}")
 
 
 @schema.command("list", epilog=EPILOG)
@@ -142,7 +145,7 @@ def list_(endpoints: Endpoints, as_json: bool) -> None:
         (str(each.number), each.release, ", ".join(map(str, each.nodes)) or "-", ", ".join(each.retired) or "-")
         for each in registered
     ]
-    click.echo(render_table(("SCHEMA", "FIRST RELEASE", "NODES", "RETIRED"), rows) if rows else "no schemas")
+    echo(render_table(("SCHEMA", "FIRST RELEASE", "NODES", "RETIRED"), rows) if rows else "no schemas")
 
 
 @schema.command(epilog=EPILOG)
@@ -160,7 +163,7 @@ def rollback(endpoints: Endpoints, number: int | None) -> None:
         number = rollback_target(view.registered_schemas(), superseded)
     is_changed = asyncio.run(_change(endpoints, "/schemas/rollback", {"number": number}))
     outcome = f"rolled back to schema {number}" if is_changed else f"schema {number} is already the current one"
-    click.echo(f"{outcome}; restart every node that has other code")
+    echo(f"{outcome}; restart every node that has other code")
 
 
 @schema.command("confirm-access", epilog=EPILOG)
@@ -171,7 +174,7 @@ def confirm_access(endpoints: Endpoints) -> None:
     Clients then get the access that the code of all members allows, also to data that stricter code has written.
     """
     is_changed = asyncio.run(_change(endpoints, "/schemas/confirm-access", {}))
-    click.echo("only the access rules of the members' code apply now" if is_changed else "there is nothing to confirm")
+    echo("only the access rules of the members' code apply now" if is_changed else "there is nothing to confirm")
 
 
 def rollback_target(schemas: Sequence[RegisteredSchema], superseded: set[int]) -> int:
@@ -214,4 +217,4 @@ async def _check(endpoints: Endpoints, schema_json: str) -> SchemaCheck:
 
 
 def _print_json(document: object) -> None:
-    click.echo(msgspec.json.format(msgspec.json.encode(document), indent=2).decode())
+    echo(msgspec.json.format(msgspec.json.encode(document), indent=2).decode())

@@ -24,7 +24,9 @@ from quorate.cli.common.cluster_dir import (
 )
 from quorate.cli.common.discovery import local_endpoints
 from quorate.cli.common.errors import EXIT_FAILURE, CliError, InvalidConfigError
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.ports import BasePorts, check_ports, reserve_base_port
+from quorate.cli.common.terminal import echo
 from quorate.cli.run.local_cluster import (
     ReloadRequested,
     admin_command,
@@ -87,10 +89,10 @@ cannot read its stored objects, the command exits and explains what to add.
 
 
 @click.command(epilog=EPILOG)
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=UserPath(path_type=Path))
 @click.option(
     "--config",
-    type=click.Path(readable=False, path_type=Path),
+    type=UserPath(readable=False, path_type=Path),
     metavar="FILE",
     help="Run a single node with this configuration file.",
 )
@@ -121,7 +123,7 @@ cannot read its stored objects, the command exits and explains what to add.
 @peer_and_admin_port_options("--objects-port")
 @click.option(
     "--data",
-    type=click.Path(readable=False, path_type=Path),
+    type=UserPath(readable=False, path_type=Path),
     metavar="DIR",
     help="Data directory.  [default: NAME-data for the file NAME.py]",
 )
@@ -334,7 +336,7 @@ def load_schema(file: Path) -> Schema:
         except subprocess.TimeoutExpired:
             # Keep waiting, because the file may just have slow imports.
             hint = "put code that runs forever under `if __name__ == '__main__':`"
-            click.echo(f"{file} is still loading after {LOAD_WARNING_DELAY_S} s: {hint}", err=True)
+            echo(f"{file} is still loading after {LOAD_WARNING_DELAY_S} s: {hint}", err=True)
             stdout, stderr = process.communicate()
     if process.returncode == 0 and stdout:
         return parse_schema(stdout)

@@ -18,6 +18,7 @@ from quorate.cli.common.cluster_dir import (
 )
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR
 from quorate.cli.common.errors import EXIT_FAILURE
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.run.local_cluster import (
     admin_command,
@@ -79,7 +80,7 @@ def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
 @nodes_option()
 @click.option(
     "--data",
-    type=click.Path(readable=False, path_type=Path),
+    type=UserPath(readable=False, path_type=Path),
     default=DEFAULT_DATA_DIR,
     show_default=True,
     metavar="DIR",

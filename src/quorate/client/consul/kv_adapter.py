@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator
@@ -21,13 +20,14 @@ from urllib.parse import quote, urlsplit
 from quorate.client.shared.values import Change, Entry, Value, encode_value
 from quorate.common.duration import Duration
 from quorate.common.runtime.random_source import RandomSource
+from quorate.common.text import get_logger
 from quorate.errors import Conflict, OutcomeUnknown, Refused, Unavailable
 from quorate.net.failover import Failover
 from quorate.net.http1.client import ClientResponse, HttpClient, was_sent
 from quorate.net.http1.failover import HttpNode, NodeRotation, track_service
 from quorate.net.wire.consul import LEADER_PATH, NO_STORAGE_PREFIXES, reports_no_leader
 
-LOG: Final = logging.getLogger("quorate.client.consul")
+LOG: Final = get_logger("quorate.client.consul")
 SCHEME: Final = "consul://"
 DEFAULT_PORT: Final = 8500
 LOCAL_CLUSTER: Final = "127.0.0.1:8500,127.0.0.1:8501,127.0.0.1:8502"

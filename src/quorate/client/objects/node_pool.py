@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import ssl
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from http import HTTPStatus
@@ -27,6 +26,7 @@ from quorate.client.shared.slot_cache import SlotCache
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.tls_context import default_context
+from quorate.common.text import get_logger
 from quorate.net.failover import Failover, Health
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.failover import HttpNode
@@ -35,7 +35,7 @@ EventualConsistency = Literal["one", "session", "quorum", "all"]
 """The consistency level of a request to an `EventualObject`."""
 HttpClientFactory = Callable[[str, int, ssl.SSLContext | None], HttpClient]
 
-LOG: Final = logging.getLogger("quorate.client.objects")
+LOG: Final = get_logger("quorate.client.objects")
 DEFAULT_ADDRESS: Final = "http://localhost:8000"
 MAX_DISCOVERY_INTERVAL_S: Final = 60.0
 MAX_RECHECK_INTERVAL_S: Final = 10.0

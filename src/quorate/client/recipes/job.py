@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from base64 import b64decode, b64encode
 from collections.abc import Callable
 from contextlib import suppress
@@ -37,11 +36,12 @@ from quorate.client.shared.values import decode_key, from_json_value, to_json_va
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.retry_policy import RetryPolicy
 from quorate.common.runtime.random_source import RandomSource
+from quorate.common.text import get_logger
 from quorate.errors import ClientClosed, LockLost, QuorateError
 from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
 T = TypeVar("T")
-LOG: Final = logging.getLogger("quorate.client.queue")
+LOG: Final = get_logger("quorate.client.queue")
 MAX_ERROR_LENGTH: Final = 500
 WATCH_DELAY_S: Final = 0.1
 """A job's key is watched only after this delay, so short jobs need no watch. This is safe because a deleted job is not

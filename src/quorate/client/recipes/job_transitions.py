@@ -6,7 +6,6 @@ See `quorate.client.recipes.job` for the key layout.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from math import inf
@@ -20,6 +19,7 @@ from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.session import SESSIONS_PREFIX
 from quorate.client.shared.values import decode_key, prefix_range_end
+from quorate.common.text import get_logger
 from quorate.errors import Refused, Unavailable
 from quorate.net.wire.etcd.etcd_pb2 import (
     Compare,
@@ -31,7 +31,7 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     WatchCreateRequest,
 )
 
-LOG: Final = logging.getLogger("quorate.client.queue")
+LOG: Final = get_logger("quorate.client.queue")
 MAX_TXN_BYTES: Final = 1 << 20
 """The maximum size of the jobs in one transaction. etcd accepts requests of up to 1.5 MiB."""
 JOB_OVERHEAD_BYTES: Final = 16 << 10

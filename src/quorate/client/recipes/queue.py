@@ -29,7 +29,6 @@ to the waiting state, up to 64 per write. After many thousands have become due a
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -68,10 +67,11 @@ from quorate.client.shared.values import decode_key, encode_key, prefix_range_en
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.retry_policy import RetryPolicy
+from quorate.common.text import get_logger
 from quorate.errors import Conflict, OutcomeUnknown, QuorateError, Refused
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RequestOp, TxnRequest
 
-LOG: Final = logging.getLogger("quorate.client.queue")
+LOG: Final = get_logger("quorate.client.queue")
 MAX_PRIORITY: Final = 99
 MAX_JOB_BYTES: Final = 256 << 10
 MAX_DEDUP_ID_BYTES: Final = 512

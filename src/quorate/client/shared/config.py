@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from quorate.client.shared.tls import ReloadingTlsContext, require_picklable
 from quorate.common.duration import Duration, to_seconds
+from quorate.common.text import split_list
 
 if TYPE_CHECKING:
     from quorate.common.runtime.random_source import RandomSource
@@ -88,11 +89,13 @@ def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -
         address = os.environ.get(ADDRESS_ENV_VAR) or LOCAL_CLUSTER
         if not options.keys() & {"tls", "ca", "cert", "key"}:
             options = {**options, **_tls_files_from_environment()}
-    parts = [part for item in ([address] if isinstance(address, str) else address) for part in item.split(",")]
+    parts = [part for item in ([address] if isinstance(address, str) else address) for part in split_list(item)]
+    if not parts:
+        raise ValueError(f"address {address!r}: {_ADDRESS_HINT}")
     use_tls = bool(options.keys() & {"tls", "ca", "cert"})
     endpoints = []
     for part in parts:
-        scheme, separator, rest = part.strip().rpartition("://")
+        scheme, separator, rest = part.rpartition("://")
         if separator and scheme not in ("http", "https"):
             raise ValueError(f"address {part!r}: {_ADDRESS_HINT}")
         use_tls |= scheme == "https"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import ssl
 from collections.abc import Callable, Iterable
@@ -10,8 +9,9 @@ from functools import cached_property
 from typing import Any, Final, Self, TypeAlias
 
 from quorate.common.security.tls_context import default_context
+from quorate.common.text import get_logger
 
-LOG: Final = logging.getLogger("quorate.client.tls")
+LOG: Final = get_logger("quorate.client.tls")
 
 File: TypeAlias = str | os.PathLike[str] | None
 

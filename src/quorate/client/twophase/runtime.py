@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
@@ -16,10 +15,11 @@ from quorate.client.shared.session import Session
 from quorate.client.twophase import protocol
 from quorate.client.twophase.decision_log import DecisionLog
 from quorate.client.twophase.protocol import Decision, Failures, Member, describe, record_failure, transactions_of
+from quorate.common.text import get_logger
 from quorate.errors import CannotStart, ClientClosed, Unavailable
 
 R = TypeVar("R")
-LOG: Final = logging.getLogger("quorate.twophase")
+LOG: Final = get_logger("quorate.twophase")
 INTERVAL_S: Final = 1.0
 """The pause between two rounds of recovery, and between two cleanups of this manager's transactions."""
 SWEEP_INTERVAL_S: Final = 10.0

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import enum
-import logging
 import ssl
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -36,6 +35,7 @@ from quorate.client.zookeeper.server import Server
 from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
+from quorate.common.text import get_logger
 from quorate.net.failover import OUTCOME_WAIT_S, AbandonedError, Failover, Health
 from quorate.net.resolver import connect_by_name
 from quorate.net.wire.zookeeper.errors import ErrorCode
@@ -65,7 +65,7 @@ from quorate.net.wire.zookeeper.protocol import (
     read_stat,
 )
 
-LOG: Final = logging.getLogger("quorate.client.zookeeper")
+LOG: Final = get_logger("quorate.client.zookeeper")
 
 _EPHEMERAL: Final = 1
 _SEQUENTIAL: Final = 2

@@ -18,6 +18,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from quorate.common.text import split_list
 from quorate.consensus.api.quorums import FlexibleQuorum, Majority, Quorum, ThresholdQuorum
 from quorate.services.registry import SERVICES
 
@@ -48,10 +49,10 @@ def parse_protocols(spec: str | None, services: Iterable[str]) -> dict[str, str]
     if "=" not in spec:
         return dict.fromkeys(groups, _validate_name(spec.strip()))
     explicit: dict[str, str] = {}
-    for part in spec.split(","):
+    for part in split_list(spec):
         service, equals, name = (word.strip() for word in part.partition("="))
         if not equals:
-            raise ValueError(f"{part.strip()!r} must be SERVICE=PROTOCOL, as in {EXAMPLE_SPEC}")
+            raise ValueError(f"{part!r} must be SERVICE=PROTOCOL, as in {EXAMPLE_SPEC}")
         if service not in groups:
             raise ValueError(f"{service!r} is not a group of this cluster: expected one of {', '.join(groups)}")
         if service in explicit:

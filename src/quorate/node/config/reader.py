@@ -19,6 +19,8 @@ from dataclasses import MISSING, Field, fields
 from pathlib import Path
 from typing import Any, TypeVar
 
+from quorate.common.user_files import absolute_path
+
 _Section = TypeVar("_Section")
 
 
@@ -80,7 +82,11 @@ class SettingsReader:
         if not isinstance(value, str) or not value or "\0" in value:
             self.report_invalid(name, value, f"must be the path of a {description}")
             return None
-        return (self.directory / value).absolute()
+        try:
+            return absolute_path(value, self.directory)
+        except OSError as error:
+            self.report_invalid(name, value, str(error.strerror))
+            return None
 
 
 def _unmet_expectation(setting: Field[Any], value: object) -> str | None:

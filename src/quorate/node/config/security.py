@@ -21,6 +21,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
+from quorate.common.text import split_list
 from quorate.node.config.reader import SettingsReader
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES
 from quorate.services.settings import host_names_setting, path_setting
@@ -139,7 +140,7 @@ def read_insecure(reader: SettingsReader) -> tuple[str, ...]:
     """Return the listeners that may accept plaintext connections from other machines."""
     value = reader.tree.get("insecure", False)
     if isinstance(value, str):
-        value = value.split(",")
+        value = split_list(value) or value
     if isinstance(value, bool):
         return LISTENERS if value else ()
     if not isinstance(value, list) or any(name not in LISTENERS for name in value):

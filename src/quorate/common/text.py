@@ -1,0 +1,53 @@
+"""Splits the lists that people type, and escapes the control characters in text that came from a user or a client."""
+
+from __future__ import annotations
+
+import logging
+import re
+from typing import Final
+
+INDENT: Final = "    "
+"""Starts every line of a log record but the first, so that no text within a record passes for another record."""
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""C0, DEL, C1, Unicode's line separators and direction overrides, and the surrogates that stand for invalid bytes."""
+
+
+def split_list(text: str) -> list[str]:
+    """Return the items of a comma-separated list, without the spaces around them and without empty items."""
+    return [item for part in text.split(",") if (item := part.strip())]
+
+
+def escape_controls(text: str, keep: str = "") -> str:
+    """Replace the characters that could start a line or control a terminal, except `keep`, with escape sequences.
+
+    A JSON document keeps its meaning: JSON has already escaped C0, and the other characters get its `\\uXXXX` form.
+    """
+
+    def escape(match: re.Match[str]) -> str:
+        character = match[0]
+        if character in keep:
+            return character
+        return repr(character)[1:-1] if character < " " else f"\\u{ord(character):04x}"
+
+    return _CONTROL.sub(escape, text)
+
+
+def escape_record(text: str) -> str:
+    """Escape a log record that may have several lines, and indent all but the first."""
+    return escape_controls(text, keep="\n\t").replace("\n", f"\n{INDENT}")
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return a logger for library code, whose records are escaped before the application's handlers format them."""
+    logger = logging.getLogger(name)
+    logger.addFilter(_escape_log_record)
+    return logger
+
+
+def _escape_log_record(record: logging.LogRecord) -> bool:
+    message = record.getMessage()
+    if (escaped := escape_controls(message)) != message:
+        record.msg, record.args = escaped, ()
+    if record.exc_info:
+        record.exc_text = INDENT + escape_record(logging.Formatter().formatException(record.exc_info))
+    return True
