@@ -617,8 +617,7 @@ class ZooKeeperClient:
         # an event, which needs the read permission.
         for credentials in self._credentials:
             self._authenticate(connection, credentials)
-        if (watches := self._watches.encode_set_watches(self.last_zxid)) is not None:
-            op, record = watches
+        for op, record in self._watches.encode_set_watches(self.last_zxid):
             connection.send_watches(PendingRequest(op, record, lambda code, zxid, body: None, lambda error: None))
         self._set_state(SessionState.CONNECTED)
         while self._unsent:

@@ -11,6 +11,9 @@ import msgspec
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import EventType, Op, SetWatches
 
+SET_WATCHES_BYTES: Final = 128 << 10
+"""The size at which a setWatches request is full. By default, a server closes the connection if one exceeds 1 MiB."""
+
 
 class WatchEvent(msgspec.Struct, frozen=True):
     """The event type and znode path that the ZooKeeper client passes to a watch callback.
@@ -90,13 +93,20 @@ class WatchRegistry:
                     triggered += watchers
         return triggered
 
-    def encode_set_watches(self, last_zxid: int) -> tuple[Op, bytes] | None:
-        """Return the request that restores the watches on a new connection, or `None` if there are none."""
-        data, exist, child, persistent, recursive = [[path.encode() for path in table] for table in self._tables()]
-        if not (data or exist or child or persistent or recursive):
-            return None
-        op = Op.SET_WATCHES2 if persistent or recursive else Op.SET_WATCHES
-        return op, SetWatches(last_zxid, data, exist, child, persistent, recursive).encode(op)
+    def encode_set_watches(self, last_zxid: int) -> Iterator[tuple[Op, bytes]]:
+        """Yield the requests that restore the watches on a new connection."""
+        op = Op.SET_WATCHES2 if self._persistent or self._recursive else Op.SET_WATCHES
+        lists: list[list[bytes]] = [[] for _ in self._tables()]
+        size_bytes = 0
+        for kind, table in enumerate(self._tables()):
+            for path in map(str.encode, table):
+                if size_bytes >= SET_WATCHES_BYTES:
+                    yield op, SetWatches(last_zxid, *lists).encode(op)
+                    lists, size_bytes = [[] for _ in lists], 0
+                lists[kind].append(path)
+                size_bytes += 4 + len(path)  # A string starts with its length.
+        if size_bytes:
+            yield op, SetWatches(last_zxid, *lists).encode(op)
 
     def _tables(self) -> tuple[dict[str, list[Watcher]], ...]:
         return (*self._watchers, self._persistent, self._recursive)

@@ -196,6 +196,22 @@ def test_session_watches_and_ephemerals_survive_reconnect() -> None:
     on_simulated_loop(scenario)
 
 
+def test_watches_that_exceed_one_request_survive_reconnect() -> None:
+    async def scenario() -> None:
+        async with FakeEnsemble(1) as cluster, make_client(cluster) as client:
+            events: list[WatchEvent] = []
+            paths = [f"/{number:04000}" for number in range(300)]  # The server accepts requests of up to 1 MiB.
+            await asyncio.gather(*(client.exists(path, events.append) for path in paths))
+            client.drop_connection()
+            await client.wait_for(SessionState.CONNECTING)
+            for path in paths:
+                await client.create(path)
+            await client.sync()
+            assert events == [WatchEvent(EventType.CREATED, path) for path in paths]
+
+    on_simulated_loop(scenario)
+
+
 @pytest.mark.parametrize("connecting", [False, True])
 def test_suspended_client_reattaches_to_session_on_resume(connecting: bool) -> None:
     async def scenario() -> None:
