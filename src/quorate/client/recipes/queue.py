@@ -344,17 +344,22 @@ class AsyncQueue:
         result = await self._context.etcd.read(self._context.etcd.txn, request)
         return QueueCounts(*(response.response_range.count for response in result.responses))
 
-    async def dead_letters(self, limit: int = 1000) -> list[DeadLetter]:
+    async def dead_letters(self, limit: int | None = None) -> list[DeadLetter]:
         """Return the dead letters in queue order.
 
         Args:
-            limit: The maximum number to return.
+            limit: The maximum number to return. `None` returns all of them.
 
         Raises:
+            ValueError: `limit` is negative.
             Unavailable: The cluster did not respond within the timeout.
         """
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit={limit}: must not be negative")
+        if limit == 0:
+            return []  # To the server, 0 means no limit.
         prefix = self._policy.dead_key(b"")
-        request = RangeRequest(key=prefix, range_end=prefix_range_end(prefix), limit=limit)
+        request = RangeRequest(key=prefix, range_end=prefix_range_end(prefix), limit=limit or 0)
         result = await self._context.etcd.read(self._context.etcd.range, request)
         letters = []
         for item in result.kvs:
