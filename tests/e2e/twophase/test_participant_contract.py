@@ -151,6 +151,15 @@ def test_markers_are_listed_by_prefix_and_forgotten_by_xid(subject: Subject) -> 
     assert (subject.traces(), subject.traces(OTHER_XID)) == ({"row"}, {"row", "marker"})
 
 
+def test_markers_of_several_batches_are_forgotten(subject: Subject, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.client.twophase.sql.FORGET_BATCH_ROWS", 2)
+    kept, *xids = (XID.replace("p", letter) for letter in "abcdef")
+    for xid in kept, *xids:
+        call(subject.prepare(xid).commit, False)
+    call(subject.other.forget, xids)
+    assert [*call(subject.other.list_committed, LOG)] == [kept]
+
+
 def test_crash_undoes_only_unprepared_branches(subject: Subject) -> None:
     unprepared_xid = XID.replace("p", "q")
     committed = subject.prepare(OTHER_XID)
