@@ -1,6 +1,7 @@
 """Fills a real ZooKeeper server with random data, and reads whole trees, for the tests of the import.
 
 `python -m tests.support.zookeeper.migration` regenerates `SAMPLE_DIR`, with which the unit tests run without Java.
+With the class path of ZooKeeper 3.9 and its dependencies as an argument, it regenerates `SAMPLES_3_9` instead.
 """
 
 from __future__ import annotations
@@ -9,10 +10,12 @@ import asyncio
 import json
 import random
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from quorate.net.port_reservation import PortReservation
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
@@ -42,6 +45,8 @@ from tests.support.zookeeper.reference_server import JAR
 SNAPPY_JAR = Path("/usr/share/java/snappy-java.jar")
 SAMPLE_DIR = Path(__file__).with_name("sample_data_dir")
 """The files of a real server over two epochs, and in `expected.json` its tree and one session's password."""
+SAMPLES_3_9 = {name: Path(__file__).with_name("samples_3_9") / name for name in ("digest", "no_digest")}
+"""The same from ZooKeeper 3.9.5, with and without `digest.enabled`."""
 OWNER_ACL = (AclEntry(31, b"auth", b""),)
 TTL_MS = 10**11
 
@@ -50,7 +55,14 @@ Tree = dict[str, tuple[str, str]]
 
 
 @contextmanager
-def run_zookeeper(directory: Path, snap_count: int, compression: str = "", preallocate_kib: int = 256) -> Iterator[str]:
+def run_zookeeper(
+    directory: Path,
+    snap_count: int,
+    compression: str = "",
+    preallocate_kib: int = 256,
+    class_path: str = f"{JAR}:{SNAPPY_JAR}",
+    has_digest: bool = True,
+) -> Iterator[str]:
     """Run a one-server ensemble, which starts a new epoch each time. Yield its endpoint, and end it with SIGKILL."""
     ports = PortReservation()
     port = ports.take_block(3)
@@ -67,10 +79,11 @@ def run_zookeeper(directory: Path, snap_count: int, compression: str = "", preal
         "forceSync": "no",
         "extendedTypesEnabled": "true",
         "snapshot.compression.method": compression,
+        "digest.enabled": str(has_digest).lower(),
     }
     arguments = ["java", *JVM_OPTIONS, "-Djava.library.path=/usr/lib/x86_64-linux-gnu/jni"]
     arguments += [f"-Dzookeeper.{name}={value}" for name, value in properties.items()]
-    arguments += ["-Dznode.container.checkIntervalMs=3600000", "-cp", f"{JAR}:{SNAPPY_JAR}"]
+    arguments += ["-Dznode.container.checkIntervalMs=3600000", "-cp", class_path]
     arguments += ["org.apache.zookeeper.server.quorum.QuorumPeerMain", str(directory / "zoo.cfg")]
     process = Process(directory / "console.log")
     process.spawn(arguments)
@@ -227,26 +240,30 @@ def tree_of(store: ZooKeeperStore) -> Tree:
     return tree
 
 
-def _generate_sample() -> None:
+def _generate_sample(target: Path, batches: int, **options: Any) -> None:
     async def write(endpoint: str, seed: int) -> None:
-        raw = await write_randomly(endpoint, random.Random(seed), 8, 10)
+        raw = await write_randomly(endpoint, random.Random(seed), batches, 10)
         for _ in range(10):
             await raw.reply()
 
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        with run_zookeeper(directory, 100, preallocate_kib=1) as endpoint:
+        with run_zookeeper(directory, 100, preallocate_kib=1, **options) as endpoint:
             asyncio.run(write(endpoint, 1))
-        with run_zookeeper(directory, 100, preallocate_kib=1) as endpoint:
+        with run_zookeeper(directory, 100, preallocate_kib=1, **options) as endpoint:
             owner = asyncio.run(create_fixed_znodes(endpoint))
             asyncio.run(write(endpoint, 2))
             expected = {"session": owner.session, "password": owner.password.hex()}
             expected["tree"] = asyncio.run(read_tree(endpoint))
-        shutil.rmtree(SAMPLE_DIR, ignore_errors=True)
+        shutil.rmtree(target, ignore_errors=True)
         for part in ("data", "log"):
-            shutil.copytree(directory / part / "version-2", SAMPLE_DIR / "version-2", dirs_exist_ok=True)
-        (SAMPLE_DIR / "expected.json").write_text(json.dumps(expected, sort_keys=True) + "\n")
+            shutil.copytree(directory / part / "version-2", target / "version-2", dirs_exist_ok=True)
+        (target / "expected.json").write_text(json.dumps(expected, sort_keys=True) + "\n")
 
 
 if __name__ == "__main__":
-    _generate_sample()
+    if len(sys.argv) == 1:
+        _generate_sample(SAMPLE_DIR, 8)
+    else:
+        for sample, path in SAMPLES_3_9.items():
+            _generate_sample(path, 3, class_path=sys.argv[1], has_digest=sample == "digest")

@@ -186,7 +186,7 @@ def _replay_log(
                 state.digest = None
         except JuteError as error:
             raise DataDirError(
-                f"{file} does not have the format of ZooKeeper 3.8: in the record at byte {offset:,}, {error}"
+                f"{file} does not have the format of ZooKeeper 3.8 or 3.9: in the record at byte {offset:,}, {error}"
             ) from error
         state.zxid, state.time_ms = zxid, time_ms
         state.transaction_count += 1

@@ -1,9 +1,10 @@
 """Decodes a ZooKeeper snapshot file, which may be compressed with gzip or Snappy.
 
-The file has a header, the sessions, a table of ACLs, the znodes with parents first, and a seal. Optionally, the tree
-digest and a second seal follow. A seal is the Adler-32 checksum of all preceding bytes and the string `/`.
+The file has a header, the sessions, a table of ACLs, the znodes with parents first, and a seal. Two optional
+sections follow, each with a seal of its own: the tree digest and, since 3.9, the last zxid. Only their sizes show which
+are present. A seal is the Adler-32 checksum of all preceding bytes and the string `/`.
 
-Source: `FileSnap`, `SnapStream` and `DataTree.serialize` of ZooKeeper 3.8.
+Source: `FileSnap`, `SnapStream` and `DataTree.serialize` of ZooKeeper 3.8 and 3.9.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ _SNAPPY_MAGIC: Final = b"\x82SNAPPY\0"
 _SNAPPY_HEADER_BYTES: Final = 16
 _SEAL_END: Final = b"\0\0\0\1/"
 _SEAL_BYTES: Final = 8 + len(_SEAL_END)
+_DIGEST_SECTION_BYTES: Final = 20 + _SEAL_BYTES
+_ZXID_SECTION_BYTES: Final = 8 + _SEAL_BYTES
 _OPEN_ACL_ID: Final = -1
 _ACL_ID_AND_STAT: Final = Struct(">qqqqqiiiqq")
 _PROGRESS_INTERVAL_ZNODES: Final = 4096
@@ -58,13 +61,14 @@ def load_snapshot(
     try:
         _read_tree(tree, reader, on_progress)
         reader.offset += _SEAL_BYTES
-        if not reader.remaining():
+        # The last zxid is not used. It can be the start of an epoch, which no log contains.
+        if reader.remaining() in (0, _ZXID_SECTION_BYTES):
             return tree, 0, None
+        if reader.remaining() - _DIGEST_SECTION_BYTES not in (0, _ZXID_SECTION_BYTES):
+            raise JuteError(f"expected a digest or a zxid after the znodes, found {reader.remaining()} bytes")
         zxid, version, digest = reader.int64("zxid"), reader.int32("digest version"), reader.int64("digest")
-        if reader.remaining() != _SEAL_BYTES:
-            raise JuteError(f"expected {_SEAL_BYTES} bytes after the digest, found {reader.remaining()}")
     except (JuteError, struct_error) as error:
-        raise DataDirError(f"{file} does not have the format of ZooKeeper 3.8: {error}") from error
+        raise DataDirError(f"{file} does not have the format of ZooKeeper 3.8 or 3.9: {error}") from error
     return tree, zxid, digest if zxid and version == DIGEST_VERSION else None
 
 

@@ -52,7 +52,9 @@ def build_store(state: ReplayedState) -> ZooKeeperStore:
     """
     tree = state.tree
     if missing := [path for path in sorted(RESERVED_PATHS) if path.rstrip(b"/") not in tree.nodes]:
-        raise DataDirError(f"{state.snapshot} is not from ZooKeeper 3.8: it has no znode {format_path(missing[0])}")
+        raise DataDirError(
+            f"{state.snapshot} is not from ZooKeeper 3.8 or 3.9: it has no znode {format_path(missing[0])}"
+        )
     _delete_orphaned_ephemerals(state)
     _check_znodes(state)
 

@@ -35,7 +35,7 @@ from quorate.services.zookeeper.backup.snapshot_file import load_snapshot
 from quorate.services.zookeeper.server.container_reaper import ContainerReaper
 from tests.support.fixtures.process_cluster import MakeCluster, make_cluster
 from tests.support.marks import soak
-from tests.support.zookeeper.migration import SAMPLE_DIR, TTL_MS, read_tree, tree_of
+from tests.support.zookeeper.migration import SAMPLE_DIR, SAMPLES_3_9, TTL_MS, read_tree, tree_of
 from tests.support.zookeeper.raw_client import RawClient
 
 __all__ = ["make_cluster"]
@@ -98,6 +98,17 @@ def test_every_snapshot_leads_to_the_tree_of_the_server(directory: Path) -> None
         assert loaded.summary["warnings"] == []
         assert b"/fixed/container" in loaded.store.tree.containers
         assert loaded.store.tree.ttls[b"/fixed/ttl"] == TTL_MS
+        file.unlink()
+
+
+@pytest.mark.parametrize("sample", SAMPLES_3_9)
+def test_every_snapshot_of_zookeeper_3_9_leads_to_the_tree_of_the_server(tmp_path: Path, sample: str) -> None:
+    directory = shutil.copytree(SAMPLES_3_9[sample] / "version-2", tmp_path / "version-2")
+    expected = json.loads((SAMPLES_3_9[sample] / "expected.json").read_text())["tree"]
+    for file in reversed(files(directory, "snapshot")):
+        loaded = load(directory)
+        assert tree_of(loaded.store) == {path: tuple(replies) for path, replies in expected.items()}
+        assert (loaded.summary["snapshot"], loaded.summary["digest_checked"]) == (str(file), sample == "digest")
         file.unlink()
 
 
