@@ -144,7 +144,12 @@ def run_job(job: Job, stream: BinaryIO) -> JobResult:
         if not job.should_save:
             return JobResult(newest.time_s if newest.time_s <= job.now_s + MAX_CLOCK_SKEW_S else 0)
         name = job.file_name(newest.number + 1)
-        saved = JobResult(job.now_s, skipped_nodes=destination.save(name, stream).skipped_nodes, saved_name=name)
+        skipped_nodes = destination.save(name, stream).skipped_nodes
+        if name not in destination.list_names():
+            # Neither the schedule nor the retention would find it, so every retry would leave another one.
+            destination.delete(name)
+            raise OSError(f"{job.destination} cannot be listed: it did not show the new backup, which was deleted")
+        saved = JobResult(job.now_s, skipped_nodes=skipped_nodes, saved_name=name)
         _delete_all(destination, earlier[job.keep - 1 :])
         return saved
     except Exception as error:

@@ -62,7 +62,9 @@ SettingValue: TypeAlias = str | int
 MAX_REVISION_BUMP = 10**15
 """Keeps revisions below 2**53, the largest integer that JavaScript clients read exactly."""
 DEFAULT_REVISION_BUMP = 1_000_000_000
-"""How far a restore advances revisions. etcd's recovery guide uses this value: a week of 1,500 writes per second."""
+"""In a shard recovery, this amount stands for a jump to the clock (see `node.revision_bump`). It is only added if the
+clock is unusable. etcd's recovery guide uses this value: a week of 1,500 writes per second.
+"""
 
 MAX_CORE_NODES = 9
 """Every write waits for a majority, so more voters would be slower and hardly safer."""
@@ -742,6 +744,8 @@ class _NodeConfigReader(SettingsReader):
             return replace(config, destination=str(self.read_path("backup.destination", destination, "directory")))
         elif not URL_PATTERN.fullmatch(destination):
             self.report_invalid("backup.destination", destination, "must be a directory or s3://BUCKET/PREFIX")
+        elif re.match(r"s3://[^/]+//+[^/]", destination):  # s3fs writes such keys, but cannot list them.
+            self.report_invalid("backup.destination", destination, "must not have two slashes after the bucket")
         return config
 
     def _read_members(self) -> dict[int, Address]:

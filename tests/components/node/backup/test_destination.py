@@ -49,6 +49,15 @@ def test_incomplete_backup_leaves_no_file_and_deletes_nothing(tmp_path: Path) ->
     assert sorted(os.listdir(tmp_path)) == before
 
 
+def test_backup_that_the_listing_lacks_is_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    earlier = run(create_job(tmp_path, HOUR)).saved_name
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "listdir", lambda path: [earlier])
+        result = run(create_job(tmp_path, 2 * HOUR, keep=1))
+    assert "cannot be listed" in result.problem and not result.newest_s
+    assert os.listdir(tmp_path) == [earlier]
+
+
 def test_backup_from_the_future_neither_counts_nor_displaces_a_new_one(tmp_path: Path) -> None:
     future, present = create_job(tmp_path, 99 * HOUR), create_job(tmp_path, HOUR, keep=1)
     run(future)
