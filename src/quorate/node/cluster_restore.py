@@ -30,6 +30,7 @@ from quorate.node.disaster_recovery import (
     stage_snapshot,
 )
 from quorate.node.groups.metadata import initial_metadata
+from quorate.node.revision_bump import RevisionBump, advance
 from quorate.node.sharding.local_log import LOCAL_SERVICE, local_group_of
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import Member, NodeLabels, Recover
@@ -81,9 +82,15 @@ def plan_cluster(
 
 
 async def restore_cluster(
-    disks: Mapping[NodeId, Disk], path: Path, source: RecoverySource, plan: ClusterStore, name: str, revision_bump: int
+    disks: Mapping[NodeId, Disk],
+    path: Path,
+    source: RecoverySource,
+    plan: ClusterStore,
+    name: str,
+    revision_bump: RevisionBump,
 ) -> None:
     """Write the data directory of every member of a plan. Raises the errors of `restore_backup`."""
+    source.check_clock(revision_bump)
     for disk in disks.values():
         prepare_staging(disk)
     staged: dict[NodeId, list[SnapshotInfo]] = {node: [] for node in disks}
@@ -94,7 +101,7 @@ async def restore_cluster(
     for group, record in plan.directory.groups.items():
         old, loaded, target = source.groups.get(group), source.stores.get(group), plan.group_configuration(group)
         index, term = (1, 1) if old is None else (max(old.last_index, 1), old.next_term())
-        index += 0 if loaded is None else revision_bump
+        index = index if loaded is None else advance(index, revision_bump)
         hard_state = protocol_of(plan.directory.groups, group).hard_state_for_term(term)
         logs[group] = RecoveredState(hard_state, CompactedThrough(index, term, target.encode()))
         store = plan if loaded is None else loaded.prepare(bumps[group])

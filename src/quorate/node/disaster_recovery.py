@@ -11,10 +11,10 @@ await restore_store(disk, "etcd", store, options, reason)  # import from another
 ```
 
 Clients may have seen writes that the new cluster lacks. The store of each built-in service is therefore loaded,
-prepared (`RestorableStore.prepare_restore`) and written as a new snapshot. The snapshot's log index is advanced by the
-same amount as the revision, because session tokens are log indexes. Every node that joins later receives this state. A
-user-defined state machine cannot be loaded here, so its snapshot and log are kept as they are. The new cluster has no
-older member, so it uses the newest format.
+prepared (`RestorableStore.prepare_restore`) and written as a new snapshot. The snapshot's log index jumps like the
+revision (see `node.revision_bump`), because session tokens are log indexes. Every node that joins later receives this
+state. A user-defined state machine cannot be loaded here, so its snapshot and log are kept as they are. The new cluster
+has no older member, so it uses the newest format.
 
 All entries in the survivor's log are kept, committed or not, because only a quorum could tell which were committed.
 Recovery appends to each group's log a configuration in which this node is the only voter. To the cluster group's log it
@@ -39,11 +39,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
 import msgspec
 
+from quorate.common.docs_links import docs_link
 from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import (
     NO_CONFIGURATION,
@@ -77,6 +79,7 @@ from quorate.node.groups.metadata import initial_metadata
 from quorate.node.replication.decode_check import apply_entries, check_log, decoding, effective_entries, load_snapshot
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
+from quorate.node.revision_bump import RevisionBump, advance
 from quorate.node.sharding.local_log import LOCAL_SERVICE, first_group_of, is_local_group, local_group_of
 from quorate.services.api import RestorableStore, Store
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
@@ -121,8 +124,8 @@ class RecoveryOptions:
     """The `host:port` at which other nodes will reach this node."""
     cluster: str | None = None
     """The cluster's name."""
-    revision_bump: int = DEFAULT_REVISION_BUMP
-    """How far revisions, zxids and log indexes are advanced. It must exceed the number of lost writes."""
+    revision_bump: RevisionBump = DEFAULT_REVISION_BUMP
+    """How far revisions, zxids and log indexes are advanced."""
     accepts_partial_transactions: bool = False
     """Whether to recover a survivor for which `RecoverySource.may_have_partial_transactions` is true."""
 
@@ -136,13 +139,14 @@ class LoadedStore:
     """Returns the store. A backup's shard is read again by each call, so that only one is in memory at a time."""
     time_ms: int
     """The newest timestamp that the store has applied."""
+    revision: int
     shard: ShardSummary | None
     """None unless the service has shards."""
 
     @classmethod
     def of(cls, service: str, store: RestorableStore, time_ms: int) -> LoadedStore:
         """Return an instance that keeps the store in memory."""
-        return cls(service, lambda: store, time_ms, summarize_shard(store))
+        return cls(service, lambda: store, time_ms, store.current_revision(), summarize_shard(store))
 
     @property
     def store(self) -> RestorableStore:
@@ -202,6 +206,8 @@ class RecoverySource:
     """A survivor's local logs, by their own group IDs. The other fields do not include them."""
     local_groups: tuple[int, ...] = ()
     """The first group of each service that has local records in a backup."""
+    saved_ms: int = 0
+    """The time at which a backup was saved."""
 
     def records(self) -> dict[int, GroupRecord]:
         """Return the service and protocol of each group, by group ID."""
@@ -218,15 +224,37 @@ class RecoverySource:
         targets = map(self.members.group_configuration_version, self.members.groups)
         return max([self.members.version, *targets, *(group.configuration.version for group in self.groups.values())])
 
-    def restored_revision(self, revision_bump: int) -> int:
+    def check_clock(self, revision_bump: RevisionBump) -> None:
+        """Raise `RecoveryError` if revisions are to jump to a clock that is behind this data."""
+        if isinstance(revision_bump, int):
+            return
+        stores = self.stores.values()
+        indexes = [group.last_index for group in self.groups.values()]
+        highest = max(self.members.sharding.revision_floor, *indexes, *(each.revision for each in stores))
+        written_ms = self.saved_ms or max((each.time_ms for each in stores), default=0)
+        if revision_bump.now_ms < written_ms:
+            problem = f"is before the time of the data, {_format_time(written_ms)}"
+        elif revision_bump.revision <= highest:
+            problem = f"gives the revision {revision_bump.revision}, but the data has reached {highest}"
+        elif not revision_bump.is_after(highest):
+            problem = "cannot be right"
+        else:
+            return
+        raise RecoveryError(
+            f"fencing tokens could repeat, because this machine's clock, {_format_time(revision_bump.now_ms)}, "
+            f"{problem}. Correct the clock or, if it is right, choose an amount with --bump-revision: see "
+            f"{docs_link('operations/backup.md#revisions-after-a-restore')}"
+        )
+
+    def restored_revision(self, revision_bump: RevisionBump) -> int:
         """Return the revision to which every shard advances, or 0 if none does."""
         return restored_revision(self.members, (each.shard for each in self.stores.values()), revision_bump)
 
-    def revision_bumps(self, revision_bump: int) -> dict[int, int]:
+    def revision_bumps(self, revision_bump: RevisionBump) -> dict[int, int]:
         """Return the amount by which to advance the revision of each store."""
         revision = self.restored_revision(revision_bump)
         return {
-            group: revision - each.shard.revision if revision and each.shard else revision_bump
+            group: (revision if revision and each.shard else advance(each.revision, revision_bump)) - each.revision
             for group, each in self.stores.items()
         }
 
@@ -385,7 +413,7 @@ def inspect_backup(
     source = RecoverySource(
         header.cluster, header.cluster_id, header.protocol, None, groups, members, False, {}, recovered, stores
     )
-    return replace(source, local_groups=local_groups)
+    return replace(source, local_groups=local_groups, saved_ms=header.created_ms)
 
 
 def _check_local_records(path: Path, first_groups: Sequence[int], records: Mapping[int, GroupRecord]) -> None:
@@ -413,6 +441,7 @@ async def recover(disk: Disk, source: RecoverySource, options: RecoveryOptions, 
         raise RecoveryError(f"the data directory belongs to node {source.node}, not to node {options.node}")
     if source.may_have_partial_transactions() and not options.accepts_partial_transactions:
         raise RecoveryError(f"{PARTIAL_TRANSACTIONS_WARNING}; pass --accept-partial-transactions to recover anyway")
+    source.check_clock(options.revision_bump)
     discard_staged(disk)
     # The staged snapshots replace all old ones, so unchanged snapshots must be copied.
     snapshots, staged = SnapshotStore(disk), []
@@ -429,6 +458,7 @@ async def restore_backup(disk: Disk, path: Path, source: RecoverySource, options
     Raises `RecoveryError` and the errors of `backup.unpack` and `rebuild.rebuild_data_dir`.
     """
     assert options.node is not None, "a backup has no node ID, so the caller must provide one"
+    source.check_clock(options.revision_bump)
     dropped = filter(source.members.directory.is_dropped, range(source.members.directory.next_group))
     staged = await unpack(path, disk, skip={*source.stores, *dropped})
     if source.local_groups:
@@ -442,10 +472,9 @@ async def restore_store(
 ) -> RecoveryResult:
     """Initialize an empty directory as a new one-node cluster that serves the contents of `store`.
 
-    Raises the errors of `backup.prepare_staging` and `rebuild.rebuild_data_dir`.
+    Raises `RecoveryError` and the errors of `backup.prepare_staging` and `rebuild.rebuild_data_dir`.
     """
     assert options.node is not None and options.cluster is not None, "an import needs a node ID and a cluster name"
-    prepare_staging(disk)
     protocol = format_protocols(parse_protocols(None, [service]))
     members, recovered = ClusterStore(), RecoveredState(None, CompactedThrough(1, 1))
     cluster_protocol = protocol_of(group_records(members, protocol), CLUSTER_GROUP)
@@ -454,6 +483,8 @@ async def restore_store(
     source = RecoverySource(
         options.cluster, "", protocol, None, groups, members, False, {}, {CLUSTER_GROUP: recovered}, stores
     )
+    source.check_clock(options.revision_bump)
+    prepare_staging(disk)
     staged = await stage_snapshot(disk, CLUSTER_GROUP, 1, 1, CLUSTER_SERVICE, snapshot_chunks(members, 0, b""))
     return await _rebuild_data_dir(disk, source, options, reason, [staged])
 
@@ -546,6 +577,10 @@ def inspect_wal(disk: Disk) -> RecoverySource:
     )
 
 
+def _format_time(time_ms: int) -> str:
+    return f"{datetime.fromtimestamp(time_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
 def _stores_of(loaded: Mapping[int, LoadedStore]) -> dict[int, RestorableStore]:
     return {group: loaded_store.store for group, loaded_store in loaded.items()}
 
@@ -579,7 +614,7 @@ async def stage_snapshot(
 
 
 async def _stage_stores(
-    disk: Disk, source: RecoverySource, revision_bump: int
+    disk: Disk, source: RecoverySource, revision_bump: RevisionBump
 ) -> tuple[RecoverySource, list[SnapshotInfo]]:
     """Prepare and stage each loaded store. Return `source` with those logs replaced, and the new snapshots."""
     groups, recovered, staged = dict(source.groups), dict(source.recovered), []
@@ -587,7 +622,7 @@ async def _stage_stores(
     for group_id, loaded in source.stores.items():
         protocol = protocol_of(source.records(), group_id)
         old = groups.get(group_id) or _summarize_group(group_id, RecoveredState(), NO_CONFIGURATION, protocol)
-        index, term = max(old.last_index, 1) + revision_bump, max(old.term, 1)
+        index, term = advance(max(old.last_index, 1), revision_bump), max(old.term, 1)
         configuration = old.configuration.encode() if old.configuration.voters else b""
         chunks = snapshot_chunks(loaded.prepare(bumps[group_id]), loaded.time_ms, configuration)
         staged.append(await stage_snapshot(disk, group_id, index, term, loaded.service, chunks))

@@ -154,6 +154,10 @@ class Store(Protocol):
 class RestorableStore(Store, Protocol):
     """The interface of a store that `quorate snapshot restore` and `quorate recover` can prepare for a new cluster."""
 
+    def current_revision(self) -> int:
+        """Return the number that `prepare_restore` advances, such as the zxid."""
+        ...
+
     def prepare_restore(self, revision_bump: int) -> None:
         """Account for the writes that clients may have seen but this state lacks.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -55,9 +56,11 @@ def test_shards_are_recovered_from_two_lost_disks_of_five(make_cluster: MakeClus
         fail(cluster.command("shard", "recover", *lost))
         assert shard_list(cluster)["recovery"] is None
 
+        started_us = time.time() * 1_000_000
         change(cluster, "shard", "recover", *lost, "--yes", "--no-wait")
         report = change(cluster, "shard", "recover", *lost, "--yes")
-        advised_bump = int(report.partition("--bump-revision ")[2].split()[0])
+        jumped_to = int(report.partition("revisions have jumped to ")[2].split()[0])
+        assert started_us < jumped_to < time.time() * 1_000_000
         assert "recovered" in report
         assert all(len(shard["replicas"]) == 3 for shard in shard_list(cluster)["shards"])
         assert objects.get(bank.Account, key).revision > revision + 10**8  # This must not hide the loss.
@@ -65,7 +68,7 @@ def test_shards_are_recovered_from_two_lost_disks_of_five(make_cluster: MakeClus
             objects.get(bank.Account, key, consistency="session")
         assert objects.get(bank.Account, key, consistency="session").revision > revision + 10**8
         assert {account.key: account.money for account in objects.list(bank.Account)} == dict.fromkeys(KEYS, 1)
-        assert revision + 10**8 < next(watch).revision < advised_bump - 10**8
+        assert started_us < next(watch).revision < jumped_to + 10**6
         objects.run(bank.transfer, key, KEYS[-1], 1)
         assert any(account.money == 0 for account in watch)
 

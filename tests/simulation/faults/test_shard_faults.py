@@ -106,6 +106,14 @@ def test_transactions_commit_while_slots_move() -> None:
 
 
 @pytest.mark.integration
+def test_second_restore_that_adds_a_constant_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restores, "BumpToClock", lambda now_ms: 1_000_000_000)
+    injections = (Injection("backup", 1.0, 0.5, "", 0.2),)
+    result = run(Plan(seed=2, service="objects", shards=2, operations_per_s=10, duration_s=2, injections=injections))
+    assert "failed the check of fencing tokens" in str(result.violation)
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize("loses_objects", [False, True])
 def test_backups_are_restored_and_checked(loses_objects: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     prepare_restore = ObjectsStore.prepare_restore

@@ -24,6 +24,7 @@ from quorate.cli.ops.snapshot import (
 )
 from quorate.node.config.address import Address
 from quorate.node.config.config import NodeConfig
+from quorate.node.revision_bump import RevisionBump
 from quorate.storage.disk.fsync import restore_ownership
 
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ def recover(
     peer: Address | None,
     accept_partial_transactions: bool,
     yes: bool,
-    revision_bump: int,
+    revision_bump: RevisionBump,
 ) -> None:
     """Create a one-node cluster from a survivor after quorum loss.
 

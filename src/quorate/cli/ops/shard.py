@@ -507,7 +507,7 @@ def _parse_nodes(context: click.Context, parameter: click.Parameter, values: Seq
     "revision_bump",
     type=click.IntRange(1, MAX_REVISION_BUMP),
     default=DEFAULT_REVISION_BUMP,
-    show_default=True,
+    show_default="to the time in microseconds",
     metavar="N",
     help="Advance the revisions of the recovered shards by N, which must exceed the number of lost writes.",
 )
@@ -564,10 +564,7 @@ def _describe_recovery(listing: ShardList) -> str:
     if not recovery.shards:
         return "no shard had to be rebuilt"
     lines = [f"{format_shards(recovery.shards)} {'was' if len(recovery.shards) == 1 else 'were'} recovered"]
-    lines.append(
-        f"revisions have jumped to {recovery.revision}; to restore an older backup later, use "
-        f"--bump-revision {recovery.revision + DEFAULT_REVISION_BUMP}"
-    )
+    lines.append(f"revisions have jumped to {recovery.revision}")
     if recovery.lost_slots:
         spans = ", ".join(f"{first}-{last}" for first, last in recovery.lost_slots)
         lines.append(f"THE CONTENTS OF THESE SLOTS WERE LOST: {spans}")

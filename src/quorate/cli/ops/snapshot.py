@@ -42,6 +42,7 @@ from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.config import NodeConfig, config_to_dict
 from quorate.node.config.protocols import strip_quorum_sizes
+from quorate.node.revision_bump import RevisionBump
 from quorate.services.membership.commands import Member, NodeLabels
 from quorate.storage.datadir.atomic_rename import REASON_FILE_NAME
 from quorate.storage.disk.fsync import restore_ownership, sync_directory
@@ -411,7 +412,7 @@ Examples:
   quorate snapshot restore /var/lib/zookeeper --data /var/lib/quorate --node 0 --peer 10.0.0.1:3181
 
 FILE is a backup from `quorate snapshot save`, a snapshot of etcd from `etcdctl snapshot save`, or the dataDir of a
-stopped ZooKeeper 3.8 server. Nothing is written unless FILE loads successfully. Revisions are advanced, so that
+stopped ZooKeeper 3.8 or 3.9 server. Nothing is written unless FILE loads successfully. Revisions are advanced, so that
 fencing tokens never go backwards.
 
 The new cluster has one node and a new ID, so nodes of the old cluster cannot join it with their data. Start that
@@ -473,7 +474,7 @@ def restore(
     log_dir: Path | None,
     config: Path | None,
     s3_endpoint: str,
-    revision_bump: int,
+    revision_bump: RevisionBump,
 ) -> None:
     """Restore a backup as a new cluster."""
     if {node_id is None, peer is None} != {bool(members)}:
@@ -515,7 +516,7 @@ def _restore_members(
     members: Sequence[tuple[Member, NodeLabels]],
     name: str,
     template: NodeConfig | None,
-    revision_bump: int,
+    revision_bump: RevisionBump,
 ) -> str:
     """Write a data directory and a configuration for each member, and return the instructions. Raises `CliError`."""
     from quorate.node.cluster_restore import plan_cluster, restore_cluster
@@ -528,6 +529,7 @@ def _restore_members(
     quota_bytes = None if template is None else template.limits.quota_bytes
     try:
         with spinner(sys.stderr, f"restoring to {directory} ..."), ExitStack() as stack:
+            source.check_clock(revision_bump)
             plan, sizes = plan_cluster(file, source, secrets.token_hex(16), [member for member, _ in members], labels)
             fullest = max(sizes, key=sizes.__getitem__)
             if quota_bytes is not None and sizes[fullest] >= quota_bytes:
@@ -655,7 +657,7 @@ def _describe_missing_auth(source: RecoverySource) -> str:
 
 
 def create_recovery_options(
-    node: int | None, peer: Address | None, revision_bump: int, cluster: str | None = None
+    node: int | None, peer: Address | None, revision_bump: RevisionBump, cluster: str | None = None
 ) -> RecoveryOptions:
     """Return the options for a restore or recovery, with a new random cluster ID and incarnation."""
     from quorate.node.disaster_recovery import RecoveryOptions

@@ -6,7 +6,7 @@
     POST /shards/rebalance     {"dry_run": false}
     POST /shards/drain         {"node": 4, "cancel": false}
     POST /shards/leader-zone   {"zone": "eu-1" | ""}
-    POST /shards/recover       {"nodes": [1, 2], "force": true, "bump_revision": 1000000000}
+    POST /shards/recover       {"nodes": [1, 2], "force": true}
 
 A change is acknowledged once the cluster group has committed it. The data moves afterwards, as `GET /shards` shows. No
 node holds all shards, so that listing asks each member about the shards that it leads.

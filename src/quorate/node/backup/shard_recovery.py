@@ -13,6 +13,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 from msgspec.structs import replace
 
+from quorate.node.revision_bump import RevisionBump, advance
 from quorate.node.sharding.topology import shards_by_group
 from quorate.services.api import RestorableStore
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
@@ -112,7 +113,7 @@ def replace_omitted_shards(members: ClusterStore, load: Callable[[int], object],
         store_of(move.source).skip_move(move)
 
 
-def restored_revision(members: ClusterStore, shards: Iterable[ShardSummary | None], revision_bump: int) -> int:
+def restored_revision(members: ClusterStore, shards: Iterable[ShardSummary | None], revision_bump: RevisionBump) -> int:
     """Return the revision to which a restore advances every shard, or 0 if it advances none.
 
     All shards advance past the highest revision of any, because a lost slot move may have taken an object there. The
@@ -122,4 +123,4 @@ def restored_revision(members: ClusterStore, shards: Iterable[ShardSummary | Non
     the sessions that the jump has ended.
     """
     floor, revisions = members.sharding.revision_floor, [shard.revision for shard in shards if shard is not None]
-    return max(floor, *revisions) + max(revision_bump, 1) if revisions and (revision_bump or floor) else 0
+    return advance(max(floor, *revisions), revision_bump or 1) if revisions and (revision_bump or floor) else 0

@@ -26,7 +26,9 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from quorate.consensus.api.replica import NodeId, Role
+from quorate.node.config.config import DEFAULT_REVISION_BUMP
 from quorate.node.replication.messages import ReplicaReport, ServiceReport
+from quorate.node.revision_bump import BumpToClock
 from quorate.node.runtime import NodeRuntime
 from quorate.node.sharding.decisions import NodeHealth
 from quorate.node.sharding.hosted_router import HostedRouter
@@ -257,6 +259,10 @@ class RecoveryCoordinator:
         used = [store.sharding.revision_floor, *(max(r.last_index, r.revision) for r in replicas)]
         terms = [*(epoch.term for epoch in epochs), *(replica.term for replica in survivors.replicas.values())]
         first_index, term = max(used) + revision_bump, max(terms, default=0) + 1
+        # The fence has been committed, so a leader whose clock is behind the revisions cannot refuse any more.
+        clock = BumpToClock(self._runtime.wall_ms())
+        if revision_bump == DEFAULT_REVISION_BUMP and clock.is_after(max(used)):
+            first_index = clock.revision
         return StartEpoch(store.version, by_shard[shard].version, shard, source, first_index, term)
 
     def _is_settled(self, survivors: Survivors) -> bool:

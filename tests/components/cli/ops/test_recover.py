@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 import tomllib
 from contextlib import closing
 from pathlib import Path
@@ -101,12 +102,12 @@ def test_yes_skips_confirmation(data_dir: Path) -> None:
 
 
 def test_recover_bumps_the_zxid_and_expires_sessions(data_dir: Path) -> None:
+    started_us = int(time.time()) * 1_000_000
     result = recover("--data", data_dir, "--yes")
-    assert "Revisions were advanced by 1,000,000,000" in result.output
-    assert "--bump-revision 2000000000" in result.output
+    assert "Revisions were advanced to " in result.output
     with closing(PosixDisk(data_dir)) as disk:
         store = zookeeper_state(disk)
-    assert store.zxid > 1_000_000_002 and not store.sessions
+    assert started_us < store.zxid < 2**53 and not store.sessions
 
 
 def test_data_directory_is_taken_from_config_file(data_dir: Path, tmp_path: Path) -> None:

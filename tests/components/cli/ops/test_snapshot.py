@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -18,12 +19,15 @@ from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
 from quorate.cli.ops import snapshot as snapshot_module
+from quorate.node.disaster_recovery import load_data_dir
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.storage.backup import inspect
 from quorate.storage.datadir.metadata import Identity, UnfinishedRecoveryError
 from quorate.storage.disk.posix import PosixDisk
 from tests.support.cli.fake_admin_servers import fake_listener, http_response, make_node_status
 from tests.support.deadlines import scaled
 from tests.support.node.data_dirs import CLUSTER_ID, make_backup, read_files, write_data_dir, zookeeper_state
+from tests.support.zookeeper.migration import SAMPLE_DIR
 
 
 def snapshot(*arguments: str | Path) -> Result:
@@ -319,7 +323,7 @@ def test_intact_backup_that_does_not_load_is_rejected_before_any_write(tmp_path:
 
 @pytest.mark.parametrize(
     ("options", "zxid"),
-    [((), 1_000_000_003), (("--bump-revision", "50", "--mark-compacted"), 53), (("--bump-revision", "0"), 2)],
+    [(("--bump-revision", "50", "--mark-compacted"), 53), (("--bump-revision", "0"), 2)],
 )
 def test_restore_bumps_the_revision(tmp_path: Path, content: bytes, options: tuple[str, ...], zxid: int) -> None:
     """The backup is at zxid 2. Expiring its one session takes another zxid."""
@@ -333,6 +337,46 @@ def test_restore_bumps_the_revision(tmp_path: Path, content: bytes, options: tup
             assert zookeeper_state(disk).zxid == zxid
         snapshots.append(read_files(data / "snapshots"))
     assert snapshots[0] == snapshots[1], "every restore of one backup gives the same state"
+
+
+SAVED_MS = 1_800_000_000_000
+
+
+def restore_at(now_ms: int, file: Path, data: Path, *options: str) -> Result:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: now_ms * 1_000_000)
+        return restore(file, data, *options)
+
+
+@pytest.mark.parametrize("is_import", [False, True])
+def test_each_restore_continues_above_the_previous_one(tmp_path: Path, content: bytes, is_import: bool) -> None:
+    file = SAMPLE_DIR if is_import else tmp_path / "lab.quorate"
+    (tmp_path / "lab.quorate").write_bytes(content)
+    for now_ms in (SAVED_MS, SAVED_MS + 1):
+        result = restore_at(now_ms, file, tmp_path / str(now_ms))
+        assert f"Revisions were advanced to {now_ms}000" in result.output
+        with closing(PosixDisk(tmp_path / str(now_ms))) as disk:
+            source = load_data_dir(disk)
+        assert 0 <= source.stores[1].revision - now_ms * 1000 < 10, "expiring a session takes a zxid"
+        assert source.groups[1].snapshot_index == now_ms * 1000
+
+
+@pytest.mark.parametrize(
+    ("now_ms", "zxid", "problem"),
+    [
+        (1_699_999_999_999, 0, "is before the time of the data, 2023-11-14 22:13:20 UTC"),
+        (1_700_000_000_000, 0, "cannot be right"),
+        (2**53 // 1000, 0, "cannot be right"),
+        (SAVED_MS, SAVED_MS * 1000, f"but the data has reached {SAVED_MS * 1000}"),
+    ],
+)
+def test_restore_refuses_a_wrong_clock(tmp_path: Path, now_ms: int, zxid: int, problem: str) -> None:
+    file, data = tmp_path / "lab.quorate", tmp_path / "data"
+    with closing(PosixDisk(tmp_path / "served")) as disk:
+        file.write_bytes(make_backup(disk, znodes=[*ZooKeeperStore(zxid).snapshot()]))
+    result = restore_at(now_ms, file, data)
+    assert result.exit_code == 1 and problem in result.output and "--bump-revision" in result.output
+    assert restore_at(now_ms, file, data, "--bump-revision", "5").exit_code == 0, "the directory is still empty"
 
 
 def test_mark_compacted_needs_a_bump(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from quorate.consensus.api.replica import SendSnapshot
-from quorate.node.config.config import StorageConfig
+from quorate.node.config.config import DEFAULT_REVISION_BUMP, StorageConfig
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.sharding.recovery import RecoveryPlan, Reports, plan_recovery
@@ -90,11 +90,11 @@ def boot(cluster: ObjectsCluster, node: int) -> None:
     cluster.wait_until(lambda: node not in cluster.nodes.starting)
 
 
-def start_recovery(cluster: ObjectsCluster, lost: Sequence[int]) -> RecoveryPlan:
+def start_recovery(cluster: ObjectsCluster, lost: Sequence[int], bump: int = BUMP) -> RecoveryPlan:
     cluster.wait_until(lambda: cluster.nodes.leader(0) is not None)
     node = cluster.nodes.leader(0)
     assert node is not None
-    return cluster.run(node, cluster.nodes.nodes[node].shard_operations.recover(lost, BUMP))
+    return cluster.run(node, cluster.nodes.nodes[node].shard_operations.recover(lost, bump))
 
 
 def finish_recovery(cluster: ObjectsCluster, replica_count: int = 3) -> ShardRecovery:
@@ -222,6 +222,20 @@ def test_revisions_exceed_those_of_a_shard_that_was_recovered_and_then_dropped()
     cluster.reshard(1, 1)
     wait_until_placed(cluster, 1)
     assert revision_after_losing(0) > first + BUMP // 2
+
+
+def test_revisions_follow_the_clock_so_that_a_later_restore_exceeds_them() -> None:
+    cluster = filled_cluster(5, 2, 1)
+    cell, revision = cells_of(cluster, 1)[0], 0
+    for _ in range(2):
+        lost = nodes_of(cluster, 1)
+        kill(cluster, lost)
+        start_recovery(cluster, lost, DEFAULT_REVISION_BUMP)
+        finish_recovery(cluster, 1)
+        assert cluster.add(min(cluster.routers()), cell, 1).problem is None
+        previous, revision = revision, read(cluster, cell).revision
+        clocks_ms = [cluster.nodes.machine(node).wall_ms() for node in cluster.routers()]
+        assert max(previous, (min(clocks_ms) - 100_000) * 1000) < revision < max(clocks_ms) * 1000
 
 
 @pytest.mark.parametrize(("before", "after"), [(2, 4), (4, 2)])

@@ -180,6 +180,9 @@ class ConsulStore(State):
         self._steps, self.has_changed = None, False
         self.commit()
 
+    def current_revision(self) -> int:
+        return self.index
+
     def prepare_restore(self, revision_bump: int) -> None:
         """Skip the indexes that clients may have seen, give every result a newer one, and pause the probes."""
         restore.pause_probes(self)

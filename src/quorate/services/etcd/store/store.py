@@ -337,6 +337,9 @@ class EtcdStore:
         self._paused_command = None
         self.auth_store.load(state.auth_state, state.users, state.roles)
 
+    def current_revision(self) -> int:
+        return self.revision
+
     def prepare_restore(self, revision_bump: int) -> None:
         """Advance the revision and mark it compacted, as `etcdutl snapshot restore` does.
 

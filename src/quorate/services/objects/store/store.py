@@ -235,6 +235,9 @@ class ObjectsStore(State):
 
     # --- restores and recoveries ---------------------------------------------------------------
 
+    def current_revision(self) -> int:
+        return self.revision
+
     def prepare_restore(self, revision_bump: int) -> None:
         """Implement `quorate.services.api.RestorableStore`."""
         recovery.prepare_restore(self, revision_bump)

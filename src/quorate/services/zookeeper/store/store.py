@@ -457,6 +457,9 @@ class ZooKeeperStore:
         self.zxid = state.zxid
         self.time_ms = state.time_ms
 
+    def current_revision(self) -> int:
+        return self.zxid
+
     def prepare_restore(self, revision_bump: int) -> None:
         """Empty `/zookeeper/config`. Unless `revision_bump` is 0, advance the zxid by it and expire every session.
 

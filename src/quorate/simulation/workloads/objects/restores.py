@@ -4,6 +4,8 @@ A restored cluster must have every write that was acknowledged before its backup
 but only whole and at most once, and it must run the tasks that those requests scheduled. The restored node loses power
 once, while it resolves the transactions and slot moves that the backup caught in progress. It must run no
 activity until it is resumed, and then finish its workflows without denying an effect of the original cluster.
+
+That cluster is then lost too, and the backup is restored again. Its revisions must exceed all that the first had used.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from typing import Final
 
 from quorate.consensus.api.replica import NodeId
 from quorate.node.disaster_recovery import RecoveryError, RecoveryOptions, inspect_backup, restore_backup
+from quorate.node.revision_bump import BumpToClock
 from quorate.services.sharded import ShardedService
 from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
 from quorate.simulation.harness.shard_operator import SavedBackup, resume_activities
@@ -56,6 +59,7 @@ def find_restore_violations(
             restored.restore(backup, workload.world.cluster.releases.get(0, ()))
             problems = [*expected.violations(restored.read_final_logs(expected, cells))]
             problems += restored.finish_workflows(history)
+            problems += restored.restore_again(backup)
         except (Violation, UnhandledError, RecoveryError, CorruptBackupError, TimeoutError) as error:
             problems = [("recovery", format_error(error))]
         finally:
@@ -95,21 +99,45 @@ class _RestoredCluster:
     def restore(self, backup: SavedBackup, release: tuple[str, ...]) -> None:
         """Restore the backup, and start the node with this release, which may be newer than the backup's code."""
         self._cluster.releases[0] = release
-        disk, options = self._cluster.disks[0], RecoveryOptions("e" * 32, "f" * 32, 0, self._cluster.peer_address(0))
-        with tempfile.TemporaryDirectory(prefix="quorate-") as directory:
-            path = Path(directory, "backup")
-            path.write_bytes(backup.data)
-            # A restore changes the stores without applying a command, so their states must not be compared.
-            source = inspect_backup(path, lambda _, shard: ObservedStore(StateHashChecker(lambda _: None), 0, shard))
-            machine = self._simulation.boot(client_host(0))
-            disk.attach(machine)
-            self._simulation.run(machine, restore_backup(disk, path, source, options))
-            disk.detach()
-        self._cluster.settings = replace(self._cluster.settings, protocol=source.protocol)
+        self._write_data_dir(backup, client_host(0))
         self._start()
         self._simulation.run_until(self._simulation.now_s + self._random.uniform(0, MAX_POWER_LOSS_DELAY_S))
         self._cluster.kill(0, power_loss=True)
         self._start()
+
+    def restore_again(self, backup: SavedBackup) -> list[tuple[str, str]]:
+        """Replace the cluster's data with the backup, and return (check, description) if revisions would repeat."""
+        stores = [group.store for group in self._cluster.nodes[0].groups()]
+        used = max(store.revision for store in stores if isinstance(store, ObservedStore))
+        self._cluster.kill(0)
+        self._cluster.wipe(0)
+        written = self._write_data_dir(backup, client_host(3))
+        if (restored := min(store.revision for store in written)) > used:
+            return []
+        return [("fencing tokens", f"a second restore starts at revision {restored}, but the first reached {used}")]
+
+    def _write_data_dir(self, backup: SavedBackup, host: str) -> list[ObservedStore]:
+        """Restore the backup to the node's disk, and return the stores that were written."""
+        disk = self._cluster.disks[0]
+        stores: dict[int, ObservedStore] = {}
+
+        def create_store(_: str, shard: int) -> ObservedStore:
+            # A restore changes the stores without applying a command, so their states must not be compared.
+            stores[shard] = ObservedStore(StateHashChecker(lambda _: None), 0, shard)
+            return stores[shard]
+
+        with tempfile.TemporaryDirectory(prefix="quorate-") as directory:
+            path = Path(directory, "backup")
+            path.write_bytes(backup.data)
+            source = inspect_backup(path, create_store)
+            clock = BumpToClock(max(self._start_time_ms, source.saved_ms) + int(self._simulation.now_s * 1000))
+            options = RecoveryOptions("e" * 32, "f" * 32, 0, self._cluster.peer_address(0), revision_bump=clock)
+            machine = self._simulation.boot(host)
+            disk.attach(machine)
+            self._simulation.run(machine, restore_backup(disk, path, source, options))
+            disk.detach()
+        self._cluster.settings = replace(self._cluster.settings, protocol=source.protocol)
+        return [*stores.values()]
 
     def _start(self) -> None:
         self._cluster.start(0)
