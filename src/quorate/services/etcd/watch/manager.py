@@ -25,6 +25,8 @@ Differences from etcd 3.4:
   unsynced watchers.
 - Progress requests that are waiting, or that arrive in the same iteration, share one response, which satisfies them
   all.
+- A compaction brings the periodic progress notifications forward. Otherwise, an idle watcher's client would resume
+  from a compacted revision after a lost connection. etcd's API leaves the timing of these notifications to the server.
 - A watcher that is cancelled by compaction is removed, and its ID can be reused.
 - A watcher receives all revisions of a batch in one response, under the header of the last, unless that would exceed
   `watch_response_bytes`.
@@ -104,6 +106,8 @@ class WatchManager:
         self._now_ms = 0
         self._progress_due_ms: dict[Watcher, int] = {}
         """The watchers that want periodic progress notifications, with the time of the next one, earliest first."""
+        self._unnotified: dict[Watcher, int] = {}
+        """Those of them that have had no notification since the last compaction. The values are unused."""
         self._awaiting_progress: dict[WatchStreamState, None] = {}
         """Streams with a progress request that has no response yet."""
         self._new_progress_requests: dict[WatchStreamState, None] = {}
@@ -192,6 +196,8 @@ class WatchManager:
         """Send one batch of due progress notifications to idle watchers. Called about every 50 ms."""
         self._now_ms = now_ms
         self._unsent.abort_outdated()
+        if self._unnotified:
+            self._notify_after_compaction()
         for watcher, due_ms in list(islice(self._progress_due_ms.items(), self._step_budget)):
             if due_ms > now_ms:
                 break
@@ -377,6 +383,7 @@ class WatchManager:
         del stream.watchers[watcher.watch_id]
         self._watcher_count -= 1
         self._progress_due_ms.pop(watcher, None)
+        self._unnotified.pop(watcher, None)
         self._memory.release(stream.peer, watcher.charged_bytes)
 
     def _cancel_oversized(self, watcher: Watcher) -> None:
@@ -401,6 +408,8 @@ class WatchManager:
             self._compacted_revision = compacted_revision
             self._compacted_groups += self._unsynced.pop_before(compacted_revision)
             self._cancel_compacted()
+            self._unnotified.update(self._progress_due_ms)
+            self._notify_after_compaction()
 
     def _mark_compacted(self, group: WatcherGroup) -> None:
         """Start cancelling the watchers of a group whose cursor has been compacted."""
@@ -620,8 +629,24 @@ class WatchManager:
 
     def _notify_progress(self, watcher: Watcher) -> None:
         """Send a periodic progress notification if `watcher` is synced and has had no event since the last check."""
-        call = watcher.stream.call
-        is_synced = watcher.group is not None and not self._is_unsynced(watcher)
-        if not watcher.has_recent_event and is_synced and call.unsent_bytes() <= sender.LOW_WATER_BYTES:
-            call.send(responses.encode_progress(self._header.write(self._synced.cursor - 1), watcher.watch_id))
+        if not watcher.has_recent_event and self._can_report_progress(watcher):
+            self._send_progress(watcher)
         watcher.has_recent_event = False
+
+    def _notify_after_compaction(self) -> None:
+        """Notify one step's worth of watchers. A watcher that is behind waits until it has caught up."""
+        for watcher in list(islice(self._unnotified, self._step_budget)):
+            if self._unnotified.pop(watcher, None) is None:
+                continue  # An earlier notification closed its stream.
+            if not self._can_report_progress(watcher):
+                self._unnotified[watcher] = 0
+            elif watcher.start_revision < self._synced.cursor:
+                self._send_progress(watcher)
+
+    def _can_report_progress(self, watcher: Watcher) -> bool:
+        is_synced = watcher.group is not None and not self._is_unsynced(watcher)
+        return is_synced and watcher.stream.call.unsent_bytes() <= sender.LOW_WATER_BYTES
+
+    def _send_progress(self, watcher: Watcher) -> None:
+        header = self._header.write(self._synced.cursor - 1)
+        watcher.stream.call.send(responses.encode_progress(header, watcher.watch_id))

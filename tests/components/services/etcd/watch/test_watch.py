@@ -445,6 +445,23 @@ def test_idle_watches_with_progress_notify_get_periodic_notifications() -> None:
         assert client.responses() == []
 
 
+def test_compaction_notifies_only_watches_with_progress_notify_once_they_are_synced() -> None:
+    with open_harness() as harness:
+        client = harness.open()
+        client.create(b"a", progress_notify=True)
+        client.create(b"b")
+        client.create(b"b", start_revision=1_000_000, progress_notify=True)
+        harness.apply(put(b"a"), *(put(b"c") for _ in range(20_000)))
+        client.responses()
+        client.create(b"b", start_revision=10, progress_notify=True)
+        harness.apply(compact(2))
+        notifications = [each for each in client.responses() if not each.created]
+        assert [(each.watch_id, each.header.revision) for each in notifications] == [(0, 20_002)]
+        for expected in [(3, 20_002)], []:
+            harness.call_in_loop(lambda: harness.manager.tick(50))
+            assert [(each.watch_id, each.header.revision) for each in client.responses()] == expected
+
+
 def test_unsynced_watch_gets_no_periodic_progress_notification() -> None:
     with open_harness(watch_progress_interval_ms=1_000) as harness:
         harness.apply(*(put(b"a", b"x") for _ in range(20_000)))
