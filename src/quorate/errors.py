@@ -72,7 +72,7 @@ class NotAcquired(Refused, TimeoutError):
     """A wait for a lock, permit, leadership, barrier or service instance timed out.
 
     The cluster was reachable and confirmed that the resource was still unavailable. An outage raises `Unavailable`
-    instead.
+    instead. Like every `TimeoutError`, this is an `OSError`, so catch it before a handler for I/O errors.
     """
 
 
@@ -101,7 +101,8 @@ class OutcomeUnknown(QuorateError):
 class LockLost(QuorateError):
     """A lock, permit or job is no longer held by this client, and another client may hold it now.
 
-    This happens when the client's session expires or when the key that represents the lock is deleted.
+    This happens when the client's session expires or when the key that represents the lock is deleted. After an
+    expiry, the message says whether this process stalled or the cluster did not respond.
     """
 
 

@@ -128,19 +128,28 @@ class WatchdogFeeder:
         self._watchdog = watchdog
         self._terminate_at_s = inf
         self._lost = False
+        self._renewed_at_s: float | None = None
+        """The time of the last update, or `None` if a renewal of the lock was overdue then."""
+        self.stalled_s = 0.0
+        """The duration of the stall of this process that has cost the lock, or 0."""
         lock.on_lost(watchdog.kill)
         self._send_deadlines()
 
     def _send_deadlines(self) -> None:
         now_s = time.monotonic()
         expires_at_s = now_s + self._lock.remaining
-        self._lost = self.is_lost()
+        self.is_lost()
+        self._renewed_at_s = now_s if expires_at_s - now_s > self._ttl_s / 2 else None
         self._terminate_at_s = expires_at_s - SIGTERM_TTL_FRACTION * self._ttl_s
         self._watchdog.set_deadlines(self._terminate_at_s, expires_at_s - SIGKILL_TTL_FRACTION * self._ttl_s)
 
     def is_lost(self) -> bool:
         """Return whether the lock was lost, or came so close to expiring that the watchdog signaled the command."""
-        return self._lost or not self._lock.remaining or time.monotonic() >= self._terminate_at_s
+        now_s = time.monotonic()
+        if not self._lost and now_s >= self._terminate_at_s and self._renewed_at_s is not None:
+            self.stalled_s = now_s - self._renewed_at_s
+        self._lost = self._lost or not self._lock.remaining or now_s >= self._terminate_at_s
+        return self._lost
 
     async def run(self) -> None:
         """Update the deadlines `UPDATES_PER_TTL` times per TTL, until the lock is lost or this task is cancelled."""

@@ -223,10 +223,10 @@ async def _run_and_release(
         with contextlib.suppress(errors.QuorateError):
             await lock.release()
     if lost:
-        raise LockLostError(
-            f"lost {task.name} and terminated the command: the cluster was unreachable, the lease was revoked, or an "
-            "operator released it."
-        )
+        cause = "the cluster was unreachable, the lease was revoked, or an operator released it"
+        if feeder.stalled_s:
+            cause = f"this process stalled for {feeder.stalled_s:.1f} s (it was paused) and did not renew its lease"
+        raise LockLostError(f"lost {task.name} and terminated the command: {cause}.")
     return LockedCommandExit(code, child.shutdown_requested)
 
 

@@ -20,6 +20,7 @@ from quorate.client.shared.config import (
     subclass_attributes,
 )
 from quorate.client.shared.context import ClientContext
+from quorate.client.shared.session import explain_loss
 from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end, stored_revision
 from quorate.common.duration import Duration, to_seconds
 from quorate.errors import Compacted, Conflict
@@ -154,7 +155,12 @@ class AsyncKVClient:
         """Build a put with the lease that `ttl` or `lease` asks for, and pass it to `send`."""
         request = PutRequest(key=encode_key(key), value=encode_value(value), lease=0 if lease is None else lease.id)
         if ttl is None:
-            return await send(request)
+            try:
+                return await send(request)
+            except NotExecuted as error:
+                if error.error is EtcdError.LEASE_NOT_FOUND:
+                    raise NotExecuted(explain_loss(request.lease, str(error)), error.error) from None
+                raise
         if lease is not None:
             raise ValueError("pass either ttl or lease, not both")
         leases = expiry_leases(self._context, whole_seconds("ttl", ttl))

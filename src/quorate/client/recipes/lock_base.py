@@ -90,6 +90,8 @@ class AsyncBaseLock:
     def _init_acquisition(self) -> None:
         self._local_lock = asyncio.Lock()
         self._claim: Claim | None = None
+        self._session: Session | None = None
+        """The session of the latest claim, which explains its loss even after the release."""
         self._subscriptions: list[Callable[[], object]] = []
         """Functions that cancel the notifications about the loss of the claim."""
         self._cancel_scope = CancelScope(self._lost_error)
@@ -217,7 +219,7 @@ class AsyncBaseLock:
             raise
         self._claim = claim
         on_lost = partial(self._on_claim_lost, claim)
-        session = claim.session
+        session = self._session = claim.session
         self._subscriptions = [session.on_end(on_lost), session.on_deleted(claim.key, claim.seen_revision, on_lost)]
         return claim.token
 
@@ -301,7 +303,8 @@ class AsyncBaseLock:
 
     def _lost_error(self) -> LockLost:
         """Return the exception that reports the loss of this lock."""
-        return self._lost_error_type(f"{self._description} was lost: another client may hold it now")
+        message = f"{self._description} was lost: another client may hold it now"
+        return self._lost_error_type(self._session.explain(message) if self._session else message)
 
     def _on_claim_lost(self, claim: Claim) -> None:
         if claim.is_lost:

@@ -6,6 +6,9 @@ reach the cluster therefore stops relying on its locks before other clients can 
 
 A session also ends as soon as the server revokes its lease. The client detects that by watching the session's own keys,
 which are deleted with the lease.
+
+A lease also expires in a healthy cluster if the process is paused, or its event loop or GIL is blocked. A session
+measures such *stalls* as the lateness of its timer, so that it can name the real cause of an expiry.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import EtcdClientClosed, EtcdClientError, NotExecuted, OutcomeUnknown, Unavailable
 from quorate.client.shared.exactly_once import ExactlyOnceCommitter, SessionEnded
 from quorate.client.shared.values import prefix_range_end
-from quorate.client.shared.watch_recovery import read_with_retries, wait_for_deletions
+from quorate.client.shared.watch_recovery import LOG, read_with_retries, wait_for_deletions
 from quorate.net.wire.etcd.etcd_pb2 import (
     DeleteRangeRequest,
     LeaseGrantRequest,
@@ -37,6 +40,8 @@ CLOCK_MARGIN: Final = 0.05
 two percent each.
 """
 RENEWALS_PER_TTL: Final = 3
+CHECKS_PER_TTL: Final = 20
+"""How often the timer runs. A stall is measured too short by at most one interval."""
 SESSIONS_PREFIX: Final = b"quorate/sessions/"
 _BY_LEASE: Final[WeakValueDictionary[int, Session]] = WeakValueDictionary()
 """The sessions of this process, for `quorate.Server`. Servers choose lease IDs at random, so they do not collide."""
@@ -59,6 +64,12 @@ def mark_expired(leases: Iterable[int]) -> None:
     for lease in leases:
         if (session := _BY_LEASE.get(lease)) is not None:
             session.is_expired = True
+
+
+def explain_loss(lease: int, loss: str) -> str:
+    """Like `Session.explain`, for a caller that has only a lease ID, which may belong to another process."""
+    session = _BY_LEASE.get(lease)
+    return loss if session is None else session.explain(loss)
 
 
 def is_renewed_here(lease: int) -> bool:
@@ -91,7 +102,10 @@ class Session:
         _BY_LEASE[lease] = self
         self._expires_at_s = expires_at_s
         self._end_callbacks: dict[Callable[[], object], None] = {}
-        self._expiry_timer = self._loop.call_at(expires_at_s, self._check_expiry)
+        self._stalled_s = 0.0
+        """The lateness of the timer since the pending renewal became due."""
+        self._expiry_cause = ""
+        self._set_timer()
         self._tasks = BackgroundTasks()
         self._claims: dict[bytes, None] | None = None
         """The claim keys in use. `None` until the first claim, because a user's lease holds keys that are not
@@ -114,6 +128,26 @@ class Session:
     def remaining_s(self) -> float:
         """Seconds until the session expires unless it is renewed."""
         return 0.0 if self.end_reason or self.is_expired else max(self._expires_at_s - self._loop.time(), 0.0)
+
+    @property
+    def expiry_cause(self) -> str:
+        """Why the lease was not renewed in time, or empty if the session lives or ended otherwise. Thread-safe."""
+        now_s = self._loop.time()
+        if self.end_reason or now_s < self._expires_at_s:
+            return self._expiry_cause
+        window_s = self._expires_at_s - self._renewal_due_s
+        stalled_s = self._stalled_s + self._lateness_s(self._expires_at_s)
+        # A stall after the expiry is no cause, but it belongs to the duration of one that began earlier.
+        total_s = self._stalled_s + max(now_s - self._timer_due_s, 0.0)
+        stall = f"this process stalled for {total_s:.1f} s (it was paused, or its event loop or the GIL was blocked)"
+        if stalled_s > 0.75 * window_s:
+            return f"{stall} and did not renew its lease of {self.ttl_s:g} s"
+        outage = f"the lease could not be renewed for {self.ttl_s:g} s; {self._etcd.failover.describe()}"
+        return f"{outage}; meanwhile, {stall}" if stalled_s > 0.25 * window_s else outage
+
+    def explain(self, loss: str) -> str:
+        """Return the message that reports a loss, with its cause if the lease has expired."""
+        return f"{loss}. Cause: {cause}" if (cause := self.expiry_cause) else loss
 
     def on_end(self, callback: Callable[[], object]) -> Callable[[], None]:
         """Call `callback` when the session ends, or immediately if it has ended.
@@ -179,16 +213,34 @@ class Session:
             except EtcdClientError:
                 return
 
+    @property
+    def _renewal_due_s(self) -> float:
+        return self._expires_at_s - self.ttl_s * (1 - CLOCK_MARGIN - 1 / RENEWALS_PER_TTL)
+
+    def _lateness_s(self, now_s: float) -> float:
+        """Return for how long the timer has been overdue while a renewal was due."""
+        return max(now_s - max(self._timer_due_s, self._renewal_due_s), 0.0)
+
+    def _set_timer(self) -> None:
+        self._timer_due_s = min(self._expires_at_s, self._loop.time() + self.ttl_s / CHECKS_PER_TTL)
+        self._expiry_timer = self._loop.call_at(self._timer_due_s, self._check_expiry)
+
     def _check_expiry(self) -> None:
-        if self._loop.time() < self._expires_at_s:
-            self._expiry_timer = self._loop.call_at(self._expires_at_s, self._check_expiry)
+        if (now_s := self._loop.time()) < self._expires_at_s:
+            lateness_s = self._lateness_s(now_s)
+            self._set_timer()
+            self._stalled_s += lateness_s
         else:
-            self._end(f"the lease could not be renewed for {self.ttl_s:g} s")
+            self._end("the lease has expired")
 
     def _end(self, reason: str) -> None:
         if self.end_reason:
             return
-        self.end_reason = reason
+        # After a stall, the news that the server has ended the lease may be handled before the timer.
+        self._expiry_cause = self.expiry_cause
+        self.end_reason = self._expiry_cause or reason
+        if self._expiry_cause:
+            LOG.warning("lease %x has expired: %s", self.lease, self._expiry_cause)
         self._expiry_timer.cancel()
         self._tasks.cancel()
         callbacks = [*self._end_callbacks]
@@ -218,6 +270,8 @@ class Session:
         except EtcdClientError:
             return False
         except TimeoutError:
+            if self._loop.time() > sent_s + 1.5 * timeout_s:
+                return False  # The timeout itself is late, so this process has stalled and the member is not at fault.
             # A short TTL leaves no time for probes. A member that is only slow gets a second chance.
             self._etcd.leave_member("a keep-alive timed out", inf if self.remaining_s < timeout_s * 2 else sent_s)
             return False
@@ -227,6 +281,7 @@ class Session:
             self._check_expiry()
         elif response.TTL > 0:
             self._expires_at_s = sent_s + response.TTL * (1 - CLOCK_MARGIN)
+            self._stalled_s = min(self._stalled_s, max(self._loop.time() - self._renewal_due_s, 0.0))
         else:
             self._end("the server has ended it")
         return True

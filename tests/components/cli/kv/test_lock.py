@@ -141,9 +141,11 @@ def test_commands_never_overlap_when_holder_is_killed_or_suspended(
     holder.send_signal(signal_number)
     next_holder = run_cli(dedicated_server.address, "lock", "lost", "--", "sh", "-c", f"echo next >> {log}")
     assert next_holder.returncode == 0
-    holder.kill()
-    holder.communicate()
+    holder.send_signal(signal.SIGCONT)
+    _, errors = holder.communicate()
     assert log.read_text().endswith("first\nnext\n")
+    if signal_number is signal.SIGSTOP:
+        assert b"terminated the command: this process stalled for" in errors
 
 
 # --- with a terminal -----------------------------------------------------------------------------
