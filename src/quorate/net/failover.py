@@ -128,6 +128,11 @@ class Node(ABC):
         """Whether the node's host name has another address, which a later probe will try."""
         return False
 
+    @property
+    def leaderless_problem(self) -> str:
+        """Why the node cannot serve requests that need a leader, while its health is `LEADERLESS`."""
+        return "no leader"
+
     def on_unused(self) -> None:  # noqa: B027 (overriding it is optional)
         """Called, possibly often, while the client does not need its connections to this node."""
 
@@ -267,7 +272,7 @@ class Failover(Generic[N]):
     def report_no_leader(self, node: N) -> None:
         """Record that a node has rejected a request because it has no leader."""
         if node in self.nodes:
-            self._set_health(node, Health.LEADERLESS, "no leader")
+            self._set_health(node, Health.LEADERLESS, node.leaderless_problem)
 
     def report_unserved(self, node: N, started_s: float) -> None:
         """Record that a call has waited in vain. A node can know a leader and serve nothing, if it is far behind."""
@@ -337,7 +342,7 @@ class Failover(Generic[N]):
         if is_only_choice and node.health is Health.LEADERLESS and now_s >= self._redial_at_s:
             probe, self._redial_at_s = node.probe_new_connection, now_s + REDIAL_INTERVAL_S
         try:
-            health, problem = (Health.HEALTHY, "") if await probe() else (Health.LEADERLESS, "no leader")
+            health, problem = (Health.HEALTHY, "") if await probe() else (Health.LEADERLESS, node.leaderless_problem)
         except OSError as error:
             health, problem = Health.FAILED, str(error) or "no response"
         if self._probes.get(node) is asyncio.current_task():

@@ -93,6 +93,26 @@ class Etcd:
             raise
         return self
 
+    def add_learner(self) -> str:
+        """Start a learner for a cluster of one node, and return its address."""
+        (first,), (client_port, peer_port) = self._commands, self._ports.take(2)
+        endpoint, peer_url = f"127.0.0.1:{client_port}", f"http://127.0.0.1:{peer_port}"
+        add = ("member", "add", "learner", "--learner", "--peer-urls", peer_url)
+        eventually(lambda: etcdctl(self.endpoints, *add).returncode == 0, "etcd accepts a learner")
+        members, data_dir = (first[first.index(option) + 1] for option in ("--initial-cluster", "--data-dir"))
+        self._processes.append(process := Process(Path(f"{data_dir}-learner.log")))
+        # The last value of an option applies.
+        command = [
+            *first, "--name", "learner", "--data-dir", f"{data_dir}-learner", "--initial-cluster-state", "existing",
+            "--listen-client-urls", f"http://{endpoint}", "--advertise-client-urls", f"http://{endpoint}",
+            "--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url,
+            "--initial-cluster", f"{members},learner={peer_url}",
+        ]  # fmt: skip
+        process.spawn(command, env=environment())
+        read = ("get", "any", "--consistency=s")
+        eventually(lambda: etcdctl([endpoint], *read).returncode == 0, "the learner serves reads")
+        return endpoint
+
     def _is_ready(self) -> bool:
         for process in self._processes:
             process.assert_running()

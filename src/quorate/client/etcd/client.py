@@ -33,6 +33,7 @@ from quorate.client.etcd.errors import (
     Rejected,
     Unavailable,
     error_for,
+    is_learner_rejection,
     is_member_failure,
     is_no_leader,
     is_no_space,
@@ -40,6 +41,7 @@ from quorate.client.etcd.errors import (
     not_executed_error,
 )
 from quorate.client.etcd.member import Member
+from quorate.client.etcd.server_traits import ServerTraits, read_traits
 from quorate.client.etcd.watch import REQUIRE_LEADER, Watch, WatchStream
 from quorate.common.backoff import RetryDelays
 from quorate.net.failover import AbandonedError, Failover, Health
@@ -87,6 +89,9 @@ STABLE_CONNECTION_S: Final = 1.0
 """The client backs off after a connection that has lasted for less than this."""
 WATCH_CHECK_INTERVAL_S: Final = 5.0
 """The client stops probing at most this long after its last watch has ended."""
+PROGRESS_INTERVAL_S: Final = 1.0
+"""How often the client requests progress for the watches with `polls_progress`."""
+TRAITS_TIMEOUT_S: Final = 1.0
 RETRY_BUDGET_RATIO: Final = 0.9
 """Retries stop after this fraction of the timeout. A later retry could time out and make a known outcome unknown."""
 _REPEAT_DEADLINE_S: Final[ContextVar[float | None]] = ContextVar("repeat_deadline_s", default=None)
@@ -224,13 +229,12 @@ class EtcdClient:
         self._authenticator = Authenticator(user, password) if user else None
         self.connections = 0
         """The number of connections made so far. Callers compare it with an earlier value to detect a reconnection."""
-        self.no_space_errors = 0
-        """Counts these responses, which etcd also gives to a write that it has applied beyond its quota."""
         self.member = ""
         """The `host:port` of the most recent connection."""
         self._watches = WatchStream(self._authenticator)
         self._keep_alives = KeepAliveStream()
         self._connection: _Connection | None = None
+        self._traits: tuple[Channel, ServerTraits] | None = None
         self._connection_ready = asyncio.Event()
         """Set while the client is connected, and when it is closed."""
         self._may_connect = asyncio.Event()
@@ -311,6 +315,18 @@ class EtcdClient:
             return (await self.send_repeatable(send, AuthUserGetRequest(), deadline_s)).name
         except Rejected:  # etcd does not have this method.
             return ""
+
+    async def server_traits(self) -> ServerTraits:
+        """Return the traits of the connected server, or the pessimistic defaults if it does not report them."""
+        return await self._traits_of(self._connection.channel) if self._connection else ServerTraits()
+
+    async def _traits_of(self, channel: Channel) -> ServerTraits:
+        if self._traits is None or self._traits[0] is not channel:
+            try:
+                self._traits = channel, await read_traits(channel, min(TRAITS_TIMEOUT_S, self._timeout_s))
+            except (GrpcError, DecodeError):
+                return ServerTraits()
+        return self._traits[1]
 
     # --- keys --------------------------------------------------------------------------------
 
@@ -472,9 +488,16 @@ class EtcdClient:
             elif (rejection.code, rejection.message) == EtcdError.AUTH_REVISION_OLD.value:
                 pass  # Users or roles changed while the request of a certificate's user was in flight.
             elif needs_leader and is_no_space(rejection):
-                self.no_space_errors += 1
+                if await self._may_have_exceeded_quota(channel, request, rejection):
+                    raise OutcomeUnknown(
+                        f"{method}: {rejection.message}; etcd also reports this for a write that it has applied, so "
+                        "read before you repeat it",
+                        EtcdError.NO_SPACE,
+                    ) from rejection
                 if not await self.failover.leave_full_node(member, retry_deadline_s):
                     raise error_for(rejection, method) from rejection
+            elif self._find_leader and is_learner_rejection(rejection):
+                pass  # `Failover` is looking for a voting member.
             elif not isinstance(rejection, NotSentError) and not (needs_leader and is_no_leader(rejection)):
                 raise self._convert_error(rejection, method, len(message)) from rejection
             # A retry is safe, because no member has executed the request.
@@ -485,6 +508,11 @@ class EtcdClient:
             raise error_for(rejection, method) from rejection
         await asyncio.sleep(deadline_s - now_s)
         raise self._unavailable_error(method, rejection) from rejection
+
+    async def _may_have_exceeded_quota(self, channel: Channel, request: Message, error: GrpcError) -> bool:
+        """Return whether a write may have been applied despite "no space". etcd checks its quota again afterwards."""
+        is_write = _has_put(request) and (error.code, error.message) == EtcdError.NO_SPACE.value
+        return is_write and not (await self._traits_of(channel)).is_quorate
 
     def _convert_error(self, error: GrpcError, method: str, request_bytes: int) -> EtcdClientError:
         if error.message.startswith(f"grpc: received message larger than max ({request_bytes} vs. "):
@@ -543,7 +571,8 @@ class EtcdClient:
             self._report_failure(connection, error.message)
         elif is_outage(error):
             self._on_unserved(connection, started_s)
-            if is_no_leader(error) and member.health is Health.HEALTHY:
+            if (is_no_leader(error) or is_learner_rejection(error)) and member.health is Health.HEALTHY:
+                member.is_learner = is_learner_rejection(error)
                 self.failover.report_no_leader(member)
 
     def _on_unserved(self, connection: _Connection, started_s: float) -> None:
@@ -599,6 +628,7 @@ class EtcdClient:
             asyncio.create_task(self._maintain_stream(connection, self._watches.serve)),
             asyncio.create_task(self._maintain_stream(connection, self._keep_alives.serve)),
             asyncio.create_task(self._monitor_watches(member)),
+            asyncio.create_task(self._poll_progress(channel)),
         ]
         try:
             while self._is_current(connection) and self._may_connect.is_set():
@@ -616,6 +646,14 @@ class EtcdClient:
             await self._watches.wait_for_watch()
             with suppress(AbandonedError), self.failover.attempt(member, can_repeat=True, is_stream=True):
                 await asyncio.sleep(WATCH_CHECK_INTERVAL_S)
+
+    async def _poll_progress(self, channel: Channel) -> None:
+        """Keep the resume revisions of idle watches recent, so that they outlast a compaction during a failover."""
+        while True:
+            await self._watches.wait_for_watch()
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
+            if self._watches.needs_polling and (await self._traits_of(channel)).has_reliable_progress:
+                self._watches.poll_progress()
 
     async def _log_in(
         self,
@@ -654,6 +692,13 @@ def _needs_leader(method: str, request: Message) -> bool:
     if isinstance(request, RangeRequest):
         return not request.serializable
     return method.startswith(("KV/", "Lease/", "Auth/"))
+
+
+def _has_put(request: Message) -> bool:
+    if isinstance(request, TxnRequest):
+        operations = (*request.success, *request.failure)
+        return any(each.HasField("request_put") or _has_put(each.request_txn) for each in operations)
+    return isinstance(request, PutRequest)
 
 
 def _report_crash(task: asyncio.Task[None]) -> None:

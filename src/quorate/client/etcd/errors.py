@@ -117,6 +117,8 @@ def error_for(error: GrpcError, operation: str) -> EtcdClientError:
         )
     if etcd_error is None and error.code in _PERMANENT_CODES:
         return Rejected(message)
+    if is_learner_rejection(error):
+        return Unavailable(message)
     is_definite = isinstance(error, NotSentError) or (etcd_error is not None and etcd_error not in AMBIGUOUS_ERRORS)
     return not_executed_error(message, etcd_error) if is_definite else OutcomeUnknown(message, etcd_error)
 
@@ -129,12 +131,18 @@ def not_executed_error(message: str, error: EtcdError | None) -> NotExecuted:
 
 def is_outage(error: GrpcError) -> bool:
     """Return whether the request failed because of the member, the cluster or the network."""
-    return error.code in _OUTAGE_CODES
+    return error.code in _OUTAGE_CODES or is_learner_rejection(error)
 
 
 def is_member_failure(error: GrpcError) -> bool:
     """Return whether the connection was lost, or the member itself reports that it cannot serve."""
-    return error.code is Code.UNAVAILABLE and _BY_STATUS.get((error.code, error.message)) not in _CLUSTER_ERRORS
+    is_cluster_error = _BY_STATUS.get((error.code, error.message)) in _CLUSTER_ERRORS
+    return error.code is Code.UNAVAILABLE and not is_cluster_error and not is_learner_rejection(error)
+
+
+def is_learner_rejection(error: GrpcError) -> bool:
+    """Return whether an etcd learner rejected the request without executing it. The code depends on etcd's version."""
+    return error.message.lower() == "etcdserver: rpc not supported for learner"
 
 
 def is_no_leader(error: GrpcError) -> bool:

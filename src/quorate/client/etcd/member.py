@@ -10,7 +10,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from quorate.client.etcd.errors import is_no_leader
+from quorate.client.etcd.errors import is_learner_rejection, is_no_leader
 from quorate.client.etcd.watch import REQUIRE_LEADER
 from quorate.net.failover import OUTCOME_WAIT_S, STAGGER_S, Health, Node
 from quorate.net.grpc.client.channel import Channel
@@ -43,6 +43,12 @@ class Member(Node):
         """After GOAWAY, a channel still finishes its calls."""
         self.request_bytes = 0
         """The total size of the requests in flight."""
+        self.is_learner = False
+        """Like a member without a leader, an etcd learner serves only serializable reads, so it ranks the same."""
+
+    @property
+    def leaderless_problem(self) -> str:
+        return "a learner" if self.is_learner else "no leader"
 
     @property
     def has_untried_address(self) -> bool:
@@ -64,8 +70,11 @@ class Member(Node):
             if self.health is Health.FAILED:
                 self._addresses.advance()  # A hung node still accepts connections.
             self.channel = Channel(*self._address, self._tls, self._addresses.current_order())
-            return await _check(self.channel)
-        checks = [asyncio.create_task(_check(self.channel)), asyncio.create_task(self._check_on_second_connection())]
+            return await self._check(self.channel)
+        checks = [
+            asyncio.create_task(self._check(self.channel)),
+            asyncio.create_task(self._check_on_second_connection()),
+        ]
         try:
             await asyncio.wait(checks, return_when=asyncio.FIRST_COMPLETED)
             return next(check for check in checks if check.done()).result()
@@ -79,7 +88,7 @@ class Member(Node):
         spare, is_better = Channel(*self._address, self._tls, self._addresses.current_order()), False
         try:
             with suppress(ConnectionError):  # The member may just be at its connection limit.
-                is_better = await _check(spare)
+                is_better = await self._check(spare)
             if await self.probe():  # An election may just have ended.
                 return True
             if is_better:
@@ -98,7 +107,7 @@ class Member(Node):
                 continue
             second = Channel(*self._address, self._tls, self.channel.order)
             try:
-                has_leader = await _check(second)
+                has_leader = await self._check(second)
             except ConnectionError:
                 continue  # The member may just be at its connection limit.
             finally:
@@ -110,17 +119,17 @@ class Member(Node):
                 self.channel.abort()
                 raise ConnectionError("no response on this connection")
 
-
-async def _check(channel: Channel) -> bool:
-    """Return whether the member has a leader. Raises `ConnectionError` if it cannot serve."""
-    try:
-        await channel.connect()
-        if await channel.unary(PROBE_PATH, b"", None, REQUIRE_LEADER) == _NOT_SERVING:
-            raise ConnectionError("not serving")
-    except GrpcError as error:
-        if is_no_leader(error):
-            return False
-        # A learner or a proxy may reject the health check and still serve other requests.
-        if not channel.is_connected or (error.code is Code.UNAVAILABLE and "learner" not in error.message):
-            raise ConnectionError(error.message) from error
-    return True
+    async def _check(self, channel: Channel) -> bool:
+        """Return whether the member is a voter that has a leader. Raises `ConnectionError` if it cannot serve."""
+        try:
+            await channel.connect()
+            if await channel.unary(PROBE_PATH, b"", None, REQUIRE_LEADER) == _NOT_SERVING:
+                raise ConnectionError("not serving")
+        except GrpcError as error:
+            self.is_learner = is_learner_rejection(error)
+            if self.is_learner or is_no_leader(error):
+                return False
+            # A proxy may reject the health check and still serve other requests.
+            if not channel.is_connected or error.code is Code.UNAVAILABLE:
+                raise ConnectionError(error.message) from error
+        return True

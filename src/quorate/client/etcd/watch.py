@@ -2,6 +2,9 @@
 
 The client proposes an ID for each watch. `etcd grpc-proxy` ignores it, assigns its own IDs from 0, and confirms watches
 out of order. A stream therefore has only one create request in flight, until the server has accepted a proposed ID.
+
+The stream is always read, so that one slow consumer delays no other. A watch whose buffer is full is *paused* instead:
+it is cancelled on the server, and resumes from the history when its consumer has emptied the buffer.
 """
 
 from __future__ import annotations
@@ -32,18 +35,25 @@ NO_WATCH_ID: Final = -1
 """The watch ID of a response that concerns all watches (progress) or none (a rejected create request)."""
 CREATE_TIMEOUT_S: Final = 5.0
 """How long one create request may delay the others. The proxy never responds if its server rejects a watch."""
+MAX_BUFFERED_BYTES: Final = 8 << 20
+"""A watch accepts no further events while its unread responses take this much memory."""
+RESPONSE_OVERHEAD_BYTES: Final = 1024
+EVENT_OVERHEAD_BYTES: Final = 128
+"""Estimates of the memory that a decoded response and each of its events take, beyond their encoded size."""
 
 
 class Watch:
     """An asynchronous iterator over the responses of one etcd watch, across reconnections.
 
-    Each connection starts with a `created` response. Later responses contain either the events of whole revisions, or
-    no events, which makes them progress notifications. The iteration ends after a `canceled` response, or when the
-    client is closed.
+    A `created` response comes first, and again after each reconnection or pause. Other responses contain either the
+    events of whole revisions, or no events, which makes them progress notifications. The iteration ends after a
+    `canceled` response, or when the client is closed.
     """
 
     def __init__(self, stream: WatchStream, request: WatchCreateRequest) -> None:
         self.request = request
+        self.polls_progress = False
+        """Whether the client regularly requests progress for this watch, to keep `resume_revision` recent."""
         self.next_revision = request.start_revision
         """The first revision that the watch has not yet delivered, according to the server. It is 0 until the start
         revision is known.
@@ -51,13 +61,19 @@ class Watch:
         self.resume_revision = request.start_revision
         """The revision from which the watch resumes on a new connection.
 
-        A response to `request_progress` does not advance it. etcd 3.4, and 3.5 before 3.5.8, sends that response
-        immediately, even to watches that are still catching up, so earlier events may still follow (etcd issue 15220).
+        A response to `request_progress` does not advance it. Older versions of etcd send that response immediately,
+        even to watches that are still catching up, so earlier events may still follow (etcd issue 15220).
         """
+        self.created_revision = 0
+        """The server's revision when it last created the watch."""
         self.is_closed = False
         self._stream = stream
-        self._responses: deque[WatchResponse] = deque()
+        self._responses: deque[tuple[WatchResponse, int]] = deque()
+        """The unread responses, each with its share of `_buffered_bytes`."""
+        self._buffered_bytes = 0
         self._wakeup = asyncio.Event()
+        self.received_bytes = 0
+        """The encoded size of the response that is being received, with its earlier fragments."""
         self._partial_response: WatchResponse | None = None
         """The fragments received so far of a fragmented response."""
         self.was_denied = False
@@ -67,6 +83,16 @@ class Watch:
         """Cancel the watch. Responses in flight are still delivered. A watch that was not sent ends at once."""
         self._stream.cancel(self)
 
+    def restart_early(self) -> None:
+        """Discard the unread responses, and start again one revision early. That revision's events are not delivered.
+
+        The server then cancels the watch if the history is compacted at exactly its start revision.
+        """
+        if self._stream.pause(self):
+            self._responses.clear()
+            self._buffered_bytes = 0
+            self.resume_revision = self.request.start_revision - 1
+
     def __aiter__(self) -> AsyncIterator[WatchResponse]:
         return self
 
@@ -74,11 +100,18 @@ class Watch:
         while not self._responses:
             if self.is_closed:
                 raise StopAsyncIteration
+            self._stream.resume(self)
             self._wakeup.clear()
             await self._wakeup.wait()
-        return self._responses.popleft()
+        response, size_bytes = self._responses.popleft()
+        self._buffered_bytes -= size_bytes
+        return response
 
     # --- called by WatchStream -------------------------------------------------------------------------
+
+    @property
+    def is_full(self) -> bool:
+        return self._buffered_bytes >= MAX_BUFFERED_BYTES
 
     def on_response(self, response: WatchResponse) -> None:
         """Reassemble fragments, advance the revisions and queue the response for the iterator."""
@@ -89,14 +122,27 @@ class Watch:
         self._partial_response = response if response.fragment else None
         if self._partial_response is not None:
             return
+        events, size_bytes, self.received_bytes = response.events, self.received_bytes, 0
         if response.canceled:
             self.is_closed = True
-        elif response.events:
-            self._advance_to(response.events[-1].kv.mod_revision + 1)
-        elif not response.created or not self.next_revision:
-            # This is a progress notification, or the creation of a watch that starts after the current revision.
+        elif events:
+            is_early = self.resume_revision < self.request.start_revision
+            self._advance_to(events[-1].kv.mod_revision + 1)
+            if is_early:
+                del events[: sum(event.kv.mod_revision < self.request.start_revision for event in events)]
+                if not events:
+                    return
+        elif response.created:
+            self.created_revision = response.header.revision
+            if not self.next_revision:
+                self._advance_to(response.header.revision + 1)
+        else:
             self._advance_to(response.header.revision + 1, is_reliable=response.watch_id != NO_WATCH_ID)
-        self._responses.append(response)
+            if self._responses and not (last := self._responses[-1][0]).events and not last.created:
+                self._buffered_bytes -= self._responses.pop()[1]  # The new notification supersedes the unread one.
+        size_bytes += RESPONSE_OVERHEAD_BYTES + len(events) * EVENT_OVERHEAD_BYTES
+        self._responses.append((response, size_bytes))
+        self._buffered_bytes += size_bytes
         self._wakeup.set()
 
     def _advance_to(self, revision: int, *, is_reliable: bool = True) -> None:
@@ -106,7 +152,7 @@ class Watch:
 
     def connection_lost(self) -> None:
         """Discard the fragments of an incomplete response, which the next stream delivers again."""
-        self._partial_response = None
+        self._partial_response, self.received_bytes = None, 0
 
     def close(self) -> None:
         self.is_closed = True
@@ -122,6 +168,8 @@ class WatchStream:
         """Whether the stream was opened after an incomplete login. Its auth errors then do not end a watch."""
         self._watches: dict[Watch, int | None] = {}
         """The open watches, each with the ID that the server has confirmed on the current stream."""
+        self._paused: dict[Watch, None] = {}
+        """The watches that wait for their consumer. They are in none of the other collections."""
         self._unsent: deque[Watch] = deque()
         self._creating: dict[int, Watch] = {}
         """The create requests in flight, by proposed ID."""
@@ -131,6 +179,8 @@ class WatchStream:
         self._cancelling: dict[Watch, None] = {}
         self._accepts_ids = False
         self._wants_progress = False
+        self._is_polling = False
+        """Whether `poll_progress` has been called on the current stream."""
         self._create_timeout: asyncio.Timeout
         self._last_watch_id = 0
         self._stream: ClientStream | None = None
@@ -143,14 +193,36 @@ class WatchStream:
             raise EtcdClientClosed("the client is closed")
         # Copy the request. This also converts a message of the `protobuf` package to our own class.
         watch = Watch(self, WatchCreateRequest.FromString(request.SerializeToString()))
+        self._start(watch)
+        return watch
+
+    def _start(self, watch: Watch) -> None:
         self._watches[watch] = None
         self._unsent.append(watch)
         self._send_waiting_requests()
         self._has_watches.set()
-        return watch
+
+    def pause(self, watch: Watch) -> bool:
+        """Cancel `watch` on the server until `resume`. Return False if it is not running there, or is about to end."""
+        if (watch_id := self._watches.get(watch)) is None or watch in self._cancelling:
+            return False
+        del self._watches[watch], self._created[watch_id]  # The responses in flight are ignored.
+        self._paused[watch] = None
+        self._send_cancel(watch_id)
+        watch.connection_lost()
+        return True
+
+    def resume(self, watch: Watch) -> None:
+        """Create `watch` again if it is paused."""
+        if watch in self._paused:
+            del self._paused[watch]
+            self._start(watch)
 
     def cancel(self, watch: Watch) -> None:
         """Ask the server to cancel `watch` as soon as its ID is known. End it immediately if it has not been sent."""
+        if watch in self._paused:
+            del self._paused[watch]
+            watch.close()
         if watch not in self._watches or watch in self._cancelling:
             return
         if (watch_id := self._watches[watch]) is not None:
@@ -166,6 +238,15 @@ class WatchStream:
         """Request a progress notification for all watches, which the server sends once they have caught up."""
         self._wants_progress = self._stream is not None
         self._send_waiting_requests()
+
+    @property
+    def needs_polling(self) -> bool:
+        return any(watch.polls_progress for watch in self._created.values())
+
+    def poll_progress(self) -> None:
+        """Request progress for the watches with `polls_progress`, from a server whose response is reliable."""
+        self._is_polling = self._stream is not None
+        self.request_progress()
 
     def _send_waiting_requests(self) -> None:
         if self._stream is None or self._rejections:
@@ -200,7 +281,7 @@ class WatchStream:
             async with asyncio.timeout(None) as self._create_timeout:
                 self._send_waiting_requests()
                 async for message in self._stream:
-                    self._on_response(WatchResponse.FromString(message))
+                    self._on_response(WatchResponse.FromString(message), len(message))
         except TimeoutError:
             for watch in self._creating.values():
                 self._watches[watch] = self._watches.pop(watch)  # The next stream creates it last.
@@ -209,15 +290,25 @@ class WatchStream:
             self._stream = None
             self._reset()
 
-    def _on_response(self, response: WatchResponse) -> None:
+    def _on_response(self, response: WatchResponse, size_bytes: int = 0) -> None:
         watch_id = response.watch_id
         if (watch := self._created.get(watch_id)) is not None:
-            self._deliver(watch, response)
+            if not (watch.is_full and response.events and self.pause(watch)):
+                self._deliver(watch, response, size_bytes)
         elif watch_id == NO_WATCH_ID and not response.canceled:
-            for watch in self._created.values():
-                watch.on_response(response)
+            self._on_progress(response)
         elif self._creating and (response.created or watch_id == NO_WATCH_ID):
             self._on_create_response(response)
+
+    def _on_progress(self, response: WatchResponse) -> None:
+        revision = response.header.revision
+        for watch_id, watch in self._created.items():
+            if not self._is_polling:
+                watch.on_response(response)
+            # In etcd, a `created` response can overtake a notification that does not cover the new watch. The revision
+            # of such a notification is not above `created_revision`.
+            elif watch.polls_progress and revision > watch.created_revision and revision >= watch.resume_revision:
+                watch.on_response(WatchResponse(header=response.header, watch_id=watch_id))
 
     def _on_create_response(self, response: WatchResponse) -> None:
         self._create_timeout.reschedule(None)
@@ -237,7 +328,7 @@ class WatchStream:
             self._rejections.clear()
         self._send_waiting_requests()
 
-    def _deliver(self, watch: Watch, response: WatchResponse) -> None:
+    def _deliver(self, watch: Watch, response: WatchResponse, size_bytes: int = 0) -> None:
         is_final = self._authenticator is None or (watch.was_denied and not self._lacks_token)
         if may_be_token_error(response.cancel_reason) and not is_final:
             watch.was_denied = not self._lacks_token
@@ -250,6 +341,7 @@ class WatchStream:
             del self._watches[watch]
             self._created.pop(response.watch_id, None)
             self._cancelling.pop(watch, None)
+        watch.received_bytes += size_bytes
         watch.on_response(response)
 
     def _reset(self) -> None:
@@ -262,9 +354,11 @@ class WatchStream:
             watch.connection_lost()
         self._unsent = deque(self._watches)
         self._creating, self._created, self._cancelling, self._rejections = {}, {}, {}, []
-        self._accepts_ids = self._wants_progress = False
+        self._accepts_ids = self._wants_progress = self._is_polling = False
 
     def close(self) -> None:
         self._closed = True
+        for watch in [*self._paused]:
+            self.cancel(watch)
         self._cancelling = dict.fromkeys(self._watches)
         self._reset()

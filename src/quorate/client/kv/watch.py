@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import suppress
 from typing import Self
 
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
+from quorate.client.etcd.errors import EtcdClientClosed, EtcdClientError
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import Change, Entry, decode_key, prefix_range_end
-from quorate.client.shared.watch_recovery import CheckedWatch
-from quorate.errors import Refused, Unavailable
-from quorate.net.wire.etcd.etcd_pb2 import Event, WatchCreateRequest
+from quorate.client.shared.watch_recovery import CheckedWatch, read_with_retries
+from quorate.errors import Compacted, Refused, Unavailable
+from quorate.net.wire.etcd import copying
+from quorate.net.wire.etcd.etcd_pb2 import Event, RangeRequest, WatchCreateRequest
 
 
 class AsyncWatch:
@@ -39,6 +42,11 @@ class AsyncWatch:
         self._watch: CheckedWatch | None = None
         self._events: deque[Event] = deque()
         self._created = False
+        self._is_closed = False
+        self._mod_revision = 0
+        """The last known change of a single key, or 0. See `_resume_if_unchanged`."""
+        self._compaction: Compacted | None = None
+        """A compaction that has ended `_watch`. It is kept here so that a cancelled `__anext__` does not lose it."""
 
     async def open(self) -> None:
         """Wait until the server has created the watch. Every later change is delivered.
@@ -51,9 +59,11 @@ class AsyncWatch:
             async with asyncio.timeout(self._context.settings.timeout_s):
                 while not self._created:
                     await self._receive()
+                if not (self._request.range_end or self._request.start_revision or self._mod_revision):
+                    await self._read_mod_revision()
         except TimeoutError:
             await self.close()
-            self._watch = None  # so that `open` can be retried
+            self._watch, self._created = None, False  # so that `open` can be retried
             tried = self._context.etcd.failover.describe()
             raise Unavailable(f"cannot {operation}: the cluster is unavailable; {tried}") from None
 
@@ -67,6 +77,7 @@ class AsyncWatch:
     async def close(self) -> None:
         """Cancel the watch, which ends the iteration. Closing a closed watch does nothing."""
         if self._watch is not None:
+            self._is_closed = True
             self._watch.cancel()
 
     def __aiter__(self) -> Self:
@@ -85,17 +96,50 @@ class AsyncWatch:
         while not self._events:
             await self._receive()
         event = self._events.popleft()
+        self._mod_revision = event.kv.mod_revision
         entry = None if event.type == Event.DELETE else Entry._from_key_value(event.kv)
         return Change(decode_key(event.kv.key), entry, event.kv.mod_revision)
 
     async def _receive(self) -> None:
         if self._watch is None:
-            self._watch = CheckedWatch(self._context.etcd, self._request)
-        response = await anext(self._watch)
+            self._watch, self._is_closed = CheckedWatch(self._context.etcd, self._request, polls_progress=True), False
+        if self._compaction is not None:
+            await self._resume_if_unchanged(self._watch, self._compaction)
+        try:
+            response = await anext(self._watch)
+        except Compacted as error:
+            if self._request.range_end or not self._mod_revision or not error.revision:
+                raise
+            self._compaction = error
+            return
         self._created = True
         if response.canceled and response.cancel_reason:
             raise Refused(f"the server ended the watch: {response.cancel_reason}")
         self._events += response.events
+
+    async def _read_mod_revision(self) -> None:
+        with suppress(EtcdClientError):
+            response = await self._context.etcd.range(
+                RangeRequest(key=self._request.key, keys_only=True, serializable=True)
+            )
+            self._mod_revision = response.kvs[0].mod_revision if response.kvs else 0
+
+    async def _resume_if_unchanged(self, ended: CheckedWatch, compaction: Compacted) -> None:
+        """Continue after a compaction if the key still has its last known change, and otherwise raise `compaction`.
+
+        A read cannot prove this for a prefix or a missing key, because a key may have been created and deleted again.
+        """
+        etcd = self._context.etcd
+        try:
+            read = await read_with_retries(etcd, RangeRequest(key=self._request.key, keys_only=True))
+        except EtcdClientClosed:
+            raise StopAsyncIteration from None
+        self._compaction = None
+        if not (read.kvs and read.kvs[0].mod_revision == self._mod_revision < ended.resume_revision):
+            raise compaction
+        if not self._is_closed:
+            request = copying.replace(self._request, start_revision=read.header.revision + 1)
+            self._watch = CheckedWatch(etcd, request, read.header, polls_progress=True)
 
     async def _next_or_none(self) -> Change | None:
         """Return the next change, or `None` if the watch is closed."""

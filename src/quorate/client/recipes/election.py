@@ -6,8 +6,8 @@ Guarantees:
 - A leader that cannot renew its session reports the loss, through `held` and `LeadershipLost`, before another client
   can become leader.
 - The fencing `token` identifies the term, and increases from one leader to the next.
-- Observers see every leader once and in order, even across reconnections. If they were disconnected for so long that
-  the history was compacted, they continue with the current leader.
+- Observers see every leader once and in order, even across reconnections. If they were disconnected or fell far
+  behind, and the history was compacted meanwhile, they continue with the current leader.
 
 Not guaranteed: a paused leader may act again before it notices the loss. Its requests should therefore carry `token`,
 and their recipients should reject a token that is lower than the highest one they have seen.

@@ -167,7 +167,7 @@ class ExactlyOnceCommitter:
             success=[*changes, slot.write_op()],
             failure=[*on_failure, slot.read_op()],
         )
-        response, ambiguous_error = await self._send_with_retries(request, deadline_s)
+        response, ambiguous_error = await self._send_with_retries(slot, request, deadline_s)
         if response.succeeded:
             slot.version += 1
             return CommitResult(True, response.header.revision, response.responses[:-1])
@@ -193,14 +193,18 @@ class ExactlyOnceCommitter:
         request = TxnRequest(
             compare=[slot.compare_version()], success=[slot.write_op(_FENCED)], failure=[slot.read_op()]
         )
-        response, ambiguous_error = await self._send_with_retries(request, deadline_s, ambiguous_error)
+        response, ambiguous_error = await self._send_with_retries(slot, request, deadline_s, ambiguous_error)
         if not response.succeeded:
             return slot.committed_revision(response, ambiguous_error)
         slot.version += 1
         return 0
 
     async def _send_with_retries(
-        self, request: TxnRequest, deadline_s: float, ambiguous_error: OutcomeUnknown | None = None
+        self,
+        slot: _DeduplicationSlot,
+        request: TxnRequest,
+        deadline_s: float,
+        ambiguous_error: OutcomeUnknown | None = None,
     ) -> tuple[TxnResponse, OutcomeUnknown | None]:
         """Resend `request` until a response arrives. Also return the error of any copy whose outcome is unknown."""
         loop = asyncio.get_running_loop()
@@ -209,7 +213,7 @@ class ExactlyOnceCommitter:
             if not self._is_live():
                 raise SessionEnded("the session has ended") from ambiguous_error
             try:
-                return await self._etcd.send_repeatable(self._etcd.txn, request, deadline_s), ambiguous_error
+                return await self._send(slot, request, deadline_s), ambiguous_error
             except OutcomeUnknown as error:
                 ambiguous_error = error
             except NotExecuted as error:
@@ -222,3 +226,22 @@ class ExactlyOnceCommitter:
             if ambiguous_error is not None and loop.time() >= deadline_s:
                 raise ambiguous_error
             await backoff.sleep(deadline_s)
+
+    async def _send(self, slot: _DeduplicationSlot, request: TxnRequest, deadline_s: float) -> TxnResponse:
+        """Send one copy. If a full etcd leaves its outcome unknown, read the slot, because it would reject a resend."""
+        try:
+            return await self._etcd.send_repeatable(self._etcd.txn, request, deadline_s)
+        except OutcomeUnknown as error:
+            if error.error is not EtcdError.NO_SPACE:
+                raise
+            try:
+                read = await self._etcd.send_repeatable(self._etcd.range, RangeRequest(key=slot.key), deadline_s)
+            except NotExecuted:
+                raise error from None
+            version = read.kvs[0].version if read.kvs else 0
+            if version < slot.version or not self._is_live():
+                raise  # The slot may have been deleted with the lease.
+            if version == slot.version:
+                raise NotExecuted(f"KV/Txn: {EtcdError.NO_SPACE.message}", EtcdError.NO_SPACE) from None
+            # This is how a resend would fail.
+            return TxnResponse(header=read.header, responses=[ResponseOp(response_range=read)])

@@ -15,6 +15,7 @@ from typing import Final, Self
 
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import EtcdClientClosed, EtcdClientError
+from quorate.client.etcd.watch import Watch
 from quorate.client.shared.values import decode_key
 from quorate.errors import Compacted
 from quorate.net.wire.etcd.etcd_pb2 import (
@@ -46,6 +47,17 @@ async def read_with_retries(etcd: EtcdClient, request: RangeRequest) -> RangeRes
             await backoff.sleep()
 
 
+async def _protect_first_revision(etcd: EtcdClient, watch: Watch, created: WatchResponse) -> None:
+    """Make a watch that continues a read fail as compacted, instead of losing a deletion in its first revision.
+
+    Older versions of etcd lose it if that revision is compacted while the watch catches up. Starting every watch early
+    would delay its events, because etcd lets watches catch up only every 100 ms.
+    """
+    is_behind = 1 < watch.request.start_revision <= created.header.revision
+    if is_behind and not (await etcd.server_traits()).keeps_compacted_deletions:
+        watch.restart_early()
+
+
 async def wait_for_deletions(
     etcd: EtcdClient,
     key: bytes,
@@ -69,6 +81,7 @@ async def wait_for_deletions(
             progress_notify=True,
         )
     )
+    is_new = True
     try:
         async for response in watch:
             if response.events:
@@ -81,6 +94,9 @@ async def wait_for_deletions(
                 # A resumed watch is not trusted.  The cluster may have been restored, and etcd before 3.5.16 drops a
                 # deletion at exactly the compacted revision without cancelling the watch (etcd issue 18089).
                 break
+            elif is_new:
+                await _protect_first_revision(etcd, watch, response)
+            is_new = False
     finally:
         watch.cancel()
     return None
@@ -90,9 +106,14 @@ class CheckedWatch:
     """An etcd watch that raises `Compacted` if a compaction or a restore from backup would make it miss events."""
 
     def __init__(
-        self, etcd: EtcdClient, request: WatchCreateRequest, read_header: ResponseHeader | None = None
+        self,
+        etcd: EtcdClient,
+        request: WatchCreateRequest,
+        read_header: ResponseHeader | None = None,
+        *,
+        polls_progress: bool = False,
     ) -> None:
-        """`read_header` is the header of the read whose result the watch continues."""
+        """`read_header` is the header of the read whose result the watch continues. See `Watch.polls_progress`."""
         self._etcd = etcd
         self._watch = etcd.watch(request)
         self._cluster_id = read_header.cluster_id if read_header else 0
@@ -101,6 +122,13 @@ class CheckedWatch:
         self._unchecked: WatchResponse | None = None
         """Kept here so that a cancelled `__anext__` loses no response."""
         self._is_broken = False
+        self._needs_protection = read_header is not None
+        self._watch.polls_progress = polls_progress
+
+    @property
+    def resume_revision(self) -> int:
+        """The first revision whose changes the watch may not have received."""
+        return self._watch.resume_revision
 
     def cancel(self) -> None:
         """End the watch."""
@@ -115,6 +143,9 @@ class CheckedWatch:
         if self._unchecked is None:
             self._unchecked = await anext(self._watch)
         response, header = self._unchecked, self._unchecked.header
+        if self._needs_protection:
+            await _protect_first_revision(self._etcd, self._watch, response)
+            self._needs_protection = False
         if response.created and not header.cluster_id:
             # `etcd grpc-proxy` invents this header for a watch that it merges with another. Its revision may not exist.
             self._unchecked = None

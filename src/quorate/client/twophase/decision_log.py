@@ -18,12 +18,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from quorate.client.etcd.errors import EtcdClientError
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import prefix_range_end
 from quorate.client.twophase.protocol import Decision, TransactionAborted, manager_prefix, owner_of
 from quorate.errors import OutcomeUnknown, Refused, Unavailable
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 
 PAGE_KEYS: Final = 1_000
 DELETE_BATCH_KEYS: Final = 100
@@ -77,25 +79,25 @@ class DecisionLog:
     async def try_commit(self, transaction: str, participants: Sequence[str]) -> Decision:
         record = _put(self.key("commits", transaction), ",".join(participants).encode())
         request = pb.TxnRequest(compare=[self._is_same_log(), *self._is_undecided(transaction)], success=[record])
-        no_space_errors = self._etcd.no_space_errors
         try:
             response = await self._etcd.txn(request)
-        except Refused as error:
-            if await self._was_written_anyway(transaction, no_space_errors):
+        except EtcdClientError as error:
+            is_full = error.error is EtcdError.NO_SPACE
+            if is_full and await self._was_written_anyway(transaction):
                 return Decision.COMMIT
-            raise TransactionAborted(f"the cluster did not record the decision: {error}") from error
+            if not is_full and not isinstance(error, Refused):
+                raise
+            reason = EtcdError.NO_SPACE.message if isinstance(error, OutcomeUnknown) else error
+            raise TransactionAborted(f"the cluster did not record the decision: {reason}") from error
         self._check_identity(response.header)
-        is_written = response.succeeded or await self._was_written_anyway(transaction, no_space_errors)
-        return Decision.COMMIT if is_written else Decision.ABORT
+        return Decision.COMMIT if response.succeeded else Decision.ABORT
 
-    async def _was_written_anyway(self, transaction: str, earlier_no_space_errors: int) -> bool:
+    async def _was_written_anyway(self, transaction: str) -> bool:
         """Return whether a commit record exists although its request has failed.
 
-        etcd applies the writes that fill its quota, but answers "no space", after which the client may ask another
-        member. No attempt is in flight any more, so a read is enough. A full etcd would reject an abort record.
+        etcd applies the writes that fill its quota, but answers "no space". No attempt is in flight any more, so a read
+        is enough. A full etcd would reject an abort record.
         """
-        if self._etcd.no_space_errors == earlier_no_space_errors:
-            return False
         if (decision := await self.read(transaction)) is Decision.NO_OWNER:
             raise OutcomeUnknown(decision.value)
         return decision is Decision.COMMIT
