@@ -265,4 +265,4 @@ def check_faults_happened(cluster: Cluster, cards: dict[str, str], ledger: dict[
     logs = "".join(node.log_text() for node in cluster.nodes)
     for cause in ("charge timed out after 2 s", "RemoteDisconnected"):
         assert cause in logs, "no attempt has failed in this way"
-    assert [line for line in re.findall(r"(.+)\nTraceback", logs) if "of the activity" not in line] == []
+    assert [line for line in re.findall(r"(.+)\n +Traceback", logs) if "of the activity" not in line] == []

@@ -13,7 +13,6 @@ import random
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from pathlib import Path
 from types import MappingProxyType, TracebackType
 from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, Self, TypeAlias, TypeVar
 
@@ -23,6 +22,7 @@ from quorate.common.duration import Duration, to_seconds
 from quorate.common.forks import FORKED_MESSAGE
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.security.ip_addresses import is_loopback
+from quorate.common.user_files import absolute_path
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.consensus.registry import PROTOCOLS
 from quorate.errors import (
@@ -214,7 +214,7 @@ class AsyncReplicated(Generic[M]):
         addresses = _parse_members(node, members)
         tls = None
         if ca is not None and cert is not None and key is not None:
-            tls = TlsConfig(Path(cert).absolute(), Path(key).absolute(), ca=Path(ca).absolute())
+            tls = TlsConfig(absolute_path(cert), absolute_path(key), ca=absolute_path(ca))
         elif (ca, cert, key) != (None, None, None):
             raise CannotStart("TLS needs all of ca, cert and key")
         if tls is None and not insecure and not is_loopback(addresses[node].host):
@@ -227,7 +227,7 @@ class AsyncReplicated(Generic[M]):
         self._config = NodeConfig(
             name,
             node,
-            Path(data_dir).absolute(),
+            absolute_path(data_dir),
             addresses,
             ListenConfig(addresses[node], NO_ADDRESS if admin is None else _parse_setting_address("admin", admin)),
             protocol,
@@ -237,7 +237,7 @@ class AsyncReplicated(Generic[M]):
             StorageConfig(min(MAX_SEGMENT_BYTES, snapshot_threshold_bytes // 4), snapshot_threshold_bytes),
             services=(),
             tls=tls,
-            secret_file=Path(secret_file).absolute() if secret_file is not None else None,
+            secret_file=absolute_path(secret_file) if secret_file is not None else None,
             insecure=LISTENERS if insecure else (),
         )
         self.leadership: Leadership = _NO_LEADER

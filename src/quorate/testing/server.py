@@ -20,6 +20,7 @@ from quorate.common.duration import Duration, convert_settings, to_seconds
 from quorate.common.forks import FORKED_MESSAGE
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.runtime.loop_thread import LoopThread
+from quorate.common.user_files import absolute_path
 from quorate.errors import CannotStart, NodeStopped
 from quorate.net.port_reservation import PortReservation
 from quorate.node.config.address import NO_ADDRESS, Address
@@ -135,7 +136,7 @@ class Server:
             self._client_options["wall_clock"] = lambda: clock.now_ms() / 1000
         self._is_advancing = False
         self._outbound = Outbound(self.now) if capture_outbound else None
-        self._data_dir = None if data_dir is None else Path(data_dir).absolute()
+        self._data_dir = None if data_dir is None else absolute_path(data_dir)
         self._disk: MemoryDisk | PosixDisk = MemoryDisk()
         self._ports = {"etcd": port, "zookeeper": zookeeper_port, "consul": consul_port, "dns": dns_port}
         self._reservation = PortReservation()

@@ -30,6 +30,7 @@ from quorate.cli.common.discovery import LOCK_FILE, OBSERVERS_FILE, OPERATORS_FI
 from quorate.cli.common.errors import CliError
 from quorate.common.platforms import IS_POSIX
 from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.common.user_files import read_text
 from quorate.node.config.config import (
     MAX_MEMBERS,
     NodeConfig,
@@ -292,10 +293,10 @@ def _remove_nodes(path: Path) -> None:
 def _read_metadata(path: Path) -> ClusterMetadata | None:
     file = path / METADATA_FILE
     try:
-        document = tomllib.loads(file.read_text())
+        document = tomllib.loads(read_text(file))
     except FileNotFoundError:
         return None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except tomllib.TOMLDecodeError as error:
         raise CliError(f"{file} is corrupt: {error}. Choose another directory with --data.") from error
     match document:
         case {"format": int(version)} if version != FORMAT_VERSION:

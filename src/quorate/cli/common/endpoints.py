@@ -16,6 +16,7 @@ from quorate.cli.common.credentials import Credentials, certificate_options, tok
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError
 from quorate.common.security.ip_addresses import is_loopback
+from quorate.common.text import split_list
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address, parse_address
 
@@ -33,11 +34,11 @@ Command = Callable[..., None]
 
 
 def _parse_endpoints(context: click.Context, option: click.Parameter, value: Sequence[str]) -> list[Address]:
-    if not value:
-        raise click.BadParameter(f"{ENDPOINTS_ENV_VAR} contains no address")
+    endpoints = split_list(",".join(value))  # Click has split the variable at whitespace.
+    if not endpoints:
+        raise click.BadParameter(f"the option or {ENDPOINTS_ENV_VAR} contains no address")
     try:
-        # Click splits the variable at whitespace, so a comma that is followed by a space ends an item.
-        return [parse_address(endpoint.strip()) for item in value for endpoint in item.removesuffix(",").split(",")]
+        return [*map(parse_address, endpoints)]
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
 

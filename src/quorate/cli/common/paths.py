@@ -1,4 +1,7 @@
-"""Parameter types that expand `~`, which a shell leaves alone in `--option=~/file`, in quotes and in variables."""
+"""Converts the paths and lists in options and arguments.
+
+A shell does not expand `~` in `--option=~/file`, in quotes, or in a variable that a service manager sets.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ from typing import Any
 
 import click
 
+from quorate.common.text import split_list
 from quorate.common.user_files import expand_home
 
 
@@ -21,6 +25,11 @@ class UserFile(click.File):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         return super().convert(_expand(value), param, ctx)
+
+
+def split_arguments(context: click.Context, argument: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    """Split a variadic argument at commas too, so that `a, b` means `a b`. An empty value is left to the command."""
+    return tuple(item for value in values for item in split_list(value) or [value])
 
 
 def _expand(value: Any) -> Any:

@@ -25,6 +25,7 @@ from quorate.cli.common.credentials import certificate_options
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError, CommandInterruptedError, OutcomeUnknownError, UnavailableError
 from quorate.common.platforms import IS_POSIX
+from quorate.common.text import split_list
 
 if TYPE_CHECKING:
     import ssl
@@ -159,7 +160,7 @@ class ConnectionConfig:
                 f"cannot connect to the cluster in ./{self.local_dir} ({address}). Start it with `quorate up`, or pass "
                 f"the address of another cluster with --url HOST:PORT or {URL_ENV_VAR}."
             )
-        hosts = (each.rpartition("//")[2].rsplit(":", 1)[0].strip("[] ") for each in address.split(","))
+        hosts = (each.rpartition("//")[2].rsplit(":", 1)[0].strip("[]") for each in split_list(address))
         if all(map(is_loopback, hosts)):
             hint += " To start a cluster on this machine, run `quorate up`."
         return ClusterUnreachableError(

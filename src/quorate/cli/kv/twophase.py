@@ -237,7 +237,7 @@ def _run(
 
     if (cluster.url or "").startswith((ZOOKEEPER_SCHEME, CONSUL_SCHEME)):
         raise click.BadParameter("the decision log needs the etcd API", param_hint="--url")
-    loaded = [_load_participant(each) for each in specifications]
+    loaded = [_load_participant(each.removesuffix(",")) for each in specifications if each != ","]
     members = [member for each in loaded for member in each.for_recovery]
     if len({member.name for member in members}) < len(members):
         raise click.BadParameter("a name occurs twice", param_hint="--participant")

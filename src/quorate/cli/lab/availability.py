@@ -23,6 +23,7 @@ from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import echo
 from quorate.cli.lab.availability_graph import GraphSpec, parse_graph_options
 from quorate.common.docs_links import docs_help
+from quorate.common.text import split_list
 from quorate.lab.textbook.availability import (
     AvailabilityError,
     DirectLinkModel,
@@ -371,8 +372,8 @@ def build_rows(nodes: int, coordinator: int, flexible_sizes: Sequence[str]) -> l
 
 
 def _parse_quorum_sizes(text: str) -> tuple[int, int]:
-    parts = text.split(",")
-    if len(parts) != 2 or not all(part.strip().isdecimal() and len(part) < 10 for part in parts):
+    parts = split_list(text)
+    if len(parts) != 2 or not all(part.isdecimal() and len(part) < 10 for part in parts):
         raise AvailabilityError(f"--flexible expects two sizes such as 4,2, not {text!r}")
     return int(parts[0]), int(parts[1])
 

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from quorate.common.text import split_list
+from quorate.common.user_files import read_text
 from quorate.lab.textbook.availability import (
     AvailabilityError,
     Graph,
@@ -127,9 +129,8 @@ def parse_graph_options(
 
 def _parse_links(text: str) -> list[Link]:
     links: list[Link] = []
-    if text.strip():
-        for part in text.split(","):
-            _add_link(links, _parse_link(part, "--links"), "--links")
+    for part in split_list(text):
+        _add_link(links, _parse_link(part, "--links"), "--links")
     return links
 
 
@@ -165,26 +166,16 @@ def _parse_probability(text: str, subject: str) -> float:
     return value
 
 
-MAX_FILE_BYTES = 1_000_000
+MAX_FILE_BYTES = 1 << 20
 """More than enough for any graph of 12 nodes."""
 
 
 def _read_graph_file(file: Path) -> GraphSpec:
     name = "standard input" if str(file) == "-" else str(file)
     try:
-        if str(file) == "-":
-            content = sys.stdin.buffer.read(MAX_FILE_BYTES + 1)
-        else:
-            with file.open("rb") as stream:
-                content = stream.read(MAX_FILE_BYTES + 1)
+        lines = read_text(sys.stdin.buffer if str(file) == "-" else file, MAX_FILE_BYTES).splitlines()
     except OSError as error:
         raise AvailabilityError(f"cannot read {name}: {error.strerror}") from error
-    if len(content) > MAX_FILE_BYTES:
-        raise AvailabilityError(f"{name} is too large for a graph of at most 12 nodes")
-    try:
-        lines = content.decode("utf-8-sig").splitlines()
-    except UnicodeDecodeError as error:
-        raise AvailabilityError(f"{name} is not valid UTF-8") from error
     return _parse_graph_file(lines, name)
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from types import MappingProxyType
 
@@ -20,6 +23,7 @@ from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import echo
 from quorate.common.docs_links import docs_help
+from quorate.common.user_files import read_lines
 
 EXIT_INVALID = 1
 EXIT_UNREADABLE = 2
@@ -27,6 +31,9 @@ EXIT_UNDECIDED = 3
 EXIT_INTERRUPTED = 130
 VERDICT_EXIT_CODES = MappingProxyType({"valid": 0, "invalid": EXIT_INVALID, "undecided": EXIT_UNDECIDED})
 
+MAX_HISTORY_BYTES = 1 << 30
+DETECTION_BYTES = 64 << 10
+"""The format is detected from the lines that start within this many bytes."""
 MAX_OPERATIONS_SHOWN = 40
 """Only the last operations of a longer counterexample are shown."""
 TIMELINE_WIDTH = 60
@@ -148,20 +155,25 @@ def _read_history(file: Path, file_format: str, independent: bool, model: Model)
         OSError: The file cannot be read.
         click.UsageError: The options do not apply to the file's format.
     """
-    content = sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()
-    content = content.removeprefix(b"\xef\xbb\xbf")
-    if file_format == "auto":
-        file_format = "jsonl" if _looks_like_json(content) else "edn"
-    if file_format == "jsonl":
-        if independent:
-            raise click.UsageError('--independent only applies to EDN; in JSON Lines, use the field "key"')
-        return read_json_lines(content.split(b"\n"), model.action)
-    try:
-        text = content.decode()
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        raise HistoryError(line, f"not UTF-8: {error.reason}") from error
-    return read_jepsen(text, independent, model.action)
+    with nullcontext(sys.stdin.buffer) if str(file) == "-" else file.open("rb") as stream:
+        lines = read_lines(stream, MAX_HISTORY_BYTES)
+        start = bytearray()
+        for line in lines:
+            start += line
+            if len(start) > DETECTION_BYTES:
+                break
+        lines = chain(io.BytesIO(start), lines)
+        if file_format == "jsonl" or (file_format == "auto" and _looks_like_json(bytes(start))):
+            if independent:
+                raise click.UsageError('--independent only applies to EDN; in JSON Lines, use the field "key"')
+            return read_json_lines(lines, model.action)
+        text = io.StringIO()
+        for number, line in enumerate(lines, 1):
+            try:
+                text.write(line.decode())
+            except UnicodeDecodeError as error:
+                raise HistoryError(number, f"not UTF-8: {error.reason}") from error
+    return read_jepsen(text.getvalue(), independent, model.action)
 
 
 def _looks_like_json(content: bytes) -> bool:

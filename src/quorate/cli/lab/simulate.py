@@ -29,6 +29,7 @@ from quorate.cli.common.progress import REDRAW_INTERVAL_S, ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import echo, supports_unicode
 from quorate.common.docs_links import docs_help
+from quorate.common.text import split_list
 from quorate.node.config.config import MAX_MEMBERS
 from quorate.node.config.protocols import PROTOCOL_NAMES
 from quorate.simulation.runner import report
@@ -459,7 +460,7 @@ def _parse_faults(text: str, known: Mapping[str, str]) -> tuple[str, ...]:
     """
     if text in (ALL, NONE):
         return tuple(known) if text == ALL else ()
-    names = [name.strip() for name in text.split(",")]
+    names = split_list(text) or [text]
     for name in names:
         if name not in known:
             raise click.BadParameter(

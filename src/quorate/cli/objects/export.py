@@ -17,7 +17,7 @@ import click
 from quorate.cli.common.credentials import certificate_options, create_tls_context, load_token
 from quorate.cli.common.discovery import local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError, UnavailableError
-from quorate.cli.common.paths import UserPath
+from quorate.cli.common.paths import UserPath, split_arguments
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.terminal import echo
 from quorate.common.text import escape_controls, split_list
@@ -38,7 +38,7 @@ the start of the export. For a backup, use `quorate snapshot save`.
 
 
 @click.command(epilog=EPILOG)
-@click.argument("classes", metavar="[CLASS]...", nargs=-1)
+@click.argument("classes", metavar="[CLASS]...", nargs=-1, callback=split_arguments)
 @click.option(
     "-o",
     "--output",

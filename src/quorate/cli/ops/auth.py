@@ -12,6 +12,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from quorate.cli.common.errors import CliError, UnavailableError
+from quorate.cli.common.paths import split_arguments
 from quorate.cli.common.terminal import echo
 from quorate.cli.kv.connect import ConnectionConfig, cluster_options
 from quorate.client.etcd.client import EtcdClient
@@ -48,7 +49,7 @@ def auth() -> None:
 
 
 @auth.command()
-@click.argument("applications", metavar="[APPLICATION]...", nargs=-1)
+@click.argument("applications", metavar="[APPLICATION]...", nargs=-1, callback=split_arguments)
 @click.option("--keep-existing", is_flag=True, help="Trust the users and roles that exist already.")
 @cluster_options
 def enable(cluster: ConnectionConfig, applications: tuple[str, ...], keep_existing: bool) -> None:

@@ -15,7 +15,7 @@ import click
 from click.decorators import FC
 
 from quorate.cli.common.errors import CliError
-from quorate.cli.common.paths import UserPath
+from quorate.cli.common.paths import UserPath, split_arguments
 from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import echo
 from quorate.cli.ops.config_template import render_host_config
@@ -41,6 +41,7 @@ from quorate.common.security.certificate_identity import (
 )
 from quorate.common.security.ip_addresses import is_loopback
 from quorate.common.security.revocation import RevocationList, RevocationListError, format_serial, parse_serial
+from quorate.common.user_files import expand_home
 from quorate.node.config.config import ConfigError, make_config
 
 DEFAULT_CERTS_DIR = Path("quorate-certs")
@@ -93,7 +94,7 @@ def certs() -> None:
 
 @certs.command("cluster", epilog=docs_help("operations/deploy.md"))
 @click.argument("cluster")
-@click.argument("hosts", metavar="HOST...", nargs=-1, required=True)
+@click.argument("hosts", metavar="HOST...", nargs=-1, required=True, callback=split_arguments)
 @click.option("--operator", metavar="NAME", default="admin", show_default=True, help="Name of the operator.")
 @click.option("--client", metavar="NAME", default="app", show_default=True, help="Name of the application.")
 @click.option(
@@ -185,7 +186,7 @@ def authority(cluster: str, directory: Path, days: int) -> None:
 
 @certs.command()
 @click.argument("node_id", metavar="NODE", type=click.IntRange(0))
-@click.argument("hosts", metavar="HOST...", nargs=-1, required=True)
+@click.argument("hosts", metavar="HOST...", nargs=-1, required=True, callback=split_arguments)
 @directory_option
 @days_option(NODE_VALIDITY_DAYS)
 def node(node_id: int, hosts: tuple[str, ...], directory: Path, days: int) -> None:
@@ -199,7 +200,7 @@ def node(node_id: int, hosts: tuple[str, ...], directory: Path, days: int) -> No
 
 @certs.command("data-node")
 @click.argument("node_id", metavar="NODE", type=click.IntRange(0))
-@click.argument("hosts", metavar="HOST...", nargs=-1, required=True)
+@click.argument("hosts", metavar="HOST...", nargs=-1, required=True, callback=split_arguments)
 @directory_option
 @days_option(NODE_VALIDITY_DAYS)
 def data_node(node_id: int, hosts: tuple[str, ...], directory: Path, days: int) -> None:
@@ -275,7 +276,7 @@ def _select(ca: CertificateAuthority, known: list[CertificateInfo], target: str)
     by_name = [c for c in known if c.identity is not None and target in (c.identity.file_stem, c.identity.name)]
     if len(names := sorted({c.identity.file_stem for c in by_name if c.identity is not None})) > 1:
         raise CliError(f"{target} is ambiguous: use {' or '.join(names)}.")
-    path = next((path for path in (Path(target), ca.directory / target) if path.is_file()), None)
+    path = next((path for path in (Path(expand_home(target)), ca.directory / target) if path.is_file()), None)
     candidates = by_name or ([] if path is None else [describe_certificate(path)])
     if not candidates:
         raise CliError(f"{target} is neither a file nor a name in {ca.directory}. See `quorate certs list`.")

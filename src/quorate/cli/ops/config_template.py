@@ -18,6 +18,7 @@ from typing import Any, TypeAlias
 
 from quorate.cli.common.errors import InvalidConfigError
 from quorate.common.security.ip_addresses import is_loopback
+from quorate.common.user_files import read_text
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, SettingValue, listen_value, load_config
 from quorate.node.config.protocols import CLUSTER_SERVICE, format_protocols, parse_stored_protocols
@@ -63,7 +64,7 @@ def read_template(file: Path, node: int | None, *, override_node: bool = False) 
     """
     overrides: dict[str, SettingValue] = {}
     with suppress(OSError, ValueError, TypeError):  # `load_config` reports these.
-        settings = tomllib.loads(file.read_text(encoding="utf-8"))
+        settings = tomllib.loads(read_text(file))
         if node is not None and (override_node or "node" not in settings):
             overrides["node"] = node
         # `quorate serve` takes the services and the code from its command line.

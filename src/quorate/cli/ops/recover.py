@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING
 import click
 
 from quorate.cli.common.errors import CliError
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.ops.config_template import read_template
 from quorate.cli.ops.member import NODE_ID_TYPE, parse_peer_address
 from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
@@ -57,11 +59,11 @@ If a majority of the voters is still alive, use `quorate member replace` instead
 
 
 @click.command(epilog=EPILOG)
-@click.option("--data", type=click.Path(path_type=Path), metavar="DIR", help="Data directory of the surviving node.")
+@click.option("--data", type=UserPath(path_type=Path), metavar="DIR", help="Data directory of the surviving node.")
 @click.option(
     "--config",
     "file",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     metavar="FILE",
     help="The node's configuration file. Supplies the directory, ID and address, and is the template for the new "
     "configuration.",
@@ -121,18 +123,16 @@ def _recover_from_directory(data: Path, options: RecoveryOptions, yes: bool, tem
         template = read_template(data / "node.toml", options.node)  # A node directory of `quorate up`.
     with _open_disk(directory) as disk:
         if (interrupted := resume_recovery(disk)) is not None:
-            click.echo(describe_resumed_recovery(interrupted, directory, template))
+            echo(describe_resumed_recovery(interrupted, directory, template))
             return
         source = inspect_data_dir(disk)
-        click.echo(describe_source(source, directory))
-        click.echo(f"\n{WARNING}\n")
+        echo(describe_source(source, directory))
+        echo(f"\n{WARNING}\n")
         if not yes:
             click.confirm(f"Create a new cluster from {directory}?", abort=True)
         recovery = asyncio.run(recover_directory(disk, source, options, "a new cluster was made by quorate recover"))
-    click.echo(f"recovered {directory}; its previous contents are in {directory / recovery.archive_dir}\n")
-    click.echo(
-        describe_bump(recovery.services, options.revision_bump) + format_next_steps(recovery, directory, template)
-    )
+    echo(f"recovered {directory}; its previous contents are in {directory / recovery.archive_dir}\n")
+    echo(describe_bump(recovery.services, options.revision_bump) + format_next_steps(recovery, directory, template))
 
 
 def find_data_dir(directory: Path) -> Path:

@@ -18,8 +18,10 @@ from quorate.cli.common.endpoints import endpoint_option, find_node, format_comm
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import format_bytes, render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.ops.member_change import check_change_response, submit_change
 from quorate.common.docs_links import docs_help
+from quorate.common.text import split_list
 from quorate.net.wire.admin import ChangeResponse, ShardList, ShardStatus
 from quorate.node.config.config import DEFAULT_REVISION_BUMP, MAX_REVISION_BUMP
 from quorate.services.common.shard_map import MAX_SHARDS, MoveObstacle
@@ -162,7 +164,7 @@ class ShardAdmin:
                 if not is_started(listing):
                     raise
         if listing.reshard is not None:
-            click.echo(f"a reshard to {_count(shard_count, 'shard')} is already in progress")
+            echo(f"a reshard to {_count(shard_count, 'shard')} is already in progress")
 
 
 def _leads_to(listing: ShardList, shard_count: int) -> bool:
@@ -244,7 +246,7 @@ def _run_change(
                 f"interrupted: a change that has started continues in the background. Check `{list_command}`."
             ) from None
 
-    click.echo(asyncio.run(run()))
+    echo(asyncio.run(run()))
 
 
 @click.group(epilog=EPILOG)
@@ -273,9 +275,9 @@ def list_shards(endpoints: Endpoints, as_json: bool) -> None:
         document = msgspec.to_builtins(listing)
         for entry in document["shards"]:
             entry["calls_per_s"] = load.get(entry["shard"])
-        click.echo(json.dumps(document, indent=2))
+        echo(json.dumps(document, indent=2))
         return
-    click.echo(f"{_shard_table(listing, load)}\n\n{_node_table(listing)}")
+    echo(f"{_shard_table(listing, load)}\n\n{_node_table(listing)}")
     fewest = min(len(shard.replicas) - len(shard.adding) + len(shard.removing) for shard in listing.shards)
     notes = [
         f"replication factor {listing.replica_count}; every shard tolerates {_count((fewest - 1) // 2, 'failure')}"
@@ -287,7 +289,7 @@ def list_shards(endpoints: Endpoints, as_json: bool) -> None:
         notes += ["the reshard is cancelled, and ends after its current batch"] * reshard.is_cancelled
     if (recovery := listing.recovery) is not None and not recovery.is_finished:
         notes.append("a recovery of shards is in progress")
-    click.echo("\n" + "\n".join(notes + _obstacles(listing)))
+    echo("\n" + "\n".join(notes + _obstacles(listing)))
 
 
 def _calls_per_second(first: ShardList, second: ShardList, interval_s: float) -> dict[int, int]:
@@ -368,7 +370,7 @@ def reshard(
         raise click.UsageError("pass --shards, --replicas or both")
     if replicas is not None and replicas < 3:
         risk = "loses its data with one disk" if replicas == 1 else "needs both for a quorum"
-        click.echo(
+        echo(
             f"warning: a shard with {_count(replicas, 'replica')} {risk}, and is unavailable during a restart. "
             "Use --replicas 3 to tolerate one failure.",
             err=True,
@@ -489,7 +491,7 @@ def drain(node: int, cancel: bool, no_wait: bool, timeout_s: float, endpoints: E
 
 
 def _parse_nodes(context: click.Context, parameter: click.Parameter, values: Sequence[str]) -> list[int]:
-    parts = [part.strip() for value in values for part in value.split(",")]
+    parts = split_list(",".join(values)) or values
     if invalid := [part for part in parts if not (part.isascii() and part.isdecimal() and len(part) < 10)]:
         raise click.BadParameter(f"expected node IDs such as 1 2, not {invalid[0]!r}")
     return sorted({*map(int, parts)})
@@ -539,9 +541,9 @@ def recover(
 
     plan, listing = asyncio.run(show_plan())
     if plan.danger is not None:
-        click.echo(f"At risk: {plan.danger}. The lost nodes must never run with their old data again.")
+        echo(f"At risk: {plan.danger}. The lost nodes must never run with their old data again.")
     if dry_run:
-        click.echo("dry run: nothing was changed")
+        echo("dry run: nothing was changed")
         return
     if plan.danger is None and (listing.recovery is None or {*nodes}.isdisjoint(listing.recovery.lost_nodes)):
         return
@@ -595,4 +597,4 @@ def leader_zone(zone: str, is_cleared: bool, endpoints: Endpoints) -> None:
         await admin.request("leader-zone", {"zone": zone})
 
     asyncio.run(request())
-    click.echo(f"leaders are moving to the zone {zone}" if zone else "leaders may now be in any zone")
+    echo(f"leaders are moving to the zone {zone}" if zone else "leaders may now be in any zone")

@@ -23,8 +23,10 @@ from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError
 from quorate.cli.common.cluster_status import format_shards
 from quorate.cli.common.endpoints import endpoint_option, find_node
 from quorate.cli.common.errors import CliError
+from quorate.cli.common.paths import UserPath
 from quorate.cli.common.progress import ProgressDisplay, spinner
 from quorate.cli.common.tables import format_bytes, render_table
+from quorate.cli.common.terminal import echo
 from quorate.cli.ops.config_template import (
     NodeSpec,
     Settings,
@@ -39,6 +41,7 @@ from quorate.cli.ops.migration import etcd_snapshot
 from quorate.cli.ops.migration.etcd_snapshot import is_etcd_file, load_etcd_file
 from quorate.cli.ops.migration.zookeeper_data_dir import load_zookeeper_dir
 from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
+from quorate.common.text import split_list
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.config import NodeConfig, config_to_dict
 from quorate.node.config.protocols import strip_quorum_sizes
@@ -88,7 +91,7 @@ s3_endpoint_option = click.option(
 log_dir_option = click.option(
     "--data-log-dir",
     "log_dir",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=UserPath(exists=True, file_okay=False, path_type=Path),
     metavar="DIR",
     help="ZooKeeper's dataLogDir, if FILE is a ZooKeeper dataDir that does not contain the transaction logs.",
 )
@@ -139,7 +142,7 @@ Examples:
 FILE is created only after the backup is complete, verified and synced to disk. An interrupted save leaves no file.
 """
 )
-@click.argument("location", metavar="FILE", type=click.Path())
+@click.argument("location", metavar="FILE", type=UserPath())
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists, once the new backup is complete.")
 @click.option("--partial", "is_partial", is_flag=True, help="Omit the shards that have no leader, instead of failing.")
 @s3_endpoint_option
@@ -158,7 +161,7 @@ def save(location: str, force: bool, is_partial: bool, s3_endpoint: str, endpoin
                 client.upload(path, location)
     else:
         info = _save_file(Path(location), force, is_partial, endpoints)
-    click.echo(f"saved {location}: {format_bytes(info.size_bytes)}, all checksums are valid\n\n{describe_backup(info)}")
+    echo(f"saved {location}: {format_bytes(info.size_bytes)}, all checksums are valid\n\n{describe_backup(info)}")
     _warn_about_missing_data(info)
 
 
@@ -192,9 +195,9 @@ def _save_file(file: Path, force: bool, is_partial: bool, endpoints: Endpoints) 
 
 def _warn_about_missing_data(info: BackupInfo) -> None:
     if info.header.omitted_groups:
-        click.echo(f"warning: {describe_partial(info)}. Restoring it needs --partial", err=True)
+        echo(f"warning: {describe_partial(info)}. Restoring it needs --partial", err=True)
     for node in info.skipped_nodes:
-        click.echo(
+        echo(
             f"warning: node {node} was unreachable or could not serve objects, so the backup lacks any writes to "
             "eventually consistent objects that only it held",
             err=True,
@@ -248,7 +251,7 @@ Examples:
   quorate snapshot inspect backup.quorate --json && echo ok
 """
 )
-@click.argument("location", metavar="FILE", type=click.Path())
+@click.argument("location", metavar="FILE", type=UserPath())
 @click.option("--json", "as_json", is_flag=True, help="Print the summary as JSON.")
 @skip_hash_check_option
 @log_dir_option
@@ -263,15 +266,15 @@ def inspect(location: str, as_json: bool, skip_hash_check: bool, log_dir: Path |
     with _local_file(location, s3_endpoint) as file:
         if is_zookeeper_dir(file, log_dir):
             loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=skip_hash_check)
-            click.echo(json.dumps(loaded.summary, indent=2) if as_json else loaded.text)
+            echo(json.dumps(loaded.summary, indent=2) if as_json else loaded.text)
             return
         if is_etcd_file(file):
             store = load_etcd_file(file, skip_hash_check=skip_hash_check)
             data, text = etcd_snapshot.snapshot_to_dict(file, store), etcd_snapshot.describe_snapshot(file, store)
-            click.echo(json.dumps(data, indent=2) if as_json else f"{location}: the checksum is valid\n\n{text}")
+            echo(json.dumps(data, indent=2) if as_json else f"{location}: the checksum is valid\n\n{text}")
             return
         info, _ = load_backup(file)
-        click.echo(
+        echo(
             json.dumps(backup_to_dict(info), indent=2)
             if as_json
             else f"{location}: all checksums are valid\n\n{describe_backup(info)}"
@@ -391,7 +394,7 @@ def _parse_members(
     context: click.Context, option: click.Parameter, values: Sequence[str]
 ) -> list[tuple[Member, NodeLabels]]:
     members = []
-    for value in values:
+    for value in (",".join(split_list(each)) for each in values):
         if not re.fullmatch(r"[0-9]+=[^,]+(,role=(core|data)|,(zone|host)=[\w.-]{1,63})*", value, re.ASCII):
             raise click.BadParameter(f"expected ID=HOST:PORT[,role=data][,zone=NAME][,host=NAME], not {value!r}")
         (node, address), *pairs = [part.partition("=")[::2] for part in value.split(",")]
@@ -422,11 +425,11 @@ If the shards do not fit on one node, list all new nodes with --member. DIR then
 configuration file for each of them.
 """
 )
-@click.argument("location", metavar="FILE", type=click.Path())
+@click.argument("location", metavar="FILE", type=UserPath())
 @click.option(
     "--data",
     required=True,
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     metavar="DIR",
     help="Data directory of the new node. Must be new or empty.",
 )
@@ -456,7 +459,7 @@ configuration file for each of them.
 @log_dir_option
 @click.option(
     "--config",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     metavar="FILE",
     help="The configuration of a former node. The printed configuration copies its listeners, TLS and other settings.",
 )
@@ -488,7 +491,7 @@ def restore(
         if is_zookeeper_dir(file, log_dir):
             require_empty_target(data)
             loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=skip_hash_check)
-            click.echo(f"{loaded.text}\n")
+            echo(f"{loaded.text}\n")
             source = ImportedStore("zookeeper", "ZooKeeper data directory", loaded.store)
         elif is_etcd_file(file):
             source = ImportedStore("etcd", "etcd snapshot", load_etcd_file(file, skip_hash_check=skip_hash_check))
@@ -501,12 +504,10 @@ def restore(
                 raise click.UsageError(f"--member needs a backup of a sharded cluster, not this {source.kind}")
             cluster = cluster or source.service
         elif members:
-            click.echo(
-                _restore_members(file, data, source, members, cluster or source.cluster, template, revision_bump)
-            )
+            echo(_restore_members(file, data, source, members, cluster or source.cluster, template, revision_bump))
             return
         options = create_recovery_options(node_id, peer, revision_bump, cluster)
-        click.echo(run_restore(location, file, data, options, source, template))
+        echo(run_restore(location, file, data, options, source, template))
 
 
 def _restore_members(

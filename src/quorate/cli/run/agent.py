@@ -16,6 +16,7 @@ from quorate.cli.common.errors import InvalidConfigError
 from quorate.cli.common.paths import UserPath
 from quorate.cli.common.terminal import echo
 from quorate.common.docs_links import docs_help
+from quorate.common.text import split_list
 
 EPILOG = """\b
 Examples:
@@ -92,7 +93,7 @@ def agent(
     from quorate.cli.run.agent_process import run_agent
     from quorate.services.consul.client_agent.config import AgentConfigError, load_config
 
-    servers = [server.strip() for each in join for server in each.split(",") if server.strip()]
+    servers = split_list(",".join(join))
     options = (*settings.items(), ("ports", (("http", http_port), ("dns", dns_port))))
     load = partial(load_config, [*config_dir, *config_file], servers, (("node_name", socket.gethostname()),), options)
     try:

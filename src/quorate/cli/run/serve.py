@@ -53,6 +53,7 @@ from quorate.cli.run.options import (
 )
 from quorate.cli.run.reload import CodeWatcher
 from quorate.common.docs_links import docs_help
+from quorate.common.user_files import read_text
 from quorate.node.config.config import MAX_CORE_NODES, MAX_MEMBERS, NodeConfig, SettingValue
 from quorate.node.config.variables import variable_for
 from quorate.objects.model.schema import Schema, parse_schema
@@ -317,7 +318,7 @@ def _config_overrides(config: Path, file: Path, variables: Mapping[str, str]) ->
     """Return the settings that this command adds to the configuration file. An unreadable file is reported later."""
     settings: dict[str, SettingValue] = {"objects.code": str(file.absolute())}
     try:
-        has_services = "services" in tomllib.loads(config.read_text(encoding="utf-8"))
+        has_services = "services" in tomllib.loads(read_text(config))
     except (OSError, ValueError):
         has_services = True
     return settings if has_services or variable_for("services") in variables else {"services": "objects", **settings}

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from quorate.common.text import escape_record
+
 MAX_READ_BYTES: Final = 1 << 20
 MAX_FAILURES_PER_READ: Final = 10
 _LOGGERS: Final = ("quorate.objects.worker.", "quorate.services.objects.workers.")
@@ -37,10 +39,9 @@ class FailureReader:
             text, self._offset = file.read().decode(errors="replace"), file.tell()
         failures = [*filter(None, map(_parse_failure, _RECORD_START.split(text)))]
         for failure in failures[:MAX_FAILURES_PER_READ]:
-            # An exception may repeat a client's input, which must not control the terminal.
-            lines = ["".join(c if c.isprintable() else " " for c in line) for line in failure.split("\n")]
+            lines = failure.split("\n")
             if lines[1:-1] and lines[1:-1] == self._last_frames:
-                yield f"node {self._node}: {lines[0]}: {lines[-1]} (same traceback)"
+                yield f"node {self._node}: {lines[0]}: {lines[-1].lstrip()} (same traceback)"
             else:
                 self._last_frames = lines[1:-1]
                 yield f"node {self._node}: " + "\n".join(lines)
@@ -54,5 +55,6 @@ def _parse_failure(record: str) -> str:
         match = _TEXT_RECORD.match(record)
         fields = match.groupdict() if match else json.loads(record.partition("\n")[0])
         if fields["level"].lower() != "info" and fields["logger"].startswith(_LOGGERS):
-            return f"{fields['message']}\n{fields.get('stacktrace', '')}".rstrip()
+            text = f"{fields['message']}\n{fields.get('stacktrace', '')}".rstrip()
+            return text if match else escape_record(text)  # The text format is escaped already.
     return ""

@@ -38,6 +38,7 @@ from quorate.cli.run.options import (
     resolve_ports,
 )
 from quorate.common.docs_links import docs_help
+from quorate.common.text import split_list
 from quorate.node.config.config import NodeConfig, SettingValue, parse_services
 from quorate.node.config.protocols import PROTOCOL_NAMES, format_protocols, parse_protocols
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
@@ -161,7 +162,7 @@ def up(
 
 def _parse_services(text: str) -> tuple[str, ...]:
     try:
-        services = parse_services(text.split(","))
+        services = parse_services(split_list(text))
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
     for name in services:

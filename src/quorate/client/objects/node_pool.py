@@ -26,7 +26,7 @@ from quorate.client.shared.slot_cache import SlotCache
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.tls_context import default_context
-from quorate.common.text import get_logger
+from quorate.common.text import get_logger, split_list
 from quorate.net.failover import Failover, Health
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.failover import HttpNode
@@ -98,7 +98,7 @@ class NodePool:
         self._create_client: Final = create_client
         self.random: Final = random
         self.auth_headers: Final = auth_headers
-        self._configured: Final = [self._make_node(url.strip()) for item in urls for url in item.split(",")]
+        self._configured: Final = [self._make_node(url) for item in urls for url in split_list(item)]
         """The nodes that the caller gave, which are never forgotten."""
         if not self._configured:
             raise ValueError(f'no address: expected a URL like "{DEFAULT_ADDRESS}", or several')

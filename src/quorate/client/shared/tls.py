@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterable
 from functools import cached_property
 from typing import Any, Final, Self, TypeAlias
 
-from quorate.common.security.tls_context import default_context
+from quorate.common.security.tls_context import check_pem_files, default_context
 from quorate.common.text import get_logger
+from quorate.common.user_files import absolute_path
 
 LOG: Final = get_logger("quorate.client.tls")
 
@@ -30,7 +31,7 @@ class ReloadingTlsContext(ssl.SSLContext):
     def __init__(self, ca: File, cert: File, key: File, checks_host: bool = True) -> None:
         """Load the files.  Raises OSError or ssl.SSLError if they cannot be used."""
         # Absolute paths, because the program may change its working directory.
-        self._files = [None if file is None else os.path.join(os.getcwd(), file) for file in (ca, cert, key)]
+        self._files = [None if file is None else str(absolute_path(file)) for file in (ca, cert, key)]
         self._checks_host = checks_host
         self._protocols: list[str] = []
         self._version = self._file_versions()
@@ -81,6 +82,7 @@ class ReloadingTlsContext(ssl.SSLContext):
         context = default_context(ca=ca)
         context.check_hostname = self._checks_host
         if cert is not None:
+            check_pem_files(cert, key)
             context.load_cert_chain(cert, key, password)
         if self._protocols:
             context.set_alpn_protocols(self._protocols)

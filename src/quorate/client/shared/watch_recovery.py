@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from logging import INFO, WARNING, getLogger
+from logging import INFO, WARNING
 from typing import Final, Self
 
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import EtcdClientClosed, EtcdClientError
 from quorate.client.etcd.watch import Watch
 from quorate.client.shared.values import decode_key
+from quorate.common.text import get_logger
 from quorate.errors import Compacted
 from quorate.net.wire.etcd.etcd_pb2 import (
     RangeRequest,
@@ -26,7 +27,7 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     WatchResponse,
 )
 
-LOG: Final = getLogger("quorate.client")
+LOG: Final = get_logger("quorate.client")
 RETRY_DELAY_S: Final = 0.2
 
 

@@ -30,6 +30,7 @@ from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, en
 from quorate.client.zookeeper.tree_watch import SubtreeWatch
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.random_source import RandomSource
+from quorate.common.text import split_list
 from quorate.errors import OutcomeUnknown, Refused, Unavailable
 from quorate.net.wire.zookeeper.protocol import Stat
 
@@ -71,9 +72,7 @@ def parse_address(address: str) -> tuple[list[str], str, str | None]:
         raise ValueError("write a slash in the password as %2F, or give a port if the chroot contains @")
     userinfo, _, hosts = hosts.rpartition("@")
     user, _, password = userinfo.partition(":")
-    endpoints = [
-        host if ":" in host.rpartition("]")[2] else f"{host}:{DEFAULT_PORT}" for host in hosts.split(",") if host
-    ]
+    endpoints = [host if ":" in host.rpartition("]")[2] else f"{host}:{DEFAULT_PORT}" for host in split_list(hosts)]
     return (
         endpoints or [*LOCAL_CLUSTER],
         f"/{chroot.strip('/')}" if slash and chroot.strip("/") else "",

@@ -31,6 +31,7 @@ from quorate.common.platforms import IS_POSIX
 from quorate.common.security.certificate_identity import CertificateIdentity, IdentityKind
 from quorate.common.security.revocation import RevocationList, crl_number, format_serial
 from quorate.common.security.validity import is_issued_by
+from quorate.common.user_files import read_bytes
 
 if IS_POSIX:
     import fcntl
@@ -106,7 +107,7 @@ class CertificateAuthority:
         certificate = load_certificate(_pem_path(directory, CA_FILE_STEM))
         path = directory / f"{CA_FILE_STEM}.key"
         try:
-            key = serialization.load_pem_private_key(path.read_bytes(), None)
+            key = serialization.load_pem_private_key(read_bytes(path), None)
         except (ValueError, TypeError) as error:
             raise CertificateError(f"{path} does not contain a readable private key: {error}") from error
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
@@ -203,7 +204,7 @@ def check_application_name(name: str, operator: str = "") -> None:
 def load_certificate(path: Path) -> x509.Certificate:
     """Return the first certificate in a PEM file. Raises `CertificateError` or `OSError`."""
     try:
-        return x509.load_pem_x509_certificate(path.read_bytes())
+        return x509.load_pem_x509_certificate(read_bytes(path))
     except ValueError as error:
         raise CertificateError(f"{path} does not contain a certificate: {error}") from error
 
@@ -211,7 +212,7 @@ def load_certificate(path: Path) -> x509.Certificate:
 def read_expiries(path: Path) -> list[float]:
     """Return when each certificate in a PEM file expires, in Unix seconds. Raises `CertificateError` or `OSError`."""
     try:
-        return [cert.not_valid_after_utc.timestamp() for cert in x509.load_pem_x509_certificates(path.read_bytes())]
+        return [cert.not_valid_after_utc.timestamp() for cert in x509.load_pem_x509_certificates(read_bytes(path))]
     except ValueError as error:
         raise CertificateError(f"{path} does not contain a certificate: {error}") from error
 

@@ -20,6 +20,8 @@ from typing import Any, Final, cast
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
+from quorate.common.user_files import read_bytes
+
 MAX_CRL_BYTES: Final = 4 << 20
 """Enough for about 50,000 entries. The limit bounds the time for which a reload blocks the event loop."""
 
@@ -131,13 +133,9 @@ def parse_serial(text: str) -> int | None:
 
 def _read_file(path: Path) -> bytes:
     try:
-        with path.open("rb") as file:
-            content = file.read(MAX_CRL_BYTES + 1)
+        return read_bytes(path, MAX_CRL_BYTES)
     except OSError as error:
         raise RevocationListError(f"{path} cannot be read: {error.strerror}") from error
-    if len(content) > MAX_CRL_BYTES:
-        raise RevocationListError(f"{path} is larger than {MAX_CRL_BYTES >> 20} MiB")
-    return content
 
 
 def parse_lists(path: Path, content: bytes) -> list[x509.CertificateRevocationList]:

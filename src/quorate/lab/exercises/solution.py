@@ -26,6 +26,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
+from quorate.common.user_files import read_bytes
 from quorate.simulation.runtime.violation import Violation
 
 CALL_CPU_LIMIT_S: Final = 2
@@ -92,7 +93,7 @@ class Solution:
 
     def __init__(self, path: Path) -> None:
         self.path: Final = path
-        self.source: Final = path.read_bytes()
+        self.source: Final = read_bytes(path)
         self._output = _Output()
 
     @cached_property

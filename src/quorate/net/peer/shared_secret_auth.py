@@ -17,6 +17,7 @@ eavesdropping or tampering.
 
 from __future__ import annotations
 
+import codecs
 import hmac
 from typing import Final, Protocol, TypeVar
 
@@ -65,6 +66,10 @@ class SharedSecret:
 
     def __init__(self, key: bytes, random: RandomBytes) -> None:
         self._key = key
+        # Files with and without a byte order mark hold the same secret. Each node still signs with its file's exact
+        # bytes, because earlier releases accept nothing else during a rolling upgrade.
+        unmarked = key.removeprefix(codecs.BOM_UTF8).strip()
+        self._accepted_keys = dict.fromkeys((key, unmarked, codecs.BOM_UTF8 + unmarked))
         self._random = random
 
     def new_nonce(self) -> bytes:
@@ -76,7 +81,8 @@ class SharedSecret:
 
     def verify(self, proof: bytes, *transcript: str | int | bytes) -> None:
         """Raise `HandshakeError` unless `proof` is the HMAC of `transcript`."""
-        if not hmac.compare_digest(proof, self.sign(*transcript)):
+        message = msgspec.msgpack.encode(transcript)
+        if not any(hmac.compare_digest(proof, hmac.digest(key, message, "sha256")) for key in self._accepted_keys):
             raise HandshakeError(_WRONG_SECRET_MESSAGE)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from quorate.common.security.tls_context import default_context
+from quorate.common.security.tls_context import check_pem_files, default_context
 
 
 class EncryptedKeyError(OSError):
@@ -44,6 +44,7 @@ def server_context(
     if protocols:
         context.set_alpn_protocols(list(protocols))
     if ca is not None:
+        check_pem_files(ca)
         context.load_verify_locations(ca)
         context.verify_mode = verify_mode
     return context
@@ -81,4 +82,5 @@ def load_certificate(context: ssl.SSLContext, certificate: Path, key: Path) -> N
         # Without this callback, OpenSSL prompts on the terminal, or fails with "Invalid argument" if there is none.
         raise EncryptedKeyError(f"{key} is encrypted")
 
+    check_pem_files(certificate, key)
     context.load_cert_chain(certificate, key, reject_passphrase)

@@ -24,6 +24,7 @@ import msgspec
 
 from quorate.common.runtime.fair_share import ClientId, host_of
 from quorate.common.security.principal import ANONYMOUS, Principal
+from quorate.common.text import escape_controls
 from quorate.net.server.connection_budget import ConnectionShare
 from quorate.node.config.config import NodeConfig
 
@@ -280,7 +281,8 @@ def _append(path: Path, entries: Sequence[AuditRecord]) -> None:
     if path.exists() and path.stat().st_size > MAX_FILE_BYTES:
         _rotate(path)
     with open(_open_for_append(path), "ab") as file:
-        file.write(msgspec.json.Encoder().encode_lines(entries))
+        # JSON allows characters in a string that some readers take for the end of a line or for a control code.
+        file.write(escape_controls(msgspec.json.Encoder().encode_lines(entries).decode(), keep="\n").encode())
 
 
 def _rotate(path: Path) -> None:

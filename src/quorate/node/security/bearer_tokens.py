@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from quorate.common.user_files import read_text
 from quorate.node.security.tls_reloader import check_file_permissions
 
 _log = logging.getLogger(__name__)
@@ -49,7 +50,7 @@ class CredentialFile(ABC):
 
     def _read(self) -> list[tuple[str, bytes]]:
         try:
-            content = self._path.read_bytes()
+            content = read_text(self._path).encode()
         except OSError as error:
             raise OSError(f"{self._setting}: {self._path} cannot be read: {error.strerror}") from error
         check_file_permissions(self._setting, self._path)

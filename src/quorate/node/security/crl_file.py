@@ -17,6 +17,7 @@ import zlib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from quorate.common.user_files import read_bytes
 from quorate.net.wire.admin import CrlStatus
 from quorate.node.config.config import NodeConfig
 from quorate.node.security.tls_reloader import TlsFiles, stat_files
@@ -94,7 +95,7 @@ class CrlFile:
         authorities: list[x509.Certificate] = []
         for path in self._ca_paths:
             with contextlib.suppress(OSError, ValueError):  # `TlsFiles` reports it if a listener uses the file.
-                authorities += x509.load_pem_x509_certificates(path.read_bytes())
+                authorities += x509.load_pem_x509_certificates(read_bytes(path))
         # A listener that has refused its new files still trusts the previous CAs, so their revocations must stay.
         for files in self.listeners.values():
             authorities += files.loaded.authorities + files.loaded.issuers

@@ -31,10 +31,7 @@ class PasswordFile(CredentialFile):
         self._passwords = dict(entries)
 
     def _parse(self, content: bytes) -> Iterator[tuple[str, bytes]]:
-        try:
-            text = content.decode()
-        except UnicodeDecodeError:
-            raise OSError(f"{self._setting}: {self._path} is not valid UTF-8") from None
+        text = content.decode()
         return self._parse_jaas(text) if _JAAS_SERVER_SECTION.search(text) else self._parse_lines(text)
 
     def _parse_lines(self, text: str) -> Iterator[tuple[str, bytes]]:

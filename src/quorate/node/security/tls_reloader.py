@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from quorate.common.security.certificate_identity import CertificateIdentity
+from quorate.common.user_files import read_bytes
 from quorate.net.tls.contexts import EncryptedKeyError, check_handshake, peer_client_context, server_context
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.node.config.config import NodeConfig
@@ -98,7 +99,7 @@ def read_secret(config: NodeConfig) -> bytes | None:
     if path is None:
         return None
     try:
-        secret = path.read_bytes().strip()
+        secret = read_bytes(path).strip()  # A secret may be binary. `SharedSecret` allows for a byte order mark.
     except OSError as error:
         raise OSError(f"secret_file: {path} cannot be read: {error.strerror}") from error
     check_file_permissions("secret_file", path)
@@ -220,7 +221,7 @@ class TlsFiles:
         for name, path in (("cert", tls.cert), ("key", tls.key), (ca_key, ca_path), ("ca", node.ca if node else None)):
             try:
                 if path is not None:
-                    path.read_bytes()
+                    read_bytes(path)
             except OSError as error:
                 raise OSError(f"tls.{name}: {path} cannot be read: {error.strerror}") from error
         chain = _parse_file("cert", tls.cert)
@@ -277,7 +278,7 @@ def _parse_file(key: str, path: Path) -> list[Certificate]:
     """Parse the file of `tls.KEY`. Raises OSError if that fails, even if OpenSSL accepts the file."""
     from cryptography import x509
 
-    content = path.read_bytes()
+    content = read_bytes(path)
     if b"-----BEGIN " not in content:
         raise OSError(f"[tls]: the files must be in PEM format, but that of tls.{key} is not: {path}")
     try:
@@ -330,7 +331,7 @@ def _check_node_certificate(tls: TlsConfig, certificate: Certificate, node: Node
             f"other nodes require the URI {identity.uri} among its subject alternative names: create such a "
             f"certificate with `quorate certs {identity.kind} {identity.name} HOST`"
         )
-    digests = tuple(hashlib.sha256(path.read_bytes()).digest() for path in (tls.cert, tls.key, node.ca))
+    digests = tuple(hashlib.sha256(read_bytes(path)).digest() for path in (tls.cert, tls.key, node.ca))
     if problem := _handshake_problem(tls.cert, tls.key, node.ca, digests):
         raise OSError(
             f"tls.cert: nodes that trust {node.ca} would reject {tls.cert} ({problem}): it must be issued by a CA in "

@@ -19,6 +19,7 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
+from quorate.common.user_files import read_bytes
 from quorate.objects.model.base import (
     ACTIVITY_ATTR,
     ACTIVITY_NAME_ATTR,
@@ -150,7 +151,7 @@ def load(code: Path, source: bytes | None = None) -> UserCode:
     if file.suffix != ".py":
         raise LoadError(_describe_missing_module(file))
     try:
-        source = file.read_bytes() if source is None else source
+        source = read_bytes(file) if source is None else source
     except OSError as error:
         raise LoadError(f"{file} cannot be read: {error.strerror}") from error
     root = file.parent

@@ -2,7 +2,8 @@
 
 A node starts a worker with this command, and passes the content of FILE on standard input:
 
-    python -m quorate.objects.worker.main FILE SOCKET_FD MARKER_FD STOP_FD LIMIT_S MAX_BYTES LOG_LEVEL LOG_FORMAT NODE
+    python -m quorate.objects.worker.main FILE SOCKET_FD MARKER_FD STOP_FD LIMIT_S MAX_BYTES \\
+        LOG_LEVEL LOG_FORMAT NODE RELAY_KEY
 
 With FILE as its only argument, the process prints the file's `Schema` as JSON and exits.
 """
@@ -70,7 +71,7 @@ def _run_worker(file: Path, args: list[str]) -> NoReturn:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node handles Ctrl-C, and then stops this process
     socket_fd, marker_fd, stop_fd = map(int, args[:3])
     time_limit_s, memory_bytes, node = float(args[3]), int(args[4]), int(args[7])
-    configure_logging(LogConfig(args[5], args[6]), node)
+    configure_logging(LogConfig(args[5], args[6]), node, relay_key=args[8])
     threading.Thread(target=_exit_with_node, args=(stop_fd,), name="node-watch", daemon=True).start()
     memory = MemoryLimit(memory_bytes)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
+from quorate.common.text import split_list
 from quorate.objects.model.outbound import host_of
 from quorate.objects.protocol.messages import (
     MAX_TRACE_DEPTH,
@@ -50,7 +51,7 @@ def start_export(node: int) -> None:
     if exporters == "none" or os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true":
         return
     try:
-        _install_provider([name.strip() for name in exporters.split(",")], node)
+        _install_provider(split_list(exporters), node)
     except ImportError as error:
         _log.error("traces are not exported: %s; install quorate-cluster[tracing]", error)
     except Exception as error:  # OpenTelemetry's specification forbids failing the application.

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Protocol
 
+from quorate.common.text import split_list
 from quorate.consensus.api.replica import Role
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.membership.peer_admission import RemovedFromClusterError
@@ -225,7 +226,7 @@ class World:
             leader = random.choice(running or members)
         others = [node for node in members if node != leader]
         targets: dict[int, None] = {}
-        for part in injection.target.split(","):
+        for part in split_list(injection.target):
             if part == "all":
                 targets.update(dict.fromkeys(members))
             elif part == "leader":
@@ -240,7 +241,7 @@ class World:
 
     def target_clients(self, injection: Injection) -> list[str]:
         """Return the hosts of the clients (such as "client-3") that an injection targets."""
-        parts = [part for part in injection.target.split(",") if part.startswith("client-")]
+        parts = [part for part in split_list(injection.target) if part.startswith("client-")]
         return [client_host(int(part.removeprefix("client-"))) for part in parts]
 
     def node_hosts(self) -> list[str]:

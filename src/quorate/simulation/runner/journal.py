@@ -23,6 +23,8 @@ from quorate.storage.disk import fsync
 if IS_POSIX:
     import fcntl
 
+MAX_HEADER_BYTES = 64 << 10
+
 
 class JournalError(Exception):
     """A campaign journal cannot be read or written, or belongs to a different campaign."""
@@ -51,20 +53,22 @@ class Journal:
     def load(self, header: Mapping[str, object], plan_for_seed: Callable[[int], Plan]) -> None:
         """Read the finished runs and discard a torn last line, or write `header` if the file is new."""
         self._file.seek(0)
+        first = self._file.readline(MAX_HEADER_BYTES)  # The rest is read only if the file is this campaign's journal.
+        is_complete = first.endswith(b"\n")
+        if not is_complete and _encode(header).startswith(first):
+            self._write(_encode(header)[len(first) :])
+            return
+        self._check_header(first if is_complete else b"", json.loads(_encode(header)))
         content = self._file.read()
         *lines, torn = content.split(b"\n")
-        if not lines and _encode(header).startswith(torn):
-            self._write(_encode(header)[len(torn) :])
-            return
-        self._check_header(lines[0] if lines else b"", json.loads(_encode(header)))
-        for number, line in enumerate(lines[1:], start=2):
+        for number, line in enumerate(lines, start=2):
             try:
                 fields = dict(json.loads(line))
                 seed, self.elapsed_s = fields.pop("seed"), fields.pop("elapsed_s")
                 self.finished[seed] = Summary(plan_for_seed(seed), **fields)
             except (ValueError, KeyError, TypeError) as error:
                 raise JournalError(f"line {number} of {self._path} is corrupt; delete that line") from error
-        self._file.truncate(len(content) - len(torn))
+        self._file.truncate(len(first) + len(content) - len(torn))
 
     def _check_header(self, line: bytes, expected: Mapping[str, object]) -> None:
         try:

@@ -17,6 +17,8 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from quorate.common.text import split_list
+from quorate.common.user_files import read_text
 from quorate.node.config.config import MAX_CORE_NODES, MAX_MEMBERS
 from quorate.node.config.protocols import check_quorums, parse_protocols
 from quorate.services.registry import SERVICES
@@ -142,7 +144,7 @@ def choose_size(seed: int, nodes: range, shards: range) -> tuple[int, int]:
 
 def service_names(spec: str) -> tuple[str, ...]:
     """Return the names in `Plan.service`, in the order in which the nodes host the services."""
-    names = SERVICES if spec == ALL_SERVICES else dict.fromkeys(name.strip() for name in spec.split(","))
+    names = SERVICES if spec == ALL_SERVICES else dict.fromkeys(split_list(spec) or [spec])
     return tuple(sorted(names, key=lambda name: SERVICES[name].group_id if name in SERVICES else math.inf))
 
 
@@ -234,7 +236,7 @@ def _injection_errors(injection: Injection, plan: Plan) -> Iterator[str]:
         yield f"amount is {injection.amount}; it must be finite"
     if not injection.target:
         return
-    for part in injection.target.split(","):
+    for part in split_list(injection.target) or [injection.target]:
         match = TARGET_PATTERN.fullmatch(part)
         if match is None:
             yield (
@@ -259,6 +261,6 @@ def read_plan(path: Path) -> Plan:
     the values.
     """
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Plan, strict=True)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        return msgspec.json.decode(read_text(path), type=Plan, strict=True)
+    except (msgspec.MsgspecError, RecursionError) as error:
         raise ValueError(f"{path} is not a valid simulator plan: {error}") from error

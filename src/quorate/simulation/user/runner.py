@@ -16,6 +16,7 @@ from typing import Any, Final, NoReturn
 from quorate.checking.history import Operation
 from quorate.checking.models import MODELS, Model
 from quorate.common.duration import Duration, to_seconds
+from quorate.common.text import split_list
 from quorate.simulation.faults import FAULTS
 from quorate.simulation.harness.workload import ClientWorld, Scenario, SimulatedService
 from quorate.simulation.runner import report
@@ -184,7 +185,7 @@ def _resolve_faults(faults: str | Sequence[str]) -> tuple[str, ...]:
         return tuple(FAULTS)
     if faults == "none":
         return ()
-    names = tuple(faults.split(",") if isinstance(faults, str) else faults)
+    names = tuple((split_list(faults) or [faults]) if isinstance(faults, str) else faults)
     for name in names:
         if name not in FAULTS:
             raise ValueError(f"fault {name!r}: expected all, none, or some of {', '.join(FAULTS)}")

@@ -209,7 +209,7 @@ def test_invalid_options_print_one_error(arguments: str, message: str) -> None:
         ("nodes 3\nlink 0-1 0.1\nlink 1-0", "line 3 names link 0-1 twice"),
         ("nodes 3\nedge 0-1", "line 2: expected"),
         ("nodes 99", "99 nodes are too many"),
-        ("nodes 3\n" + "#" * 1_000_001, "too large"),
+        ("nodes 3\n" + "#" * (1 << 20), "larger than the limit of 1 MiB"),
     ],
 )
 def test_invalid_graph_file_prints_one_error(text: str, message: str) -> None:

@@ -29,6 +29,7 @@ def test_only_new_failures_of_user_code_are_reported(tmp_path: Path, log_format:
     reader = FailureReader(2, log)
     log.write_bytes(subprocess.run([sys.executable, "-c", WORKER, log_format], capture_output=True, check=True).stderr)
     first, second = reader.read()
-    assert first.startswith("node 2: Bill.share of 'a' failed\nTraceback") and first.endswith("ValueError:  [2J")
-    assert second == "node 2: Bill.share of 'b' failed: ValueError:  [2J (same traceback)"
+    assert first.startswith("node 2: Bill.share of 'a' failed\n    Traceback")
+    assert first.endswith(r"ValueError: \x1b[2J")
+    assert second == r"node 2: Bill.share of 'b' failed: ValueError: \x1b[2J (same traceback)"
     assert not [*reader.read(), *FailureReader(2, log).read()]

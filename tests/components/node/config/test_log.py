@@ -31,7 +31,7 @@ def test_log_output_follows_the_configured_level_and_format(format_: str) -> Non
     )
     assert not result.stdout
     if format_ == "text":
-        assert " WARNING node-2 quorate.node.disk: 75 ms\nfor a sync\n" in result.stderr
+        assert " WARNING node-2 quorate.node.disk: 75 ms\n    for a sync\n" in result.stderr
         assert "nothing new" not in result.stderr
         return
     warning, error = map(json.loads, result.stderr.splitlines())

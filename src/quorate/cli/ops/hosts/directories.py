@@ -24,6 +24,7 @@ from quorate.cli.common.errors import CliError
 from quorate.cli.ops.config_template import render_host_config
 from quorate.common.security.ca import CRL_FILE, write_file
 from quorate.common.security.certificate_identity import CertificateIdentity
+from quorate.common.user_files import read_text
 from quorate.node.config.address import Address, parse_address, unreachable_reason
 from quorate.node.config.config import ListenConfig
 
@@ -72,7 +73,7 @@ class ClusterDirectories:
         members: dict[int, Address] = {}
         for file in sorted(root.glob(f"{HOSTS_DIRECTORY}/*/node.toml")):
             try:
-                node = int(tomllib.loads(file.read_text(encoding="utf-8"))["node"])
+                node = int(tomllib.loads(read_text(file))["node"])
             except (ValueError, TypeError, KeyError) as error:
                 raise CliError(f"cannot read the setting `node` from {file}: {error}") from error
             if node in members:

@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import Final
 
+from quorate.common.runtime.log_config import TextFormatter
 from quorate.net.http1.messages import NO_PROXY_BUFFERING, Response, StreamingResponse, text_response
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.operator import as_cluster_operator, require_operator
@@ -25,7 +26,7 @@ from quorate.services.consul.store import catalog_rows, kv_rows
 MAX_BUFFERED_LINES: Final = 512
 """A client of `monitor` that falls further behind loses the oldest lines."""
 _LOGGER: Final = logging.getLogger("quorate")
-_FORMATTER: Final = logging.Formatter("%(asctime)s [%(levelname)s] %(name)s: %(message)s")
+_FORMATTER: Final = TextFormatter("%(asctime)s [%(levelname)s] %(name)s: %(message)s")
 LOG_LEVELS: Final = MappingProxyType(
     {
         "trace": logging.DEBUG,

@@ -23,6 +23,7 @@ from quorate.common.docs_links import docs_link
 from quorate.common.platforms import IS_POSIX
 from quorate.common.security.ip_addresses import addresses_conflict, parse_ip
 from quorate.common.security.tls_context import default_context
+from quorate.common.user_files import absolute_path, expand_home, read_text
 from quorate.net.tls.contexts import load_certificate, server_context
 from quorate.services.consul.client_agent import config_syntax
 from quorate.services.consul.client_agent.config_syntax import Decoded, Location, Members, UnknownSetting
@@ -143,6 +144,8 @@ def load_config(paths: Sequence[Path], join: Sequence[str], defaults: Members, o
     reported = {(each.location[:1], each.reason) for content in by_file.values() for each in content.invalid}
     findings.problems += [str(each) for each in merged.invalid if (each.location[:1], each.reason) not in reported]
     findings.unusable_texts += [str(step) for each in merged.invalid for step in each.location]
+    with findings.catch(f"data_dir {settings.data_dir}"):
+        settings = replace(settings, data_dir=expand_home(settings.data_dir))
     _check_combination(settings, findings)
     servers = _find_servers(settings, join, findings)
     registrations = _collect_registrations(settings, by_file, findings)
@@ -208,7 +211,7 @@ def _read_files(paths: Sequence[Path], findings: _Findings) -> dict[str, Members
     for file in dict.fromkeys(files):
         text = ""
         with findings.catch(file):
-            text = file.read_text("utf-8-sig")
+            text = read_text(file)
             documents[str(file)] = config_syntax.parse(text, is_json=file.suffix == ".json")
         if str(file) not in documents:
             findings.unusable_texts.append(text)
@@ -337,11 +340,11 @@ def _server_tls(settings: AgentSettings, findings: _Findings) -> ssl.SSLContext 
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # If the CA is invalid, this still checks the certificate.
     with findings.catch(f"ca_file {files.ca_file}"):
-        context = default_context(ca=files.ca_file or None)
+        context = default_context(ca=absolute_path(files.ca_file) if files.ca_file else None)
     context.check_hostname = files.verify_server_hostname is not False
     if files.cert_file:
         with findings.catch(f"cert_file {files.cert_file} or key_file {files.key_file}"):
-            load_certificate(context, Path(files.cert_file), Path(files.key_file or files.cert_file))
+            load_certificate(context, absolute_path(files.cert_file), absolute_path(files.key_file or files.cert_file))
     return context
 
 
@@ -355,6 +358,6 @@ def _https_tls(settings: AgentSettings, findings: _Findings) -> ssl.SSLContext |
         return None
     context = None
     with findings.catch(f"cert_file {files.cert_file}, key_file {files.key_file} or ca_file {files.ca_file}"):
-        ca = Path(files.ca_file) if files.verify_incoming and files.ca_file else None
-        context = server_context(Path(files.cert_file), Path(files.key_file), ca)
+        ca = absolute_path(files.ca_file) if files.verify_incoming and files.ca_file else None
+        context = server_context(absolute_path(files.cert_file), absolute_path(files.key_file), ca)
     return context

@@ -24,6 +24,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from quorate.common.text import split_list
+from quorate.common.user_files import read_bytes
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.etcd.auth.tokens import TokenClaims
 from quorate.services.etcd.store.auth_records import User
@@ -56,7 +58,7 @@ def load_jwt_config(setting: str) -> JwtConfig:
         OSError: A key file cannot be read.
         ValueError: The setting or a key is invalid.
     """
-    kind, *parts = setting.split(",")
+    kind, *parts = split_list(setting) or [""]
     options = {name: value for name, _, value in (part.partition("=") for part in parts)}
     if kind != "jwt" or len(options) < len(parts) or not options.keys() <= _OPTIONS:
         raise ValueError(
@@ -68,7 +70,7 @@ def load_jwt_config(setting: str) -> JwtConfig:
         raise ValueError(f"sign-method must be one of {', '.join(sorted(SIGN_METHODS))}")
     ttl_ms = _parse_duration_ms(options.get("ttl", DEFAULT_TTL))
     private_bytes, public_bytes = (
-        Path(options[name]).read_bytes() if options.get(name) else None for name in ("priv-key", "pub-key")
+        read_bytes(Path(options[name])) if options.get(name) else None for name in ("priv-key", "pub-key")
     )
     if method.startswith("HS"):
         if not private_bytes:

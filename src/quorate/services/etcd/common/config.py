@@ -6,6 +6,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Self
 
+from quorate.common.text import split_list
+from quorate.common.user_files import absolute_path
 from quorate.services.config import ServiceConfig
 from quorate.services.settings import host_names_setting, int_setting, internal
 
@@ -76,7 +78,7 @@ class EtcdConfig(ServiceConfig):
 
     def resolve_paths(self, directory: Path) -> Self:
         options = (
-            f"{name}={(directory / value).absolute()}" if name in ("priv-key", "pub-key") else name + equals + value
-            for name, equals, value in (part.partition("=") for part in self.auth_token.split(","))
+            f"{name}={absolute_path(value, directory)}" if name in ("priv-key", "pub-key") else name + equals + value
+            for name, equals, value in (part.partition("=") for part in split_list(self.auth_token))
         )
         return replace(self, auth_token=",".join(options))

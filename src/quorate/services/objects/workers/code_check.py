@@ -13,6 +13,8 @@ from pathlib import Path
 from subprocess import DEVNULL
 from typing import Final
 
+from quorate.common.text import INDENT
+
 LOAD_TIMEOUT_S: Final = 7.0
 """This is less than the time for which the node that enables a service waits for the other members."""
 MAX_OUTPUT_BYTES: Final = 500
@@ -57,6 +59,7 @@ def find_start_failure(log: Path) -> str:
         lines = log.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError as error:
         return f"  its log cannot be read: {error}"
+    lines = [line.removeprefix(INDENT) for line in lines]
     lines = [line for line in lines if not _DETAIL.search(line)]
     end = max((number for number, line in enumerate(lines, 1) if START_FAILURE in line), default=len(lines))
     return "\n".join(f"  {line}" for line in lines[:end][-MAX_REASON_LINES:])

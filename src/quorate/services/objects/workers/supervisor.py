@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import secrets
 import signal
 import socket
 import sys
@@ -24,6 +25,7 @@ from typing import Any, BinaryIO, Final, Protocol, TypeAlias
 
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.log_config import FLUSH_WAIT_S, LogConfig, open_output_relay
+from quorate.common.user_files import read_bytes
 from quorate.objects.protocol.code_location import locate_code
 from quorate.objects.protocol.messages import (
     BatchResult,
@@ -78,7 +80,7 @@ class WorkerOptions:
         It is cached so that edits take effect only when the node restarts. Otherwise, a restarted worker could load
         different classes than the other workers, and their fields would not match.
         """
-        return locate_code(self.code).file.read_bytes()
+        return read_bytes(locate_code(self.code).file)
 
 
 class ChildProcess(Protocol):
@@ -158,7 +160,8 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
             stop_fd, write_fd = os.pipe()
             inherited.callback(os.close, stop_fd)
             stop_pipe = on_error.enter_context(os.fdopen(write_fd, "wb", 0))
-            output_fd, relay = open_output_relay()
+            relay_key = secrets.token_hex(16)
+            output_fd, relay = open_output_relay(relay_key)
             inherited.callback(os.close, output_fd)
             marker_file = inherited.enter_context(tempfile.TemporaryFile())
             source_file = inherited.enter_context(tempfile.TemporaryFile())
@@ -180,6 +183,7 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
                 options.log.level,
                 options.log.format,
                 options.node,
+                relay_key,
             )
             process = await asyncio.create_subprocess_exec(
                 *command,
