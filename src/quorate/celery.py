@@ -4,6 +4,10 @@ The beat processes hold an election, and only the leader sends tasks. It sends a
 afterwards, so a crash between the two steps repeats the run instead of losing it. The task's id is derived from the
 previous record, so both copies have the same id.
 
+A recorded run that lies in the future must not silence its entry, so the entry then starts again from the present. The
+record keeps that run in `future_runs`, because this process may be the one whose clock is wrong. It counts as the last
+run again for any process whose clock reaches it.
+
 The client's thread renews the lease, so the leadership does not depend on how long beat sleeps between ticks.
 
 This module is provisional: see docs/reference/stability.md.
@@ -16,7 +20,7 @@ import logging
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass
@@ -28,6 +32,7 @@ from kombu.exceptions import OperationalError
 
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.sync_client import Client
+from quorate.common.docs_links import docs_link
 from quorate.common.duration import to_seconds
 from quorate.errors import LockLost, NotAcquired, QuorateError
 
@@ -42,6 +47,9 @@ TAKEOVER_S: Final = 1
 MAX_SLEEP_S: Final = 1.0
 """A process that has lost the leadership or the cluster campaigns again after this time."""
 ENTRY_RETRY_DELAY_S: Final = 5.0
+CLOCK_TOLERANCE_S: Final = 5.0
+"""A last run that is no further in the future is simply waited for."""
+MAX_FUTURE_RUNS: Final = 4
 
 
 @dataclass(slots=True)
@@ -58,11 +66,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
     It reads the Celery settings `quorate_url`, `quorate_client_options`, `quorate_beat_name` and `quorate_beat_lease`.
 
     Raises:
-        ValueError: A setting is invalid.
+        ValueError: `quorate_beat_name` is missing, or a setting is invalid.
     """
 
     def __init__(self, app: Celery, *args: Any, **kwargs: Any) -> None:
-        self._name = app.conf.get("quorate_beat_name") or app.main or "celery"
+        self._name = app.conf.get("quorate_beat_name")
+        # No default is safe. Unrelated apps have the same name, and one app's hosts may spell its broker differently.
+        if not self._name or not isinstance(self._name, str):
+            raise ValueError(
+                f"quorate_beat_name={self._name!r}: set it in Celery's configuration to a name that only this "
+                "application and environment use, such as 'shop-production'. Beat processes with the same name share "
+                f"one schedule; see {docs_link('guides/celery-beat.md')}"
+            )
         self._lease_s = to_seconds(app.conf.get("quorate_beat_lease", DEFAULT_LEASE_S))
         if not isinstance(self._lease_s, int | float) or not self._lease_s >= MIN_LEASE_S:
             raise ValueError(f"quorate_beat_lease={self._lease_s!r}: expected at least {MIN_LEASE_S} seconds")
@@ -138,7 +153,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
             # Without a record of its first use, every failover would restart the entry's interval.
             self._client.create(key, _to_record(entry))
         record = stored.json()
-        last_run_at = datetime.fromisoformat(record["last_run_at"])
+        past_runs, future_runs = _split_runs(entry, record)
+        if not past_runs:
+            logger.warning(
+                "beat: The last run of %s is in the future, at %s, so its schedule starts again from now. "
+                "Check the clocks of all beat machines",
+                entry.name,
+                record["last_run_at"],
+            )
+            entry.last_run_at, entry.total_run_count = entry.default_now(), record["total_run_count"]
+            self._client.replace(stored, _to_record(entry, future_runs))
+            return 0
+        last_run_at = past_runs[-1]
         # Celery evaluates a schedule in the zone of its last run, which `nowfun` can set. A record has only an offset.
         zone = entry.default_now().tzinfo or self.app.timezone
         entry.last_run_at = last_run_at.astimezone(zone) if last_run_at.tzinfo else last_run_at
@@ -150,7 +176,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
         task_id = str(uuid.uuid5(uuid.NAMESPACE_URL, json.dumps([key, record])))
         run = self._sent.get(entry.name)
         if run is None or run.task_id != task_id:
-            run = _SentRun(task_id, _to_record(next(entry)))
+            run = _SentRun(task_id, _to_record(next(entry), future_runs))
             self._send(entry, task_id)
             self._sent[entry.name] = run
         else:
@@ -164,8 +190,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
         message = copy(entry)
         message.options = {"task_id": task_id, **entry.options}
         with self._resign_if_stuck(), self.app.producer_or_acquire() as producer:
-            # Celery would retry for minutes, while a standby may be able to reach the broker.
-            producer.connection.ensure_connection(max_retries=0)
+            # Try each broker once. Celery would retry for minutes, while a standby may be able to reach one.
+            producer.connection.ensure_connection(max_retries=max(len(producer.connection.alt) - 1, 0))
             if not self._election.held:
                 raise self._election._lost_error()
             logger.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
@@ -189,5 +215,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
             timer.join()
 
 
-def _to_record(entry: beat.ScheduleEntry) -> dict[str, Any]:
-    return {"last_run_at": entry.last_run_at.isoformat(), "total_run_count": entry.total_run_count}
+def _split_runs(entry: beat.ScheduleEntry, record: dict[str, Any]) -> tuple[list[datetime], list[datetime]]:
+    """Split a record's runs, in order of time, into those that count and those after the entry's next due time."""
+    times = [record["last_run_at"], *record.get("future_runs", ())]
+    runs = sorted(map(datetime.fromisoformat, times), key=datetime.timestamp)
+    now = entry.default_now()
+    limit_s = now.timestamp() + CLOCK_TOLERANCE_S
+    if runs[-1].timestamp() > limit_s:
+        limit_s += entry.schedule.is_due(now)[1] or 0
+    past_runs = [run for run in runs if run.timestamp() <= limit_s]
+    return past_runs, runs[len(past_runs) :][:MAX_FUTURE_RUNS]
+
+
+def _to_record(entry: beat.ScheduleEntry, future_runs: Sequence[datetime] = ()) -> dict[str, Any]:
+    record = {"last_run_at": entry.last_run_at.isoformat(), "total_run_count": entry.total_run_count}
+    return record | ({"future_runs": [run.isoformat() for run in future_runs]} if future_runs else {})

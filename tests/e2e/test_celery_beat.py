@@ -36,6 +36,7 @@ from celery.schedules import crontab
 
 app = Celery("shop", broker=os.environ["BROKER"])
 app.conf.update(quorate_beat_lease={LEASE_S}, quorate_client_options=dict(timeout=2), timezone="Asia/Tokyo")
+app.conf.quorate_beat_name = "shop"
 app.conf.beat_schedule = dict(
     broken=dict(task="broken", schedule=0.2, args=[object()]),
     tick=dict(task="tick", schedule=0.2),
@@ -151,6 +152,14 @@ def test_standby_sends_the_run_that_was_due_when_the_active_process_was_killed(d
     assert "Cannot schedule broken" in deployment.log()
     times_s = [headers["sent_s"] for headers in deployment.sent()]
     print("longest pause:", max(later - earlier for earlier, later in pairwise(times_s)))
+
+
+def test_second_broker_is_used_while_the_first_is_down(deployment: Deployment) -> None:
+    brokers = [f"redis+socket://{deployment.directory}/{name}" for name in ("down", "r")]
+    (deployment.directory / "app.py").write_text(f"{APP}\nos.environ['CELERY_BROKER_URL'] = {';'.join(brokers)!r}")
+    deployment.start_broker()
+    deployment.start_beat()
+    deployment.wait_for_runs()
 
 
 @pytest.mark.soak  # It waits for several leases to expire.

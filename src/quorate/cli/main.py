@@ -23,7 +23,7 @@ from quorate.common.text import escape_controls
 
 SECTIONS = MappingProxyType(
     {
-        "Use a cluster": ("get", "put", "delete", "ls", "watch", "lock", "unlock", "elect"),
+        "Use a cluster": ("get", "put", "delete", "ls", "watch", "config", "lock", "unlock", "elect"),
         "Run a cluster": ("up", "serve", "node", "agent", "compile"),
         "Administer a cluster": (
             "status",
@@ -50,7 +50,7 @@ COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
 LAB_COMMANDS = (*SECTIONS["Learn"], *SECTIONS["Test"])
 PROVISIONAL_COMMANDS = (*LAB_COMMANDS, "serve", "schema", "object", "task", "twophase")
 PROVISIONAL_NOTE = "This command is provisional: a minor release may change it."
-WINDOWS_COMMANDS = ("get", "put", "delete", "ls", "watch", "unlock", "lab", "docs")
+WINDOWS_COMMANDS = ("get", "put", "delete", "ls", "watch", "config", "unlock", "lab", "docs")
 """The commands that also run on Windows. The others only show their help there."""
 
 _SUBPACKAGES = MappingProxyType(

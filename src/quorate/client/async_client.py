@@ -239,7 +239,8 @@ class AsyncClient(AsyncKVClient):
         name: str,
         *,
         default: Mapping[str, Any] | None = None,
-        validate: Callable[[Mapping[str, Any]], object] = lambda settings: None,
+        validate: Callable[[Mapping[str, Any]], object] | None = None,
+        tolerate_outage: bool = False,
     ) -> AsyncConfig:
         """Return a live configuration: a read-only mapping that follows the settings stored in the cluster.
 
@@ -247,10 +248,13 @@ class AsyncClient(AsyncKVClient):
 
         Args:
             name: Identifies the configuration across all clients of the cluster.
-            default: Values for the settings that the cluster does not have. They also apply if the cluster is
-                unavailable on first use, until it responds. Without a default, the first use raises `Unavailable` in
-                that case.
+            default: Values for the settings that the cluster does not have.
             validate: Called with all settings before a change takes effect. It rejects the change by raising an
-                exception.
+                exception. If it rejects the settings on first use, reads raise `ValueError` until they are repaired.
+            tolerate_outage: Whether to use `default` until the cluster responds, if it is unavailable on first use.
+                Otherwise, the first use raises `Unavailable`.
+
+        Raises:
+            TypeError: `validate` is a coroutine function.
         """
-        return AsyncConfig(self._context, name, default, validate)
+        return AsyncConfig(self._context, name, default, validate, tolerate_outage)

@@ -50,13 +50,14 @@ def test_every_call_raises_unavailable_without_a_server(address: str) -> None:
                 client.put("a", 1),
                 client.watch("a").open(),
                 client.lease(5).open(),
-                client.config("a").open(),
+                client.config("a", default={"debug": False}).open(),
+                client.config("a", validate=lambda settings: None).update(debug=True),
                 client.counter("a").add(),
                 client.queue("a").put(1),
                 client.limiter("a", limit=1, per=1).hit(),
                 anext(client.watch("a")),
             )
-            config = await client.config("a", default={"debug": False})
+            config = await client.config("a", default={"debug": False}, tolerate_outage=True)
             assert config == {"debug": False} and not config.is_loaded
 
     asyncio.run(main())

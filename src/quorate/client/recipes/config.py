@@ -4,18 +4,22 @@ Guarantees:
 
 - Reads never wait for the cluster. They return the latest settings that have arrived through a watch. After a lost
   connection the client catches up with the latest state, and may skip intermediate ones.
-- `update` changes several settings atomically, so no client sees a partial update.
-- A value that is not JSON, or a change that `validate` rejects, never reaches the program. The client logs a warning
-  and keeps the previous valid settings.
+- `update` changes several settings atomically, so no client sees a partial update. It validates the result against the
+  stored settings, and commits only if no other update came in between.
+- A value that is not JSON, or a change that `validate` rejects, never reaches the program. A running client logs a
+  warning, keeps the previous values, and still adopts later changes that are valid together with them.
+- A default applies only to a setting that is not stored. If the stored settings are invalid when a client first loads
+  them, reads raise `ValueError` until they are repaired.
+- Every read returns its own copy of a list or dict.
 
-Only the first use waits for the settings to load. If the cluster does not respond within the client's `timeout`, the
-default applies until it does, `is_loaded` is false, and a warning is logged. Without a default, `Unavailable` is
-raised.
+Only the first use waits for the settings to load. It raises `Unavailable` if the cluster does not respond within the
+client's `timeout`. With `tolerate_outage=True`, the default applies instead until the cluster responds, `is_loaded` is
+false, and a warning is logged.
 
 Each setting is a separate key with a JSON value, so an operator can also change it from the command line:
 
 ```sh
-quorate put quorate/config/shop/debug true
+quorate config set shop debug true
 ```
 """
 
@@ -23,10 +27,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
+from copy import copy
+from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, Final, Self, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
@@ -36,16 +41,73 @@ from quorate.client.concurrency.task_group import require_sync_callback
 from quorate.client.etcd.errors import EtcdClientError, Unavailable
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.context import ClientContext
+from quorate.client.shared.json_values import MAX_DEPTH, copy_containers, decode_json
 from quorate.client.shared.prefix_cache import watch_prefix
-from quorate.client.shared.values import decode_key, to_json_value
-from quorate.errors import QuorateError
-from quorate.net.wire.etcd.etcd_pb2 import KeyValue, PutRequest, RequestOp
+from quorate.client.shared.values import decode_key, prefix_range_end, to_json_value
+from quorate.common.text import get_logger
+from quorate.errors import Conflict, QuorateError
+from quorate.net.wire.etcd.etcd_pb2 import Compare, KeyValue, PutRequest, RangeRequest, RequestOp
 
-LOG: Final = logging.getLogger("quorate.client.config")
+LOG: Final = get_logger("quorate.client.config")
 RETRY_DELAY_S: Final = 0.5
 ConfigSettings: TypeAlias = Mapping[str, Any]
 """The settings of a live configuration, by name."""
 OnChange = TypeVar("OnChange", bound=Callable[[ConfigSettings], object])
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredSetting:
+    """The key of one setting, with its decoded value."""
+
+    item: KeyValue
+    value: Any = None
+    error: str | None = None
+    """Why the value cannot be decoded, if so."""
+
+
+_StoredSettings: TypeAlias = Mapping[str, _StoredSetting]
+
+
+def _decode_setting(item: KeyValue) -> _StoredSetting:
+    try:
+        return _StoredSetting(item, decode_json(item.value))
+    except ValueError as error:
+        return _StoredSetting(item, error=str(error))
+
+
+def _encode_setting(name: str, value: Any) -> bytes:
+    if not isinstance(name, str):
+        raise TypeError(f"the name of a setting must be a string, not {name!r}")
+    try:
+        return json.dumps(value, ensure_ascii=False, allow_nan=False, default=to_json_value).encode()
+    except RecursionError:
+        raise ValueError(f"setting {name!r} is nested more than {MAX_DEPTH} levels deep") from None
+
+
+class _Snapshot(Mapping[str, Any]):
+    """An immutable set of settings. Each read returns a copy, so that no caller or validator can change them."""
+
+    def __init__(self, values: dict[str, Any]) -> None:
+        self._values = values
+
+    def __getitem__(self, name: str) -> Any:
+        return copy_containers(self._values[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __repr__(self) -> str:
+        return repr(self._values)
+
+    def _differs_from(self, other: _Snapshot) -> bool:
+        """Return whether a setting differs. This compares representations, because `0 == False` and `1 == 1.0`."""
+        return self._values.keys() != other._values.keys() or any(
+            value is not other._values[name] and repr(value) != repr(other._values[name])
+            for name, value in self._values.items()
+        )
 
 
 class _ConfigWatcher:
@@ -54,16 +116,16 @@ class _ConfigWatcher:
     def __init__(self, context: ClientContext, prefix: bytes) -> None:
         self._context = context
         self._prefix = prefix
-        self.settings: ConfigSettings = {}
-        self._revisions: Mapping[str, int] = {}
-        """The revision of each setting's last change."""
+        self.stored: _StoredSettings | None = None
+        """`None` until the settings have been read. A change replaces the mapping, and reuses the unchanged entries."""
         self.error: QuorateError | None = None
         """The non-transient error that prevents reading the settings, if there is one."""
-        self.is_loaded = False
         self.subscribers: WeakValueDictionary[int, AsyncConfig] = WeakValueDictionary()
         """Keyed by `id()`. The references are weak, so that a short-lived config object can be garbage collected."""
         self.pinned: list[AsyncConfig] = []
         """Strong references to the config objects that have callbacks."""
+        self.update_lock = asyncio.Lock()
+        """Orders this client's validated updates, so that they do not conflict with each other."""
         self._changed = asyncio.Event()
         context.tasks.spawn(self._follow())
 
@@ -79,21 +141,18 @@ class _ConfigWatcher:
             await asyncio.sleep(RETRY_DELAY_S)
 
     def _load(self, keys: Mapping[bytes, KeyValue]) -> None:
-        settings: dict[str, Any] = {}
+        previous, stored = self.stored or {}, {}
         for key, item in keys.items():
             name = decode_key(key.removeprefix(self._prefix))
-            try:
-                settings[name] = json.loads(item.value)
-            except ValueError as error:
-                LOG.warning("ignoring %s because it is not valid JSON: %s", decode_key(key), error)
-                if name in self.settings:
-                    settings[name] = self.settings[name]
-        self.settings = settings
-        self._revisions = {decode_key(key.removeprefix(self._prefix)): item.mod_revision for key, item in keys.items()}
-        self.is_loaded = True
+            if (setting := previous.get(name)) is None or (setting.item is not item and setting.item != item):
+                setting = _decode_setting(item)
+                if setting.error is not None:
+                    LOG.warning("ignoring %s because it is not valid JSON: %s", decode_key(key), setting.error)
+            stored[name] = setting
+        self.stored = stored
         self.error = None
         for subscriber in [*self.subscribers.values()]:
-            subscriber._apply_update(settings)
+            subscriber._on_stored_change(stored)
         self._notify()
 
     def _notify(self) -> None:
@@ -102,14 +161,14 @@ class _ConfigWatcher:
 
     async def wait_until_loaded(self) -> None:
         """Wait until the settings have been read once. Raises `Refused` if reading them fails permanently."""
-        while not self.is_loaded:
+        while self.stored is None:
             if self.error is not None:
                 raise self.error
             await self._changed.wait()
 
     async def wait_for_revision(self, name: str, revision: int) -> None:
         """Wait until the change of setting `name` at `revision` has arrived."""
-        while self._revisions.get(name, 0) < revision:
+        while self.stored is None or name not in self.stored or self.stored[name].item.mod_revision < revision:
             await self._changed.wait()
 
 
@@ -149,15 +208,20 @@ class AsyncConfig(_SettingsMapping):
         context: ClientContext,
         name: str,
         default: ConfigSettings | None,
-        validate: Callable[[ConfigSettings], object],
+        validate: Callable[[ConfigSettings], object] | None,
+        tolerate_outage: bool,
     ) -> None:
         self._context = context
         self._name = name
         self._prefix = recipe_prefix("config", name)
-        self._default = MappingProxyType({**(default or {})})
-        self._has_default = default is not None
-        self._validate = validate
-        self._settings: ConfigSettings | None = None
+        self._default: dict[str, Any] = copy_containers({**(default or {})})
+        self._validate = None if validate is None else require_sync_callback(validate)
+        self._tolerate_outage = tolerate_outage
+        self._settings: _Snapshot | ValueError | None = None
+        """The result of reads: valid settings, the reason why there are none, or `None` before the first load."""
+        self._accepted: dict[str, Any] | None = None
+        """The stored values that `_settings` contains, or `None` until valid ones have been loaded."""
+        self._last_seen: _StoredSettings = {}
         self._watcher: _ConfigWatcher | None = None
         self._callbacks: list[Callable[[ConfigSettings], object]] = []
 
@@ -168,55 +232,104 @@ class AsyncConfig(_SettingsMapping):
     async def open(self) -> None:
         """Load the settings and start to follow their changes. Awaiting the config object calls this.
 
-        If the cluster does not respond within the client's timeout, the default applies until it does.
-
         Raises:
-            Unavailable: The cluster did not respond, and there is no default.
+            Unavailable: The cluster did not respond within the client's timeout, and `tolerate_outage` is false.
             Refused: The server rejected the read.
+            ValueError: A stored value is not JSON, or `validate` rejects the settings. `update` can repair them.
         """
-        watcher = self._watcher = self._context.get_shared(_ConfigWatcher, self._prefix)
-        watcher.subscribers[id(self)] = self
+        watcher = self._subscribe()
         try:
             async with asyncio.timeout(self._context.settings.timeout_s):
                 await watcher.wait_until_loaded()
         except TimeoutError:
-            if not self._has_default:
-                raise Unavailable(f"cannot read config {self._name!r}: the cluster is unavailable") from None
+            if not self._tolerate_outage:
+                raise Unavailable(
+                    f"cannot read config {self._name!r}: the cluster is unavailable; "
+                    f"{self._context.etcd.failover.describe()}"
+                ) from None
             LOG.warning("config %r: the cluster is unavailable, so the default applies until it responds", self._name)
-        if self._settings is None:
-            self._settings = self._default
-            self._apply_update(watcher.settings)
+            if self._settings is None:
+                try:
+                    self._settings = self._checked_snapshot({})
+                except ValueError as error:
+                    self._settings = error
+        assert self.current is not None
 
-    def _apply_update(self, settings: ConfigSettings) -> None:
-        """Merge the cluster's settings over the default.
+    def _subscribe(self) -> _ConfigWatcher:
+        if self._watcher is None:
+            self._watcher = self._context.get_shared(_ConfigWatcher, self._prefix)
+            self._watcher.subscribers[id(self)] = self
+            if self._watcher.stored is not None:
+                self._on_stored_change(self._watcher.stored)
+        return self._watcher
 
-        If the result is new and valid, adopt it and run the callbacks.
-        """
-        merged = MappingProxyType({**self._default, **settings})
-        if merged == self._settings:
-            return
+    def _on_stored_change(self, stored: _StoredSettings) -> None:
+        """Adopt the stored settings if they are valid, or else only their latest change if that is valid."""
+        previous, self._last_seen = self._last_seen, stored
         try:
-            self._validate(merged)
-        except Exception as error:
-            LOG.warning("config %r: ignoring a change that is not valid: %r", self._name, error)
-            return
-        is_change = self._settings is not None
-        self._settings = merged
-        if is_change:
+            if self._accepted is None:
+                self._require_json(stored)
+            self._adopt(self._decoded_values(stored))
+        except ValueError as error:
+            if self._accepted is None:
+                self._settings = error
+                LOG.warning("%s", error)
+                return
+            LOG.warning("%s; keeping the previous values of the rejected change", error)
+            # The cause may be an earlier change, which must not hold up this one.
+            kept = {name: value for name, value in self._accepted.items() if name in stored}
+            changed = {name: setting for name, setting in stored.items() if setting is not previous.get(name)}
+            with suppress(ValueError):
+                self._adopt(kept | self._decoded_values(changed))
+
+    def _require_json(self, stored: _StoredSettings) -> None:
+        for name, setting in stored.items():
+            if setting.error is not None:
+                raise ValueError(
+                    f"config {self._name!r}: the stored value of {name!r:.200} is not valid JSON ({setting.error}); "
+                    "repair it with `quorate config set`"
+                )
+
+    def _decoded_values(self, stored: _StoredSettings) -> dict[str, Any]:
+        """Return the values by name. A value that is not JSON is replaced by its last valid one, or left out."""
+        accepted = self._accepted or {}
+        return {
+            name: setting.value if setting.error is None else accepted[name]
+            for name, setting in stored.items()
+            if setting.error is None or name in accepted
+        }
+
+    def _checked_snapshot(self, values: dict[str, Any]) -> _Snapshot:
+        """Return the values merged over the default. Raises `ValueError` from the exception of `validate`."""
+        snapshot = _Snapshot(self._default | values)
+        try:
+            if self._validate is not None:
+                self._validate(snapshot)
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:  # `sys.exit()` in a validator must not end the client's event loop.
+            raise ValueError(f"config {self._name!r}: the settings are not valid: {error!r:.1000}") from error
+        return snapshot
+
+    def _adopt(self, values: dict[str, Any]) -> None:
+        """Publish the values, and run the callbacks if a setting has changed. Raises `ValueError` if invalid."""
+        previous, snapshot = self._settings, self._checked_snapshot(values)
+        self._settings, self._accepted = snapshot, values
+        if self._callbacks and (not isinstance(previous, _Snapshot) or snapshot._differs_from(previous)):
             for callback in self._callbacks:
-                asyncio.get_running_loop().call_soon(callback, merged)
+                asyncio.get_running_loop().call_soon(callback, snapshot)
 
     # --- reading -----------------------------------------------------------------------------
 
     @property
     def _is_open(self) -> bool:
-        """Whether `open` has completed, so that the settings can be read."""
+        """Whether the wait for the first load is over."""
         return self._settings is not None
 
     @property
     def is_loaded(self) -> bool:
-        """Whether the settings have been read from the cluster.  False while only the default applies."""
-        return self._watcher is not None and self._watcher.is_loaded
+        """Whether valid settings have been read from the cluster. False while only the default applies."""
+        return self._accepted is not None
 
     @property
     def current(self) -> ConfigSettings:
@@ -224,10 +337,16 @@ class AsyncConfig(_SettingsMapping):
 
         Raises:
             RuntimeError: The config object has not been awaited yet.
+            ValueError: The stored settings are invalid, and this object has not loaded valid ones before.
         """
-        if self._settings is None:
+        settings = self._settings
+        if settings is None:
             raise self._not_loaded_error()
-        return self._settings
+        if isinstance(settings, ValueError):
+            raise copy(settings) from settings.__cause__  # The traceback of one instance would grow with each read.
+        if self._accepted is None and self._watcher is not None and (error := self._watcher.error) is not None:
+            raise error.with_traceback(None)  # The tolerated outage is over, and the server rejects the read.
+        return settings
 
     def _not_loaded_error(self) -> RuntimeError:
         return RuntimeError(f"config {self._name!r} has not been loaded: `await` it before its first use")
@@ -265,8 +384,11 @@ class AsyncConfig(_SettingsMapping):
     async def update(self, changes: ConfigSettings = MappingProxyType({}), /, **more: Any) -> None:
         """Change several settings atomically, and leave the others as they are.
 
-        The new settings are first passed to `validate`, whose exception propagates. After the write, the call waits up
-        to the client's timeout until this object reflects the change.
+        The stored settings with these changes are first passed to `validate`, whose exception propagates. It is called
+        again if another client changes a setting meanwhile. After the write, the call waits up to the client's timeout
+        until this object reflects the change.
+
+        The config object need not be loaded, so this can repair invalid settings.
 
         Args:
             changes: The new values by name.
@@ -274,26 +396,67 @@ class AsyncConfig(_SettingsMapping):
 
         Raises:
             TypeError: A value is not JSON-serializable.
-            ValueError: A value contains NaN or an infinity, which JSON cannot represent.
+            ValueError: A value contains NaN or an infinity, or is nested more than 100 levels deep.
+            Conflict: Other clients kept changing the settings for the client's whole timeout. Nothing was written.
             Refused: The settings were not changed.
             OutcomeUnknown: No response arrived in time, so the settings may have been changed.
         """
-        if self._settings is None:
-            await self.open()
-        encoded = {
-            name: json.dumps(value, ensure_ascii=False, allow_nan=False, default=to_json_value)
-            for name, value in {**changes, **more}.items()
-        }
-        changes = {name: json.loads(text) for name, text in encoded.items()}  # as every client will see them
-        self._validate(MappingProxyType({**self.current, **changes}))
-        puts = [PutRequest(key=self._prefix + name.encode(), value=text.encode()) for name, text in encoded.items()]
-        if not puts:
+        encoded = {name: _encode_setting(name, value) for name, value in {**changes, **more}.items()}
+        values = {name: decode_json(data) for name, data in encoded.items()}  # as every client will see them
+        watcher = self._subscribe()
+        if not encoded:
             return
-        commit = await self._context.commit(RequestOp(request_put=put) for put in puts)
-        assert self._watcher is not None
+        keys = [self._prefix + name.encode("utf-8", "surrogateescape") for name in encoded]
+        puts = [
+            RequestOp(request_put=PutRequest(key=key, value=data))
+            for key, data in zip(keys, encoded.values(), strict=True)
+        ]
+        if self._validate is None:
+            revision = (await self._context.commit(puts)).revision
+        else:
+            revision = await self._commit_if_valid(puts, values, watcher.update_lock)
         with suppress(TimeoutError):
             async with asyncio.timeout(self._context.settings.timeout_s):
-                await self._watcher.wait_for_revision(next(iter(changes)), commit.revision)
+                await watcher.wait_for_revision(next(iter(encoded)), revision)
+
+    async def _commit_if_valid(self, puts: list[RequestOp], values: dict[str, Any], lock: asyncio.Lock) -> int:
+        """Commit `puts` if the stored settings are valid with the new `values`, and return the revision."""
+        etcd, timeout_s, loop = self._context.etcd, self._context.settings.timeout_s, asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        read_all = RangeRequest(key=self._prefix, range_end=prefix_range_end(self._prefix))
+        async with AsyncExitStack() as stack:
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    await stack.enter_async_context(lock)
+                    response = await etcd.read(etcd.range, read_all)
+            except TimeoutError:
+                raise Unavailable(
+                    f"cannot update config {self._name!r} within {timeout_s:g} s; {etcd.failover.describe()}"
+                ) from None
+            items, revision = response.kvs, response.header.revision
+            while True:
+                stored = {decode_key(item.key.removeprefix(self._prefix)): _decode_setting(item) for item in items}
+                try:
+                    self._checked_snapshot(self._decoded_values(stored) | values)
+                except ValueError as error:
+                    if isinstance(cause := error.__cause__, Exception):
+                        raise cause from cause.__cause__
+                    raise
+                # This misses a deletion. Nothing validates one, so it could as well have come after this update.
+                is_unchanged = Compare(
+                    key=read_all.key,
+                    range_end=read_all.range_end,
+                    target=Compare.MOD,
+                    result=Compare.LESS,
+                    mod_revision=revision + 1,
+                )
+                commit = await self._context.commit(puts, [is_unchanged], [RequestOp(request_range=read_all)])
+                if commit.succeeded:
+                    return commit.revision
+                if loop.time() >= deadline_s:
+                    raise Conflict(f"config {self._name!r} was not updated: it kept changing for {timeout_s:g} s")
+                # Retrying at once with the state in the response puts this update ahead of new ones, which read first.
+                items, revision = commit.responses[0].response_range.kvs, commit.revision
 
 
 class Config(SyncWrapper[AsyncConfig], _SettingsMapping):
@@ -315,7 +478,8 @@ class Config(SyncWrapper[AsyncConfig], _SettingsMapping):
         """A consistent snapshot of all settings, which later changes do not affect.
 
         Raises:
-            Unavailable: The cluster did not respond on first use, and there is no default.
+            Unavailable: The cluster did not respond on first use, and `tolerate_outage` is false.
+            ValueError: The stored settings are invalid, and this object has not loaded valid ones before.
         """
         portal = self._current_portal
         if not self._wrapped._is_open:
@@ -324,7 +488,7 @@ class Config(SyncWrapper[AsyncConfig], _SettingsMapping):
 
     @property
     def is_loaded(self) -> bool:
-        """Whether the settings have been read from the cluster. False while only the default applies."""
+        """Whether valid settings have been read from the cluster. False while only the default applies."""
         return self.current is not None and self._wrapped.is_loaded
 
     def on_change(self, callback: OnChange) -> OnChange:

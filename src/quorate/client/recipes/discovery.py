@@ -6,7 +6,8 @@ Guarantees:
   seconds after its last keep-alive.
 - After a lost connection or session, an instance registers again automatically, with the same ID and details.
 - An open view of a service caches all instances and keeps them up to date. While the cluster is unreachable, it keeps
-  the last known list.
+  the last known list. Every caller gets its own copy of the list and of the details.
+- A key whose value is not a valid registration is logged and skipped.
 
 Not guaranteed: a listed instance may not respond. It may have stopped within the last `ttl` seconds, or be unreachable
 from the caller.
@@ -17,8 +18,6 @@ Each instance is one key with the JSON value `{"address": ..., ...}`, which any 
 from __future__ import annotations
 
 import asyncio
-import json
-import logging
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -32,13 +31,15 @@ from quorate.client.recipes.lock_base import RELEASE_TIMEOUT_S
 from quorate.client.recipes.wait_queue import Claim, recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
+from quorate.client.shared.json_values import copy_containers, decode_json
 from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
 from quorate.client.shared.values import decode_key, encode_value, prefix_range_end
 from quorate.common.duration import Duration, to_seconds
+from quorate.common.text import get_logger
 from quorate.errors import ClientClosed, NotAcquired, OutcomeUnknown, QuorateError, Refused
 from quorate.net.wire.etcd.etcd_pb2 import RangeRequest
 
-LOG: Final = logging.getLogger("quorate.client.services")
+LOG: Final = get_logger("quorate.client.services")
 RETRY_DELAY_S: Final = 0.2
 
 
@@ -58,6 +59,22 @@ class Instance:
     """The additional metadata that the instance registered."""
 
 
+def _copy_instance(instance: Instance) -> Instance:
+    return Instance(instance.id, instance.address, copy_containers(instance.details))
+
+
+def _copy_instances(instances: list[Instance]) -> list[Instance]:
+    return [_copy_instance(instance) for instance in instances]
+
+
+def _as_stored(registration: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of a registration as readers decode it. Raises `TypeError` or `ValueError` if they could not."""
+    stored: dict[str, Any] = decode_json(encode_value(registration))
+    if not isinstance(stored["address"], str):
+        raise TypeError(f"the address must be a string such as '10.0.0.7:8000', not {registration['address']!r}")
+    return stored
+
+
 class AsyncRegistration:
     """Keeps this process registered for service discovery as an instance of a service, for asyncio code.
 
@@ -75,7 +92,7 @@ class AsyncRegistration:
     ) -> None:
         self._context = context
         self._prefix = recipe_prefix("services", service)
-        self._value = {"address": address, **details}
+        self._value = _as_stored({"address": address, **details})
         self._ttl_s = ttl
         self._claim: Claim | None = None
         self._maintenance_task: asyncio.Task[None] | None = None
@@ -112,11 +129,12 @@ class AsyncRegistration:
             **details: The new JSON-serializable values.
 
         Raises:
+            TypeError: A value is not JSON-serializable. The details stay as they were.
             Refused: The registry was not changed.
             OutcomeUnknown: The response was lost, so the registry may have been changed.
         """
         before = self._value
-        after = self._value = before | details
+        after = self._value = _as_stored(before | details)
         if self._maintenance_task is not None:
             try:
                 await self._write_key()
@@ -256,7 +274,7 @@ class AsyncService:
         async with aclosing(changes):
             async for self._cached_instances in changes:
                 for callback in self._callbacks:
-                    asyncio.get_running_loop().call_soon(callback, self._cached_instances)
+                    asyncio.get_running_loop().call_soon(callback, _copy_instances(self._cached_instances))
 
     async def close(self) -> None:
         """Stop following changes and discard the cache. Closing a closed view does nothing."""
@@ -289,7 +307,7 @@ class AsyncService:
             Unavailable: The view is not open, and the cluster did not respond within the timeout.
         """
         if self._cached_instances is not None:
-            return [*self._cached_instances]
+            return _copy_instances(self._cached_instances)
         response = await self._context.etcd.read(
             self._context.etcd.range, RangeRequest(key=self._prefix, range_end=prefix_range_end(self._prefix))
         )
@@ -317,7 +335,7 @@ class AsyncService:
             except TimeoutError:
                 raise NotAcquired(f"service {self._name!r} has no instance") from None
             instances = self._parse_instances(keys)
-        return instances[self._context.random.randrange(0, len(instances))]
+        return _copy_instance(instances[self._context.random.randrange(0, len(instances))])
 
     async def changes(self) -> AsyncGenerator[list[Instance], None]:
         """Iterate over the states of the service, starting with the current one.
@@ -328,12 +346,13 @@ class AsyncService:
         Raises:
             Unavailable: The cluster did not respond to the initial read.
         """
-        previous: list[Instance] | None = None
+        previous: str | None = None
         async with aclosing(watch_prefix(self._context.etcd, self._prefix)) as states:
             async for keys in states:
                 instances = self._parse_instances(keys)
-                if instances != previous:
-                    previous = instances
+                # The caller may change the list, and `==` would not tell 1 from `True`.
+                if (current := repr(instances)) != previous:
+                    previous = current
                     yield instances
 
     def _parse_instances(self, keys: Keys) -> list[Instance]:
@@ -341,9 +360,12 @@ class AsyncService:
         instances = []
         for key in sorted(keys):
             try:
-                details = json.loads(keys[key].value)
-                instances.append(Instance(decode_key(key.removeprefix(self._prefix)), details.pop("address"), details))
-            except (ValueError, AttributeError, KeyError, TypeError):
+                details = decode_json(keys[key].value)
+            except ValueError:
+                details = None
+            if isinstance(details, dict) and isinstance(address := details.pop("address", None), str):
+                instances.append(Instance(decode_key(key.removeprefix(self._prefix)), address, details))
+            else:
                 LOG.warning("%s: expected JSON with an address, not %.80r", decode_key(key), keys[key].value)
         return instances
 
@@ -376,7 +398,7 @@ class Service(SyncWrapper[AsyncService]):
             Unavailable: The view is not open, and the cluster did not respond within the timeout.
         """
         cached = self._wrapped._cached_instances if self._portal.is_current_process else None
-        return self._fetch_instances() if cached is None else [*cached]
+        return self._fetch_instances() if cached is None else _copy_instances(cached)
 
     def __enter__(self) -> Self:
         self.open()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import queue
-from collections.abc import Mapping
+import sys
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import pytest
@@ -13,6 +14,8 @@ import pytest
 import quorate
 from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest
 from tests.support.deadlines import scaled
+from tests.support.e2e.cluster import eventually
+from tests.support.earlier_client import EarlierClient
 
 TIMEOUT_S = scaled(20)
 
@@ -59,10 +62,187 @@ def test_invalid_settings_are_never_applied(address: str, caplog: pytest.LogCapt
         )
 
 
-def test_defaults_apply_when_cluster_is_unavailable(caplog: pytest.LogCaptureFixture) -> None:
-    with quorate.Client("127.0.0.1:1", timeout=0.2) as client:
-        assert client.config("shop", default={"debug": False})["debug"] is False
+DEFAULT = {"rollout": 0, "payments_enabled": True}
+NOT_JSON = [b"False", b"", b'"\xff"', b"NaN", b"[1e999]", b"9" * 5000, b"[" * 100_000, b"[" * 900 + b"]" * 900]
+
+
+def check_rollout(settings: Mapping[str, Any]) -> None:
+    if not 0 <= settings["rollout"] <= 100:
+        raise ValueError("rollout must be between 0 and 100")
+
+
+def check_order(settings: Mapping[str, Any]) -> None:
+    if settings["low"] > settings["high"]:
+        raise ValueError("low is above high")
+
+
+def test_default_applies_during_an_outage_only_if_that_is_tolerated(caplog: pytest.LogCaptureFixture) -> None:
+    with quorate.Client("127.0.0.1:1", timeout=0.1) as client:
+        with pytest.raises(quorate.Unavailable):
+            client.config("shop", default={"debug": False})["debug"]
+        assert client.config("shop", default={"debug": False}, tolerate_outage=True)["debug"] is False
     assert "config 'shop': the cluster is unavailable" in caplog.text
+
+
+def test_starting_process_raises_until_the_stored_settings_are_repaired(address: str) -> None:
+    with quorate.Client(address) as client:
+        client.config("start").update(rollout=500, payments_enabled=False)
+        config = client.config("start", default=DEFAULT, validate=check_rollout)
+        for _ in range(2):
+            with pytest.raises(ValueError, match=r"config 'start'.*between 0 and 100"):
+                config["payments_enabled"]
+        with pytest.raises(ValueError, match=r"^rollout must be"):
+            config.update(payments_enabled=True)
+        config.update(rollout=10)
+        assert config == {"rollout": 10, "payments_enabled": False} and config.is_loaded
+
+
+def test_async_client_repairs_a_value_that_is_not_json(address: str) -> None:
+    async def main() -> None:
+        async with quorate.AsyncClient(address) as client:
+            await client.put("quorate/config/repair/payments_enabled", "False")
+            with pytest.raises(ValueError, match="'payments_enabled' is not valid JSON"):
+                await client.config("repair", default=DEFAULT)
+            config = client.config("repair", default=DEFAULT, validate=check_rollout)
+            await config.update(payments_enabled=False)
+            assert config["payments_enabled"] is False
+
+    asyncio.run(main())
+
+
+@pytest.mark.integration
+def test_tolerated_outage_does_not_keep_defaults_beside_invalid_settings(address: str) -> None:
+    async def main() -> None:
+        async with quorate.AsyncClient(address, timeout=0.3) as client, quorate.AsyncClient(address) as other:
+            await other.config("late").update(rollout=500, payments_enabled=False)
+            client._context.etcd.suspend()
+            config = await client.config("late", default=DEFAULT, validate=check_rollout, tolerate_outage=True)
+            changes: asyncio.Queue[Mapping[str, Any]] = asyncio.Queue()
+            config.on_change(changes.put_nowait)
+            client._context.etcd.resume()
+            async with asyncio.timeout(TIMEOUT_S):
+                with pytest.raises(ValueError, match="between 0 and 100"):
+                    while config["payments_enabled"]:  # noqa: ASYNC110 - no callback reports invalid settings
+                        await asyncio.sleep(0.01)
+                await other.config("late").update(rollout=1)
+                assert await changes.get() == {"rollout": 1, "payments_enabled": False}
+
+    asyncio.run(main())
+
+
+def test_no_stored_value_stops_later_changes(address: str) -> None:
+    def validate(settings: Mapping[str, Any]) -> None:
+        if settings["rollout"] == "exit":
+            sys.exit(1)
+        if settings["rollout"] == "cancel":
+            raise asyncio.CancelledError
+        check_rollout(settings)
+
+    with quorate.Client(address) as client:
+        config = client.config("odd", default={"step": -1}, validate=validate)
+        config.update(rollout=10)
+        updates: queue.Queue[Mapping[str, Any]] = queue.Queue()
+        config.on_change(updates.put)
+        for step, value in enumerate([*NOT_JSON, b"500", b"null", b'"exit"', b'"cancel"']):
+            client.put("quorate/config/odd/rollout", value)
+            client.put("quorate/config/odd/step", step)
+            assert updates.get(timeout=TIMEOUT_S) == {"rollout": 10, "step": step}, value[:20]
+        client.delete("quorate/config/odd/step")
+        assert updates.get(timeout=TIMEOUT_S) == {"rollout": 10, "step": -1}
+        client.put(b"quorate/config/odd/\xff\n", "{")
+        config.update({"rollout": 20, "": 1})
+        config.set("\udcff\n", 2)
+        assert config == {"rollout": 20, "step": -1, "": 1, "\udcff\n": 2}
+
+
+def test_rejected_update_is_never_adopted_in_part(address: str) -> None:
+    with quorate.Client(address) as client:
+        config, unchecked = client.config("part", default=DEFAULT, validate=check_rollout), client.config("part")
+        config.update(banner="old")
+        unchecked.update(rollout=500, banner="new")
+        unchecked.update(payments_enabled=False)
+        assert config == {"rollout": 0, "banner": "old", "payments_enabled": False}
+        unchecked.update(rollout=50)
+        assert config == {"rollout": 50, "banner": "new", "payments_enabled": False}
+
+
+def test_stored_value_replaces_an_equal_value_of_another_type(address: str) -> None:
+    with quorate.Client(address) as client:
+        config = client.config("types", default={"limit": False})
+        updates: queue.Queue[Mapping[str, Any]] = queue.Queue()
+        config.on_change(updates.put)
+        config.update(limit=0)
+        assert type(config["limit"]) is type(updates.get(timeout=TIMEOUT_S)["limit"]) is int
+
+
+def test_callers_and_validators_cannot_change_the_cached_values(address: str) -> None:
+    default: dict[str, Any] = {"hosts": {"eu": []}}
+    with quorate.Client(address) as client:
+        config = client.config("copies", default=default, validate=lambda new: new["hosts"]["eu"].append("validator"))
+        default["hosts"]["eu"].append("owner")
+        config["hosts"]["eu"].append("reader")
+        assert config == {"hosts": {"eu": []}}
+        config.update(hosts={"eu": ["a"]})
+        snapshot = config.current
+        snapshot["hosts"]["eu"].append("reader")
+        assert snapshot == config == client.config("copies") == {"hosts": {"eu": ["a"]}}
+
+
+def test_concurrent_updates_do_not_combine_into_invalid_settings(address: str) -> None:
+    with quorate.Client(address) as client, quorate.Client(address) as other:
+
+        def validate_during_another_update(settings: Mapping[str, Any]) -> None:
+            if settings == {"low": 60, "high": 100}:
+                other.config("race", default={"low": 0, "high": 100}, validate=check_order).update(high=40)
+            check_order(settings)
+
+        config = client.config("race", default={"low": 0, "high": 100}, validate=validate_during_another_update)
+        with pytest.raises(ValueError, match="low is above high"):
+            config.update(low=60)
+        assert other.get("quorate/config/race/low") is None and other.config("race") == {"high": 40}
+
+
+@pytest.mark.integration
+def test_update_that_always_conflicts_ends_after_the_timeout(address: str) -> None:
+    with quorate.Client(address, timeout=scaled(0.5)) as client, quorate.Client(address) as other:
+
+        def interfere(settings: Mapping[str, Any]) -> None:
+            if "mine" in settings:
+                other.put("quorate/config/busy/theirs", 1)
+
+        with pytest.raises(quorate.Conflict, match="was not updated"):
+            client.config("busy", validate=interfere).update(mine=1)
+        assert other.get("quorate/config/busy/mine") is None
+
+
+@pytest.mark.integration
+def test_concurrent_valid_updates_of_many_settings_all_succeed(address: str) -> None:
+    async def main() -> None:
+        async with quorate.AsyncClient(address) as first, quorate.AsyncClient(address) as second:
+            for start in range(0, 1200, 100):
+                await first.config("many").update({f"old {number}": number for number in range(start, start + 100)})
+            configs = [
+                client.config("many", validate=lambda settings: settings["old 999"]) for client in (first, second)
+            ]
+            await asyncio.gather(*(configs[number % 2].set(f"new {number}", number) for number in range(10)))
+        async with quorate.AsyncClient(address) as client:
+            assert len(await client.config("many")) == 1210
+
+    asyncio.run(main())
+
+
+@pytest.mark.integration
+def test_settings_are_shared_with_the_earlier_client(
+    address: str, earlier_client: Callable[[str], EarlierClient]
+) -> None:
+    old = earlier_client(address)
+    old.run("config = client.config('both'); config.update(low=1, high=5)")
+    with quorate.Client(address) as client:
+        config = client.config("both", validate=check_order)
+        with pytest.raises(ValueError, match="low is above high"):
+            config.update(low=6)
+        config.update(low=5)
+        eventually(lambda: old.run("dict(config)") == {"low": 5, "high": 5}, "the update")
 
 
 async def use_asynchronously(address: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import queue
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -18,6 +18,8 @@ from quorate.client.shared.exactly_once import SessionEnded
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions, revoke_all_sessions_sync
+from tests.support.e2e.cluster import eventually
+from tests.support.earlier_client import EarlierClient
 
 
 @pytest.fixture
@@ -180,3 +182,40 @@ async def register_without_permission(address: str) -> None:
 
 def test_rejected_registration_sends_no_cleanup_request(quorate_server: quorate.Server) -> None:
     asyncio.run(register_without_permission(quorate_server.address))
+
+
+def test_odd_values_neither_are_listed_nor_stop_an_open_view(address: str) -> None:
+    odd_values = [b"[" * 100_000, b'{"address": null}', b'{"address": "a", "load": NaN}', b'["address"]', b"\xff", b""]
+    with quorate.Client(address) as client, client.service("odd") as view:
+        for number, value in enumerate(odd_values):
+            client.put(f"quorate/services/odd/{number}", value)
+        with client.register("odd", address="good"):
+            eventually(lambda: [each.address for each in view.instances()] == ["good"], "the instance")
+
+
+def test_callers_cannot_change_the_cached_or_registered_details(address: str) -> None:
+    tags = ["a"]
+    with quorate.Client(address) as client, client.register("copies", address="x", tags=tags) as registration:
+        tags.append("owner")
+        with pytest.raises(TypeError):
+            registration.update(load=1j)
+        with client.service("copies") as view:
+            view.on_change(list.clear)
+            registration.update(ready=1)
+            registration.update(ready=True)
+            eventually(lambda: any(each.details.get("ready") is True for each in view.instances()), "the update")
+            view.pick().details["tags"].append("picked")
+            view.instances()[0].details["tags"].append("listed")
+            assert view.pick().details == {"tags": ["a"], "ready": True}
+
+
+@pytest.mark.integration
+def test_instances_are_shared_with_the_earlier_client(
+    address: str, earlier_client: Callable[[str], EarlierClient]
+) -> None:
+    old = earlier_client(address)
+    old.run("registration = client.register('both', address='old', zone='a'); registration.open()")
+    with quorate.Client(address) as client, client.register("both", address="new", zone="b"):
+        expected = {"old": {"zone": "a"}, "new": {"zone": "b"}}
+        assert {each.address: each.details for each in client.service("both").instances()} == expected
+        assert old.run("{each.address: each.details for each in client.service('both').instances()}") == expected

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Final
@@ -70,6 +71,45 @@ async def read_config(actor: RecipeActor) -> None:
     config = await actor.client.config(f"shop {number}", default=DEFAULT_CONFIG, validate=check)
     await asyncio.sleep(actor.random.uniform(0.0, 2.0))
     check(config.current)
+
+
+async def race_config_updates(actor: RecipeActor) -> None:
+    """Make two concurrent updates that are valid only without each other, and check that at most one is stored."""
+
+    def validate(values: Mapping[str, int]) -> None:
+        if values["left"] and values["right"]:
+            raise ValueError("only one side may be set")
+
+    name = f"race {actor.random.randrange(1 << 60)}"
+    config = await actor.client.config(name, default=DEFAULT_CONFIG, validate=validate)
+    results = await asyncio.gather(config.update(left=1), config.update(right=1), return_exceptions=True)
+    if len([entry async for entry in actor.client.scan(f"quorate/config/{name}/")]) > 1:
+        actor.world.fail("config", f"{name}: two updates combined into invalid settings")
+    for result in results:
+        if isinstance(result, BaseException) and not isinstance(result, ValueError):
+            raise result
+
+
+async def store_invalid_setting(actor: RecipeActor) -> None:
+    """Check that an invalid value neither brings a default back nor stops a later change."""
+
+    def validate(values: Mapping[str, int]) -> None:
+        if values["left"] < 0:
+            raise ValueError("left is negative")
+
+    client, name = actor.client, f"invalid {actor.random.randrange(1 << 60)}"
+    running = await client.config(name, default=DEFAULT_CONFIG, validate=validate)
+    unchecked = await client.config(name)
+    await running.update(left=1, right=1)
+    await client.put(f"quorate/config/{name}/left", actor.random.choice(("-1", "one", "NaN")))
+    await unchecked.update(right=2)
+    if unchecked.get("right") != 2:
+        return  # A fault has delayed the watch.
+    with suppress(ValueError):
+        starting = await client.config(name, default=DEFAULT_CONFIG, validate=validate)
+        actor.world.fail("config", f"{name}: a process started with {dict(starting)} beside an invalid value")
+    if running != {"left": 1, "right": 2}:
+        actor.world.fail("config", f"{name}: a running process has {dict(running)} after an invalid value")
 
 
 async def register_service(actor: RecipeActor) -> None:

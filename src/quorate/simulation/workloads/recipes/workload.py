@@ -49,6 +49,8 @@ ACTIVITIES: Final[tuple[Activity, ...]] = (
     barriers.use_double_barrier,
     config_discovery.update_config,
     config_discovery.read_config,
+    config_discovery.race_config_updates,
+    config_discovery.store_invalid_setting,
     config_discovery.register_service,
     config_discovery.put_leased_key,
 )
