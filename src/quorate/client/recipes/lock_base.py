@@ -326,7 +326,11 @@ class AsyncBaseLock:
         try:
             self._cancel_scope.__exit__(exc_type, error, traceback)
         finally:
-            await self._end_block(failed=exc_type is not None)
+            await self._exit_block(error)
+
+    async def _exit_block(self, error: BaseException | None) -> None:
+        """End a `with` block. A subclass overrides this instead of `_end_block` if it needs the block's exception."""
+        await self._end_block(failed=error is not None)
 
     async def _end_block(self, *, failed: bool) -> None:
         """Release the lock at the end of a `with` block, unless the block has already released it.
@@ -522,7 +526,7 @@ class BaseLock(SyncWrapper[H]):
         release = self._wrapped._make_releaser(partial(portal.remove_guard, self._wrapped))
         try:
             portal.remove_guard(self._wrapped)
-            portal.run_cleanup(self._wrapped._end_block(failed=exc_type is not None))
+            portal.run_cleanup(self._wrapped._exit_block(error))
         except ClientClosed:  # closing the client has released the lock
             if exc_type is None:
                 raise
