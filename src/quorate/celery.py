@@ -16,7 +16,6 @@ This module is provisional: see docs/reference/stability.md.
 from __future__ import annotations
 
 import json
-import logging
 import threading
 import time
 import uuid
@@ -34,11 +33,12 @@ from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.sync_client import Client
 from quorate.common.docs_links import docs_link
 from quorate.common.duration import to_seconds
+from quorate.common.text import get_logger
 from quorate.errors import LockLost, NotAcquired, QuorateError
 
 __all__ = ["Scheduler"]
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 DEFAULT_LEASE_S: Final = 10
 MIN_LEASE_S: Final = 3

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import click
 
 from quorate.cli.common.errors import CliError
+from quorate.cli.common.terminal import echo
 from quorate.cli.kv.connect import (
     CONSUL_SCHEME,
     EXIT_CODES_HELP,
@@ -69,12 +70,12 @@ def show(cluster: ConnectionConfig, name: str, setting: str | None, json_: bool)
             problem = f"{each!r} is not valid JSON ({error}): repair it with `quorate config set`."
             if json_:
                 raise CliError(problem) from None
-            click.echo(f"Warning: {problem}", err=True)
+            echo(f"Warning: {problem}", err=True)
     if json_:
         write_line(to_json(values))
         return
     if not stored:
-        click.echo(f"config {name!r} has no stored settings", err=True)
+        echo(f"config {name!r} has no stored settings", err=True)
     for each, data in stored.items():
         text = escape_controls(json.dumps(values[each], ensure_ascii=False)) if each in values else escape_line(data)
         write_line(f"{escape_line(encode_key(each))} = {text}" if setting is None else text)
@@ -108,7 +109,7 @@ def set_(cluster: ConnectionConfig, name: str, pairs: tuple[str, ...], force: bo
                     f"nothing was written: {problem}. Write true, false, null, a number, or a string in double quotes, "
                     "as in '\"text\"'. --force stores it anyway."
                 ) from None
-            click.echo(f"Warning: {problem}. Running processes ignore it, and starting ones raise an error.", err=True)
+            echo(f"Warning: {problem}. Running processes ignore it, and starting ones raise an error.", err=True)
 
     async def write(store: KeyValueClient) -> None:
         async with cast("AsyncKVClient", store).transaction() as transaction:

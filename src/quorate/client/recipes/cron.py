@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
@@ -35,9 +34,10 @@ from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.wait_timeout import has_passed
 from quorate.common.cron import CronSchedule
+from quorate.common.text import get_logger
 from quorate.net.wire.etcd.etcd_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 
-logger = logging.getLogger("quorate.client.cron")
+logger = get_logger("quorate.client.cron")
 
 CLOCK_CHECK_INTERVAL_S: Final = 1.0
 """A waiting client reads its wall clock this often, because a timer does not notice a clock step or a suspend."""
