@@ -4,8 +4,8 @@ Guarantees:
 
 - Every `add` that returns is counted exactly once, even if responses are lost, and returns the value immediately after
   its own increment.
-- Concurrent adds from one client are batched into one write. Writes from different clients are serialized, and each
-  takes about one round trip regardless of its batch size.
+- Concurrent adds from one client are batched into one write. Different clients take turns, and each turn takes about
+  two round trips regardless of its batch size.
 - The value is stored as decimal text in the key `quorate/counters/NAME`, where it can be read and set directly.
 
 Not guaranteed: an `add` that raises `OutcomeUnknown` may or may not have been counted.
@@ -51,7 +51,7 @@ class AsyncCounter:
         Raises:
             TypeError: `amount` is not an integer.
             ValueError: The counter's key holds a value that is not an integer.
-            Refused: The counter was not changed.
+            Refused: The counter was not changed, for example because the client's timeout expired before its turn.
             OutcomeUnknown: No response arrived in time, so the amount may have been added.
         """
         amount = index(amount)  # check it here, because an error in `increment` would fail the whole batch

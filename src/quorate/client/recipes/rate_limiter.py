@@ -7,14 +7,15 @@ Guarantees:
 - If a state that the client saw in the last two seconds already implies a rejection, the client rejects the hit
   locally. An attack therefore does not reach the cluster, and deleting the key still resets the limit within two
   seconds.
+- Clients take turns on a busy limiter, and a hit ends after about the client's timeout.
 - Each combination of name and window has its own count in one small key, `quorate/limits/NAME/PER`, which expires when
   it is unused. So "5 per second" and "100 per hour" can use the same name. Limiters that differ only in `limit` share a
   count.
 
-**Clocks.** Clients compute the age of a hit from their wall clocks, which should agree to within a small fraction of
-`per`. A client whose clock is ahead expires hits early by that amount, and its own hits count longer for other clients.
-A client whose clock is behind rejects for too long. Regardless of clock errors, the key's lease resets the count after
-about `2 * per` seconds without an accepted hit.
+**Clocks.** Clients compute the age of a hit from their wall clocks. A client that finds a hit in its own future counts
+time from that hit onwards, so all clients follow the fastest clock, and a wrong clock blocks none of them. The first
+hit of a client whose clock is ahead of the others expires the earlier hits early by that amount. Regardless of clock
+errors, the key's lease resets the count after about `2 * per` seconds without an accepted hit.
 """
 
 from __future__ import annotations
@@ -23,17 +24,16 @@ import asyncio
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import ceil, inf
 from typing import Final
 
 from quorate._stored_names import stored_as
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
-from quorate.client.kv.expiry import commit_expiring, expiry_leases
+from quorate.client.kv.expiry import ExpiryLeases, expiry_leases
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.cas_loop import CasLoop
 from quorate.client.shared.context import ClientContext
-from quorate.client.shared.exactly_once import CommitResult
-from quorate.net.wire.etcd.etcd_pb2 import Compare, PutRequest, RequestOp
 
 LIMITERS_PREFIX: Final = b"quorate/limits/"
 BUCKETS_PER_WINDOW: Final = 20
@@ -68,10 +68,18 @@ class _HitCounts(CasLoop):
     window_s = 1
     """The minimum time for which the key must survive after a write."""
 
-    async def commit(self, puts: Sequence[PutRequest], condition: Compare, on_failure: RequestOp) -> CommitResult:
+    clock_offset_s = 0.0
+    """How far the timestamps in the key are known to be ahead of this client's wall clock."""
+
+    def _leases(self) -> ExpiryLeases:
         # Another round trip before each compare-and-swap would cause more conflicts.
-        leases = expiry_leases(self.context, self.window_s + LEASE_MARGIN_S, sharing_s=self.window_s, trust_clock=True)
-        return await commit_expiring(self.context, [(put, leases) for put in puts], [condition], [on_failure])
+        return expiry_leases(self.context, self.window_s + LEASE_MARGIN_S, sharing_s=self.window_s, trust_clock=True)
+
+    async def get_lease(self) -> int:
+        return await self._leases().get_lease()
+
+    def on_lease_missing(self) -> None:
+        self._leases().invalidate()
 
 
 class AsyncLimiter:
@@ -101,33 +109,31 @@ class AsyncLimiter:
             A result that is truthy if the hit was accepted.
 
         Raises:
-            Refused: The cluster could not process the hit, so it was not counted.
+            Refused: The hit could not be processed within the client's timeout, so it was not counted.
             OutcomeUnknown: No response arrived in time, so the hit may have been counted.
         """
         hits = self._context.get_shared(_HitCounts, self._key)
         hits.window_s = ceil(self._window_s)
-        _, cached_result = self._record_hit(hits.value)
-        # Other clients can only have added hits, so a cached rejection is still valid. The exception is a hit with a
-        # future timestamp, whose key may have expired.
+        record_hit = partial(self._record_hit, hits)
+        _, cached_result = record_hit(hits.value)
+        # Other clients can only have added hits, so a cached rejection is still valid.
         is_fresh = asyncio.get_running_loop().time() < hits.refreshed_at_s + CACHE_TTL_S
-        can_reject_locally = (
-            not cached_result
-            and is_fresh
-            and cached_result.retry_after <= self._window_s * (1 + 1 / BUCKETS_PER_WINDOW)
-        )
-        return cached_result if can_reject_locally else await hits.apply(self._record_hit)
+        return cached_result if is_fresh and not cached_result else await hits.apply(record_hit)
 
-    def _record_hit(self, value: bytes) -> tuple[bytes, RateLimitResult]:
+    def _record_hit(self, counts: _HitCounts, value: bytes) -> tuple[bytes, RateLimitResult]:
         """Return the new stored value and the result of one hit.
 
         The value is a JSON list of `[bucket end in Unix seconds, hits]` pairs, oldest first.
         """
-        now_s = self._context.settings.wall_clock()
-        buckets = [(end_s, hits) for end_s, hits in json.loads(value or b"[]") if end_s + self._window_s > now_s]
+        wall_s, bucket_s = self._context.settings.wall_clock(), self._window_s / BUCKETS_PER_WINDOW
+        stored = json.loads(value or b"[]")
+        # Rewriting future timestamps instead would let a client with a slow clock expire the hits of all others.
+        counts.clock_offset_s = max(counts.clock_offset_s, stored[-1][0] - bucket_s - wall_s) if stored else 0.0
+        now_s = wall_s + counts.clock_offset_s
+        buckets = [(end_s, hits) for end_s, hits in stored if end_s + self._window_s > now_s]
         remaining = self._limit - sum(hits for _, hits in buckets)
         if remaining <= 0:
             return value, RateLimitResult(False, 0, self._next_allowed_s(buckets, remaining) - now_s)
-        bucket_s = self._window_s / BUCKETS_PER_WINDOW
         end_s = ceil(now_s / bucket_s) * bucket_s
         if buckets and buckets[-1][0] >= end_s:
             buckets[-1] = (buckets[-1][0], buckets[-1][1] + 1)
