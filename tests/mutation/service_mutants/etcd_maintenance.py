@@ -94,7 +94,7 @@ MUTANTS: Final = (
         (
             Change(
                 "quorate.services.etcd.pipeline.quota_policy",
-                "headroom_bytes = self._quota.hard_limit_bytes - limit_bytes",
+                "headroom_bytes = hard_limit_of(start_bytes) - start_bytes",
                 "headroom_bytes = 0",
             ),
         ),

@@ -377,7 +377,7 @@ class EtcdFrontend:
     # --- called by the consensus group ---------------------------------------------------------
 
     def on_applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
-        self._quota_policy.on_applied(len(results))
+        self._quota_policy.on_applied(len(results), has_own_writes=bool(waiters))
         if waiters is not None:
             self._write_queue.on_applied(results, waiters)
         if self._checked_auth_changes != self._store.auth_store.change_count:

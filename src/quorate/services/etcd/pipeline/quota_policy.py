@@ -6,10 +6,11 @@ values are then rejected, small writes may use the headroom, and deletions and c
 
 from __future__ import annotations
 
+from math import inf
 from types import MappingProxyType
 from typing import Final
 
-from quorate.services.common.quota import SMALL_WRITE_BYTES, StorageQuota
+from quorate.services.common.quota import SMALL_WRITE_BYTES, StorageQuota, hard_limit_of
 from quorate.services.etcd.store.growth import GrowthKind
 from quorate.services.etcd.store.store import EtcdStore
 
@@ -35,9 +36,18 @@ class QuotaPolicy:
         self._has_auto_compaction = has_auto_compaction
         self._live_bytes = store.live_bytes
         self._filled_bytes = store.live_bytes
-        """The smallest size of the live data since the last large write. Writes that were admitted below the quota can
-        end above it, and could use up the headroom of a small quota. The headroom then starts at this size instead.
+        """The smallest size of the live data since the last large write. It exceeds the quota if that has
+        been lowered, or if writes that were admitted below the quota ended above it. The headroom then starts at
+        this size and is proportional to it, because the space needed to drain a queue depends on its backlog.
         """
+        self._settled_limit_bytes = inf
+        """The quota under which this node last applied a write of its own. After a start or a lowered quota, the
+        writes until then may have been admitted under a larger one, so they do not use up the headroom.
+        """
+
+    @property
+    def _is_quota_new(self) -> bool:
+        return self._quota.limit_bytes < self._settled_limit_bytes
 
     def used_bytes(self) -> int:
         """Return the usage, which omits the history that automatic compaction manages near the quota."""
@@ -48,11 +58,14 @@ class QuotaPolicy:
         max_history_bytes = limit_bytes // 8 + MAX_IN_FLIGHT_BYTES
         return max(self._store.live_bytes, int(COMPACTION_RATIO * limit_bytes), size_bytes - max_history_bytes)
 
-    def on_applied(self, command_count: int) -> None:
+    def on_applied(self, command_count: int, *, has_own_writes: bool = True) -> None:
         """Note whether the commands included a large write. Call this with 0 after a snapshot was installed."""
         live_bytes = self._store.live_bytes
-        if live_bytes < self._filled_bytes or live_bytes - self._live_bytes > command_count * SMALL_WRITE_BYTES:
+        has_large_write = live_bytes - self._live_bytes > command_count * SMALL_WRITE_BYTES
+        if live_bytes < self._filled_bytes or has_large_write or self._is_quota_new:
             self._filled_bytes = live_bytes
+        if command_count and has_own_writes:
+            self._settled_limit_bytes = self._quota.limit_bytes
         self._live_bytes = live_bytes
 
     def admits_when_full(self, command: bytes) -> bool:
@@ -66,7 +79,6 @@ class QuotaPolicy:
         growth = self._store.estimate_growth(command)
         if growth.kind not in HEADROOM_SHARES or growth.size_bytes > SMALL_WRITE_BYTES:
             return False
-        limit_bytes = self._quota.limit_bytes
-        start_bytes = min(max(self._filled_bytes, limit_bytes), limit_bytes + MAX_IN_FLIGHT_BYTES)
-        headroom_bytes = self._quota.hard_limit_bytes - limit_bytes
+        start_bytes = max(self._live_bytes if self._is_quota_new else self._filled_bytes, self._quota.limit_bytes)
+        headroom_bytes = hard_limit_of(start_bytes) - start_bytes
         return self.used_bytes() < start_bytes + HEADROOM_SHARES[growth.kind] * headroom_bytes

@@ -123,6 +123,27 @@ def test_backlog_of_tiny_jobs_that_wait_for_retries_leaves_room_for_sessions() -
     assert harness.write(commands.grant(2, 10))
 
 
+def test_headroom_of_a_lowered_quota_is_proportional_to_the_data() -> None:
+    harness = QuotaHarness(20 * QUOTA_BYTES)
+    assert all(harness.write(txn(put(b"%d" % number, 4_000 - 300, lease=LEASE))) for number in range(500))
+    harness.write_until_refused(lambda number: txn(put(b"more %d" % number, 4_000 - 300, lease=LEASE)))
+    assert harness.write(txn(move(b"job", b"taken"))) and not harness.write(txn(put(b"new")))
+
+
+@pytest.mark.parametrize("is_replay", [False, True], ids=["lowered by a peer", "replayed after a restart"])
+def test_small_writes_from_before_a_lowered_quota_do_not_use_up_its_headroom(is_replay: bool) -> None:
+    store, quota = EtcdStore(), StorageQuota(QUOTA_BYTES if is_replay else 10 * QUOTA_BYTES)
+    policy = QuotaPolicy(store, quota, has_auto_compaction=True)
+    for number in range(1_000):
+        apply(store, txn(put(b"%d" % number, 3_000)))
+        policy.on_applied(1, has_own_writes=not is_replay)
+    quota.limit_bytes = QUOTA_BYTES
+    for lease in 1, 2:
+        assert policy.admits_when_full(commands.grant(lease, 10))
+        store.apply([commands.grant(lease, 10)], 1)
+        policy.on_applied(1)
+
+
 @pytest.mark.parametrize("has_auto_compaction", [False, True])
 def test_history_that_nobody_compacts_is_bounded(has_auto_compaction: bool) -> None:
     harness = QuotaHarness(0, has_auto_compaction=has_auto_compaction)
