@@ -133,7 +133,7 @@ MUTANTS: Final = (
         "A rate limit applies across all clients: each client decides from its own cached count",
         Change(
             _RATE_LIMITER,
-            "return cached_result if can_reject_locally else await hits.apply(self._record_hit)",
+            "return cached_result if is_fresh and not cached_result else await hits.apply(record_hit)",
             "return cached_result",
         ),
         check="limiter",

@@ -39,8 +39,11 @@ R = TypeVar("R")
 Update: TypeAlias = Callable[[bytes], tuple[bytes, R]]
 """Maps the old value to the new value and the caller's result. An empty value stands for a missing key."""
 UPDATE_BATCH_SIZE: Final = 1000
-MAX_TURN_S: Final = 0.5
-"""A client passes the older tickets if none is removed for this long, because their clients may have died."""
+TURN_S: Final = 0.5
+TURN_ROUND_TRIPS: Final = 4
+"""A client passes the older tickets, because their clients may have died, if none of them is removed within `TURN_S`
+and within this many times the duration of its own ticket's write.
+"""
 STEP_SHARE: Final = 0.25
 """The share of the client's timeout that a turn may take. A write gets as long for its response, even if it is sent
 just before a deadline, so that its outcome is known.
@@ -143,7 +146,7 @@ class CasLoop:
 
     async def _wait_for_turn(self, session: Session) -> bool:
         """Write a ticket, wait for the older ones, and read the value. Return False if some of them remain."""
-        etcd, sequence = self.context.etcd, self.context.next_sequence()
+        etcd, loop, sequence = self.context.etcd, asyncio.get_running_loop(), self.context.next_sequence()
         self._ticket = self._ticket or b"%b%019d.%x.%d" % (self._line, self._store_revision, session.lease, sequence)
         # A stale read only causes a conflict, so the member's local state is enough.
         read_older = RangeRequest(
@@ -151,18 +154,20 @@ class CasLoop:
         )
         reads = [RequestOp(request_range=read) for read in (RangeRequest(key=self.key, serializable=True), read_older)]
         put = RequestOp(request_put=PutRequest(key=self._ticket, lease=session.lease))
-        request, ahead = TxnRequest(success=[put, *reads]), 0
+        started_s, ahead = loop.time(), 0
+        response = await etcd.read(etcd.txn, TxnRequest(success=[put, *reads]))
+        turn_s = max(TURN_S, TURN_ROUND_TRIPS * (loop.time() - started_s))
         while True:
-            response = await etcd.read(etcd.txn, request)
             self._remember(response.responses[-2])
             older = response.responses[-1].response_range
             self._is_contended = bool(ahead or older.count)
             if older.count in (0, ahead) or not self._calls:
                 return not older.count
-            request, ahead = TxnRequest(success=reads), older.count
+            ahead = older.count
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(MAX_TURN_S, STEP_SHARE * self.context.settings.timeout_s)):
+                async with asyncio.timeout(min(turn_s, STEP_SHARE * self.context.settings.timeout_s)):
                     await wait_for_deletions(etcd, older.kvs[0].key, b"", response.header.revision)
+            response = await etcd.read(etcd.txn, TxnRequest(success=reads))
 
     def _remember(self, read: ResponseOp) -> None:
         items = read.response_range.kvs

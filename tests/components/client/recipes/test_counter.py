@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
 
 import quorate
+from quorate.net.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.lost_responses import drop_responses
+from tests.support.client.recipe_helpers import TIMEOUT_S
+from tests.support.deadlines import scaled
+from tests.support.earlier_client import EarlierClient
 
 
 def test_add_and_read_value(address: str) -> None:
@@ -89,3 +95,62 @@ def test_counter_recovers_after_invalid_value_is_fixed(quorate_server: quorate.S
                 operation()
         client.put("quorate/counters/pages", "7\n")
         assert counter.add() == 8
+
+
+async def add_in_loops(address: str, name: str, client_count: int, total: int) -> list[list[int]]:
+    """Return the values that each client got, from adds without a pause until there were `total` of them."""
+    values: list[list[int]] = [[] for _ in range(client_count)]
+
+    async def add(client: quorate.AsyncClient, own: list[int]) -> None:
+        while sum(map(len, values)) < total:
+            own.append(await client.counter(name).add())
+
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(quorate.AsyncClient(address, timeout=TIMEOUT_S)) for _ in values]
+        await asyncio.gather(*(client.counter(f"{name} session").add(0) for client in clients))
+        await asyncio.gather(*map(add, clients, values))
+    return values
+
+
+@pytest.mark.integration
+def test_clients_of_a_busy_counter_take_turns(address: str) -> None:
+    counts = [*map(len, asyncio.run(add_in_loops(address, "turns", 10, 150)))]
+    assert min(counts) >= 7, counts
+
+
+@pytest.mark.integration
+def test_adds_are_atomic_beside_an_earlier_client(
+    quorate_server: quorate.Server, earlier_client: Callable[[str], EarlierClient]
+) -> None:
+    old = earlier_client(quorate_server.address)
+    old.run("client.counter('mixed').add(0)")
+    old.start("[client.counter('mixed').add() for _ in range(100)]")
+    values = sum(asyncio.run(add_in_loops(quorate_server.address, "mixed", 3, 100)), old.result())
+    assert sorted(values) == [*range(1, len(values) + 1)]
+
+
+def test_tickets_of_dead_clients_are_passed_and_removed(address: str) -> None:
+    with quorate.Client(address) as client:
+        for number in range(40):
+            client.put(f"quorate/counters/stalled/line/{0:019}.{number}", "")
+        assert client.counter("stalled").add() == 1
+        assert [*client.scan("quorate/counters/stalled/")] == []
+
+
+def test_add_that_always_conflicts_is_refused_at_its_timeout(
+    quorate_server: quorate.Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with quorate.AsyncClient(quorate_server.address, timeout=scaled(0.5)) as client:
+            send = client._context.etcd.txn
+
+            async def overwrite_first(request: TxnRequest) -> TxnResponse:
+                await client.put("quorate/counters/lost", 7)
+                return await send(request)
+
+            monkeypatch.setattr(client._context.etcd, "txn", overwrite_first)
+            with pytest.raises(quorate.Unavailable, match=r"was not changed within .* too many clients"):
+                await asyncio.wait_for(client.counter("lost").add(), TIMEOUT_S)
+            assert await client.counter("lost").value() == 7
+
+    asyncio.run(main())

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import pytest
 
 import quorate
 from tests.support.client.lost_responses import drop_responses
+from tests.support.earlier_client import EarlierClient
 
 
 class FakeClock:
@@ -76,18 +78,34 @@ def test_rejected_hit_writes_nothing(address: str) -> None:
         assert client.put("elsewhere", 2) == before + 1
 
 
-def test_fast_clock_blocks_name_only_until_lease_expires(address: str) -> None:
-    ahead = FakeClock()
-    ahead.now_s += 3600
+@pytest.mark.parametrize("error_s", [3600, -3600])
+def test_wrong_clock_neither_blocks_nor_lifts_the_limit_of_other_clients(address: str, error_s: int) -> None:
+    clock, accepted = FakeClock(), list[float]()
     with (
-        quorate.Client(address, wall_clock=FakeClock()) as client,
-        quorate.Client(address, wall_clock=ahead) as skewed_client,
+        quorate.Client(address, wall_clock=clock) as client,
+        quorate.Client(address, wall_clock=lambda: clock() + error_s) as skewed_client,
     ):
-        assert skewed_client.limiter("future", limit=1, per=60).hit()
-        assert client.limiter("future", limit=1, per=60).hit().retry_after > 3600
-        # Simulate the expiry of the key's lease.
-        client.delete("quorate/limits/future/60")
-        assert client.limiter("future", limit=1, per=60).hit()
+        limiter, skewed = (each.limiter(f"skew {error_s}", limit=2, per=60) for each in (client, skewed_client))
+        for step in range(60):
+            if hit := (skewed if step % 7 == 0 else limiter).hit():
+                accepted.append(clock.now_s)
+            assert hit.retry_after <= 63
+            clock.now_s += 10
+    assert len(accepted) >= 16
+    # The first hit of the faster clock may expire the earlier ones.
+    assert all(after - first >= 60 for first, after in zip(accepted[1:], accepted[3:], strict=False))
+
+
+@pytest.mark.integration
+def test_limit_is_shared_with_an_earlier_client(
+    quorate_server: quorate.Server, earlier_client: Callable[[str], EarlierClient]
+) -> None:
+    old = earlier_client(quorate_server.address)
+    assert old.run("(limiter := client.limiter('shared', limit=100, per=3600)).hit().accepted")
+    old.start("sum(limiter.hit().accepted for _ in range(100))")
+    with quorate.Client(quorate_server.address) as client:
+        accepted = sum(client.limiter("shared", limit=100, per=3600).hit().accepted for _ in range(100))
+    assert accepted + old.result() == 99
 
 
 def test_windows_with_same_name_are_counted_separately(address: str) -> None:

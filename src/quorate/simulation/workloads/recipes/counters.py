@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 from quorate.client.async_client import AsyncClient
-from quorate.errors import Conflict, Refused
+from quorate.errors import Conflict, OutcomeUnknown, Refused
 from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.recipes.client import RecipeActor
 
@@ -14,6 +16,9 @@ COUNTER_NAME: Final = "pages"
 LIMITER_NAME: Final = "login"
 HITS_PER_WINDOW: Final = 4
 WINDOW_S: Final = 3.0
+CONTENDERS: Final = 4
+CONTENDED_ADDS: Final = 12
+CONTENTION_TIMEOUT_S: Final = 30.0
 
 
 @dataclass(slots=True)
@@ -58,6 +63,34 @@ async def check_counter(history: CounterHistory, world: ClientWorld, client: Asy
     minimum, maximum = len(history.totals), len(history.totals) + history.unknown_outcomes
     if not minimum <= value <= maximum:
         world.fail("counter", f"the counter is {value}, expected between {minimum} and {maximum}")
+    await _check_fairness(world)
+
+
+async def _check_fairness(world: ClientWorld) -> None:
+    """Check that clients which add to one counter without a pause take turns."""
+    counts = [0] * CONTENDERS
+
+    async def contend(number: int, client: AsyncClient) -> None:
+        while max(counts) < CONTENDED_ADDS:
+            with suppress(Refused, OutcomeUnknown):
+                await client.counter("contended").add()
+            counts[number] += 1
+            world.progress()
+
+    async with AsyncExitStack() as stack:
+        # All use one node, because a client whose node is much slower may miss its turns.
+        clients = [
+            await stack.enter_async_context(
+                AsyncClient(world.servers[:1], random=world.random, timeout=CONTENTION_TIMEOUT_S)
+            )
+            for _ in counts
+        ]
+        for client in clients:
+            with suppress(Refused, OutcomeUnknown):
+                await client.counter("contended").add()
+        await asyncio.gather(*map(contend, range(CONTENDERS), clients))
+    if min(counts) < CONTENDED_ADDS // 4:
+        world.fail("counter", f"the clients of a contended counter completed {counts} calls, expected similar numbers")
 
 
 async def hit_limiter(actor: RecipeActor) -> None:
