@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
 import quorate
+from quorate.node.config.config import render_config
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import Cluster
 
@@ -70,6 +72,44 @@ def test_full_queue_is_drained_although_every_job_fails_first(address: str, size
             jobs.retry(letter)
         asyncio.run(work(len(letters), fails=False))
         jobs.put("x")
+
+
+def test_queue_is_drained_after_the_quota_has_shrunk_below_its_backlog(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(1, {"limits": {"quota_bytes": 64 * QUOTA_BYTES}}, services=("etcd",)).start()
+    node = cluster.nodes[0]
+    address = str(node.config.listen.clients["etcd"])
+    with quorate.Client(address) as client:
+        client.queue("jobs").put_many(["x" * 250_000] * 40, delay=0.1)
+        client.queue("jobs").put_many(range(10), priority=1)
+    node.shut_down()
+    limits = replace(node.config.limits, quota_bytes=QUOTA_BYTES)
+    node.config_path.write_text(render_config(replace(node.config, limits=limits)))
+    cluster.start_node(node)
+    cluster.wait_ready()
+    with quorate.Client(address) as client:
+        jobs = client.queue("jobs", backoff=quorate.Backoff(0.05))
+        with pytest.raises(quorate.Refused):
+            jobs.put("x")
+        for _ in range(2 * 50):
+            with suppress(ValueError), jobs.get(timeout=scaled(10)) as job:
+                if job.attempt == 1:
+                    raise ValueError("the database is down")
+        assert jobs.counts() == (0, 0, 0, 0)
+        jobs.put("x")
+
+
+def test_value_of_another_tool_does_not_block_a_full_queue(address: str) -> None:
+    with quorate.Client(address) as client:
+        jobs = client.queue("jobs", attempts=1)
+        client.put("quorate/queues/jobs/later/000000000000001/000/foreign", value := bytes(100_000))
+        count = fill(jobs, 250_000)
+        jobs.get(timeout=0).requeue()
+        with suppress(ValueError), jobs.get(timeout=0):
+            raise ValueError("the database is down")
+        jobs.retry(*jobs.dead_letters())
+        with jobs.get(timeout=0) as job:
+            assert (job.value, job.attempt) == (value, 1)
+        assert jobs.counts() == (count, 0, 0, 0)
 
 
 @pytest.mark.soak

@@ -545,3 +545,17 @@ def test_slow_promotion_of_due_jobs_is_not_reported_as_an_outage(cluster: Cluste
     cluster.sleep(2)
     cluster.set_round_trip(0.1)
     assert cluster.run(queue._next_job(timeout=0)).value == "urgent"
+
+
+@pytest.mark.integration
+def test_get_obeys_its_timeout_and_the_priorities_of_many_due_jobs(cluster: Cluster) -> None:
+    queue = cluster.client(cluster.follower).queue("name")
+    queue._policy._wall_clock = lambda: cluster.simulation.now_s
+    cluster.run(queue.put_many(range(3000), delay=1))
+    cluster.run(queue.put("urgent", priority=1, delay=1))
+    cluster.sleep(2)
+    cluster.set_round_trip(0.02)
+    for expected in "urgent", 0:
+        started_s = cluster.simulation.now_s
+        assert cluster.run(queue._next_job(timeout=1)).value == expected
+        assert cluster.simulation.now_s - started_s < 1.25

@@ -97,12 +97,14 @@ def json_type(hint: Any) -> Any:
     return Delegated(getattr(hint, "__name__", "Union"), (), {"hint": hint})
 
 
-def _validate(hint: Any, plain: Any, *, is_json: bool = True, extra: str | None = None) -> Any:
+def _validate(
+    hint: Any, plain: Any, *, is_json: bool = True, extra: str | None = None, by_name: bool | None = None
+) -> Any:
     import pydantic
 
     try:
         if is_json:  # Unlike `validate_python`, this lets strict models have dates.
-            return adapter(hint).validate_json(json.dumps(plain), extra=extra)
+            return adapter(hint).validate_json(json.dumps(plain), extra=extra, by_name=by_name)
         return adapter(hint).validate_python(plain, extra=extra)
     except pydantic.ValidationError as error:
         raise InvalidFields(
@@ -261,7 +263,10 @@ def _unmask(plain: Any, dumped: Any) -> Any:
 
 
 def decode_stored(hint: Any, plain: Any) -> Any:
-    """Validate the parsed JSON of a key or a job. Raises `ValueError`, also if several models of a union match it."""
+    """Validate the parsed JSON of a key or a job. Raises `ValueError`, also if several models of a union match it.
+
+    A field's name is accepted in place of its alias, because the value may have been stored before the alias was added.
+    """
     hint = hint.hint if isinstance(hint, Delegated) else hint
     matches = []
     if get_origin(hint) in (Union, UnionType):  # pydantic alone would choose the first model that accepts the fields.
@@ -272,7 +277,19 @@ def decode_stored(hint: Any, plain: Any) -> Any:
     if len(matches) > 1:
         names = " or ".join(type(match).__name__ for match in matches)
         raise ValueError(f"the value could be {names}: give each class a different Literal field")
-    return matches[0] if matches else _validate(hint, plain)
+    return matches[0] if matches else _validate(hint, plain, by_name=True)
+
+
+def ignored_members(cls: Any, members: dict[str, Any]) -> list[str]:
+    """Return the members of a stored JSON object that a pydantic class neither reads nor converts in a validator."""
+    import pydantic
+
+    try:
+        adapter(cls).validate_json(json.dumps(members), extra="forbid", by_name=True)
+    except pydantic.ValidationError as error:
+        unknown = ("extra_forbidden", "unexpected_keyword_argument")
+        return [str(item["loc"][0]) for item in error.errors() if item["type"] in unknown and len(item["loc"]) == 1]
+    return []
 
 
 # --- schemas ----------------------------------------------------------------------------------

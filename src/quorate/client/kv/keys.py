@@ -21,7 +21,16 @@ from quorate.client.shared.config import (
 )
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.session import explain_loss
-from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end, stored_revision
+from quorate.client.shared.values import (
+    Entry,
+    Key,
+    Value,
+    encode_key,
+    encode_value,
+    prefix_range_end,
+    refuse_erasing_members,
+    stored_revision,
+)
 from quorate.common.duration import Duration, to_seconds
 from quorate.errors import Compacted, Conflict
 from quorate.net.wire.etcd import copying
@@ -211,6 +220,7 @@ class AsyncKVClient:
 
         Raises:
             TypeError: `entry` is not an `Entry`, for example because `get` returned `None`.
+            ValueError: `value` writes back a record that `entry.json` has read without some of its members.
             Conflict: The key was modified or deleted after it was read.
             Refused: The key was not written for another reason.
             OutcomeUnknown: The response was lost, so the key may have been written.
@@ -219,6 +229,7 @@ class AsyncKVClient:
             raise TypeError(
                 f"replace() takes an entry returned by get(), not {entry!r}; use create() to write a new key"
             )
+        refuse_erasing_members(entry, value)
         send = partial(self._put_if, _compare_unchanged(entry), f"{entry.key!r} has changed since it was read")
         return await self._write(entry.key, value, ttl, lease, send)
 

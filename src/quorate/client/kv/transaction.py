@@ -8,7 +8,16 @@ from typing import Protocol, Self
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, passthrough
 from quorate.client.kv.lease import LeaseLike
 from quorate.client.shared.context import ClientContext
-from quorate.client.shared.values import Entry, Key, Value, decode_key, encode_key, encode_value, stored_revision
+from quorate.client.shared.values import (
+    Entry,
+    Key,
+    Value,
+    decode_key,
+    encode_key,
+    encode_value,
+    refuse_erasing_members,
+    stored_revision,
+)
 from quorate.errors import Conflict, LockLost
 from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
@@ -115,8 +124,12 @@ class AsyncKVTransaction:
             key: The key to write.
             value: Bytes are stored unchanged, text as UTF-8, and anything else as JSON.
             lease: Delete the key when this lease ends.
+
+        Raises:
+            ValueError: `value` writes back a record that this transaction has read without some of its members.
         """
         encoded_key = encode_key(key)
+        refuse_erasing_members(self._writes.get(encoded_key, self._read_set.get(encoded_key)), value)
         lease_id = 0 if lease is None else lease.id
         self._writes[encoded_key] = Entry(decode_key(encoded_key), encode_value(value), 0, 0, 0, lease_id)
         self._needs_commit = True

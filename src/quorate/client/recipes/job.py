@@ -11,14 +11,17 @@ quorate/queues/NAME/dedup/DEDUP_ID               not a job: holds a job's RANK/I
 ```
 
 RANK sorts by priority and ID by insertion order. Neither ever changes, so a job that returns to the queue regains its
-original position. The value is JSON.
+original position. The value is JSON. If it contains pydantic models with unset fields, the ID ends with `~` and a
+compressed bitmap of these. The ID is the only place for it that earlier clients preserve and keep out of `job.value`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import binascii
 import json
-from base64 import b64decode, b64encode
+import zlib
+from base64 import b64decode, b64encode, urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -28,9 +31,11 @@ from typing import Any, Final, Self, TypeVar
 from quorate.client.concurrency.cancel_scope import CancelScope
 from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
 from quorate.client.concurrency.portal import Portal
+from quorate.client.concurrency.shutdown_signals import ShutdownWatch
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError
 from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_prefix
+from quorate.client.shared.context import ClientContext
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key, from_json_value, to_json_value
 from quorate.common.duration import Duration, to_seconds
@@ -43,6 +48,11 @@ from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue
 T = TypeVar("T")
 LOG: Final = get_logger("quorate.client.queue")
 MAX_ERROR_LENGTH: Final = 500
+MAX_JOB_BYTES: Final = 256 << 10
+MAX_ID_LENGTH: Final = 100
+"""Users see only this much of an ID, so that it fits their database columns. Its first 31 characters are unique."""
+MAX_COUNT_BYTES: Final = 16
+"""How much a record can grow by its attempt count."""
 WATCH_DELAY_S: Final = 0.1
 """A job's key is watched only after this delay, so short jobs need no watch. This is safe because a deleted job is not
 delivered to another worker.
@@ -59,7 +69,7 @@ class JobRecord:
     error: str = ""
     """Why the last attempt failed."""
 
-    def encode(self) -> bytes:
+    def encode(self, default: Callable[[object], Any] = to_json_value) -> bytes:
         """Encode the record as JSON. Raises `TypeError` if the payload is neither bytes nor JSON-serializable."""
         is_bytes = isinstance(self.value, bytes | bytearray | memoryview)
         record: dict[str, Any] = {"base64": b64encode(self.value).decode()} if is_bytes else {"value": self.value}
@@ -68,7 +78,7 @@ class JobRecord:
         if self.error:
             record["error"] = self.error
         # A lone surrogate has no UTF-8 encoding.  Its backslash escape is valid JSON and decodes to the same text.
-        text = json.dumps(record, ensure_ascii=False, separators=(",", ":"), default=to_json_value)
+        text = json.dumps(record, ensure_ascii=False, separators=(",", ":"), default=default)
         return text.encode(errors="backslashreplace")
 
     def with_next_attempt(self) -> JobRecord:
@@ -83,6 +93,40 @@ class JobRecord:
             return cls(value, int(record.get("attempts", 0)), str(record.get("error", "")))
         except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
             return cls(data)
+
+
+def encode_job(value: Any) -> tuple[bytes, bytes]:
+    """Return a new job's record, and the suffix of its ID. Raises `TypeError` or `ValueError`."""
+    has_models = False
+
+    def convert(item: object) -> Any:
+        nonlocal has_models
+        plain = to_json_value(item)
+        has_models |= isinstance(plain, dict | list)
+        return plain
+
+    data = JobRecord(value).encode(convert)
+    if len(data) > MAX_JOB_BYTES:
+        raise ValueError(f"a job of {len(data)} bytes: expected {MAX_JOB_BYTES} at most; keep its data elsewhere")
+    if has_models:
+        from quorate.values.stored_records import unset_members  # It would slow down the start of the command line.
+
+        if bitmap := unset_members(value, JobRecord.decode(data).value, to_json_value):
+            return data, b"~" + urlsafe_b64encode(zlib.compress(bitmap, wbits=-15)).rstrip(b"=")
+    return data, b""
+
+
+def _decode_payload(job: KeyValue, as_type: Any) -> Any:
+    """Convert a job's payload to a type, and restore the unset fields of its models. Raises `ValueError`."""
+    from quorate.values.stored_records import restore_unset
+
+    plain = JobRecord.decode(job.value).value  # The caller may have changed the copy in `job.value`.
+    value = from_json_value(plain, as_type)
+    if suffix := job_id_of(job).partition(b"~")[2]:
+        with suppress(zlib.error, binascii.Error):  # Another tool chose the ID.
+            bitmap = zlib.decompressobj(-15).decompress(urlsafe_b64decode(suffix + b"=="), MAX_JOB_BYTES)
+            restore_unset(value, plain, to_json_value, bitmap)
+    return value
 
 
 def _describe(error: BaseException) -> str:
@@ -100,11 +144,32 @@ def job_id_of(job: KeyValue) -> bytes:
     return b"/".join(job.key.rsplit(b"/", 2)[1:])
 
 
-def move_job_op(job: KeyValue, key: bytes, record: JobRecord, on_failure: list[RequestOp] | None = None) -> RequestOp:
+def public_id(job_id: bytes) -> str:
+    """Return the form of a job's ID that users see."""
+    return decode_key(job_id[:MAX_ID_LENGTH])
+
+
+def without_growth(job: KeyValue, record: JobRecord) -> bytes:
+    """Encode a job's changed record, or keep its stored value if the result is larger by more than an attempt count.
+
+    Only a value that another tool wrote grows that much, by its conversion to a record. A full quota may refuse that.
+    """
+    data = record.encode()
+    return data if len(data) <= len(job.value) + MAX_COUNT_BYTES else job.value
+
+
+def requeue_op(job: KeyValue, key: bytes) -> RequestOp:
+    """Return an operation that moves a job to `key`, and does not count its latest attempt."""
+    record = JobRecord.decode(job.value)
+    record = replace(record, attempts=max(record.attempts - 1, 0))
+    return move_job_op(job, key, without_growth(job, record))
+
+
+def move_job_op(job: KeyValue, key: bytes, value: bytes, on_failure: list[RequestOp] | None = None) -> RequestOp:
     """Return an operation that moves a job to `key` if it is unchanged, and otherwise executes `on_failure`."""
     operation = TxnRequest(
         compare=[compare_unchanged(job)],
-        success=[delete_job_op(job), RequestOp(request_put=PutRequest(key=key, value=record.encode()))],
+        success=[delete_job_op(job), RequestOp(request_put=PutRequest(key=key, value=value))],
         failure=on_failure or [],
     )
     return RequestOp(request_txn=operation)
@@ -147,19 +212,21 @@ class QueuePolicy:
 
         The second omits the error. It is for a full quota, whose headroom cannot hold the errors of a whole backlog.
         """
-        record = replace(JobRecord.decode(job.value), error=error[:MAX_ERROR_LENGTH])
+        record = JobRecord.decode(job.value)
+        record = JobRecord(record.value, max(record.attempts, 1), error[:MAX_ERROR_LENGTH])
         delay_s = self._retries.delay_s(record.attempts, self._random)
         key = self.dead_key(job_id_of(job)) if delay_s is None else self.waiting_key(job_id_of(job), delay_s)
-        return move_job_op(job, key, record), move_job_op(job, key, replace(record, error=""))
+        if_full = without_growth(job, replace(record, error=""))
+        return move_job_op(job, key, record.encode()), move_job_op(job, key, if_full)
 
 
 class AsyncJob:
     """A job that this client has taken from a queue, for asyncio code.
 
     Process it in an `async with` block. The job is done when the block ends normally. If the block raises, the attempt
-    counts as failed, and the job is retried or becomes a dead letter. That includes cancellation and `SystemExit`,
-    because the job itself may cause them every time. Only `KeyboardInterrupt` returns the job without counting the
-    attempt, as `requeue` does.
+    counts as failed, and the job is retried or becomes a dead letter. That includes `SystemExit` and cancellation,
+    as by a timeout, because the job itself may cause them every time. `KeyboardInterrupt`, and a cancellation that
+    follows SIGINT or SIGTERM, return the job without counting the attempt, as `requeue` does.
 
     If the job is lost, the task in the block is cancelled and the block raises `LockLost`.
 
@@ -170,7 +237,8 @@ class AsyncJob:
         ```
     """
 
-    def __init__(self, policy: QueuePolicy, session: Session, item: KeyValue) -> None:
+    def __init__(self, context: ClientContext, policy: QueuePolicy, session: Session, item: KeyValue) -> None:
+        self._context = context
         self._policy = policy
         self._session = session
         self._item = item
@@ -183,6 +251,20 @@ class AsyncJob:
         """Aborts the running `with` block when the job is lost."""
         self._is_deleted = False
         self._stop_watching = session.on_deleted(item.key, item.mod_revision, self._on_deleted, WATCH_DELAY_S)
+        self._shutdown = ShutdownWatch()
+        # Otherwise, closing the client before the caller has received the job would look like a crash.
+        context.unfinished[item.key] = lambda: self._send(self._requeue_op())
+
+    def _hand_over(self, shutdown: ShutdownWatch) -> None:
+        """Note that the caller has received the job, and whether a signal has arrived since it asked for one."""
+        self._context.unfinished.pop(self._item.key, None)
+        self._shutdown = shutdown
+
+    def _requeue_op(self, delay: Duration = 0.0) -> RequestOp:
+        return requeue_op(self._item, self._policy.waiting_key(job_id_of(self._item), delay))
+
+    async def _send(self, operation: RequestOp) -> None:
+        await self._context.etcd.txn(TxnRequest(compare=[compare_unchanged(self._item)], success=[operation]))
 
     @property
     def value(self) -> Any:
@@ -192,21 +274,23 @@ class AsyncJob:
     def json(self, as_type: type[T]) -> T:
         """Return the payload converted to a type, such as `datetime`, `list[UUID]` or a dataclass.
 
+        The fields that were unset in a pydantic model are unset again.
+
         Raises:
-            ValueError: The payload does not match the type.
+            ValueError: The payload does not match the type, or a field seems to have been renamed.
         """
-        value: T = from_json_value(self._record.value, as_type)
+        value: T = _decode_payload(self._item, as_type)
         return value
 
     @property
     def id(self) -> str:
         """The ID that `put` returned. It is the same for every attempt."""
-        return decode_key(job_id_of(self._item))
+        return public_id(job_id_of(self._item))
 
     @property
     def attempt(self) -> int:
         """The number of this attempt, starting at 1."""
-        return self._record.attempts
+        return max(self._record.attempts, 1)  # See `without_growth`.
 
     @property
     def token(self) -> int:
@@ -254,15 +338,22 @@ class AsyncJob:
         Raises:
             LockLost: This client no longer holds the job.
         """
-        record = replace(self._record, attempts=self._record.attempts - 1)
-        await self._finish(move_job_op(self._item, self._policy.waiting_key(job_id_of(self._item), delay), record))
+        await self._finish(self._requeue_op(delay))
 
     async def _finish(self, operation: RequestOp, if_full: RequestOp | None = None) -> None:
         """Commit `operation`, or the smaller `if_full` once the cluster has rejected it for lack of space."""
+        unfinished, key = self._context.unfinished, self._item.key
         if not self.held:
+            unfinished.pop(key, None)
             raise self._lost_error()
         self._is_finished = True
         self._stop_watching()
+        unfinished[key] = lambda: self._send(operation)
+
+        def forget(task: asyncio.Task[None]) -> None:
+            # A shutdown cancels the task while the session lives, and closing the client then sends the operation.
+            if not (task.cancelled() and self._session.is_live):
+                unfinished.pop(key, None)
 
         async def commit_with_retries() -> None:
             nonlocal operation, if_full
@@ -285,6 +376,7 @@ class AsyncJob:
 
         # Use a task, so that the job is released even if the caller is cancelled.
         task = self._session.spawn(commit_with_retries())
+        task.add_done_callback(forget)
         await asyncio.wait([task])
         if not self._is_committed:
             raise self._lost_error() from (None if task.cancelled() else task.exception())
@@ -303,6 +395,7 @@ class AsyncJob:
     async def __aenter__(self) -> Self:
         self._begin_block()
         self._cancel_scope.__enter__()
+        self._shutdown.start()
         return self
 
     def _begin_block(self) -> None:
@@ -314,6 +407,7 @@ class AsyncJob:
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._shutdown.stop()
         try:
             self._cancel_scope.__exit__(exc_type, error, traceback)
         finally:
@@ -333,7 +427,8 @@ class AsyncJob:
             return
         # If this fails, the job returns to the queue when the session ends.
         with suppress(QuorateError):
-            if isinstance(error, KeyboardInterrupt):
+            is_shutdown = isinstance(error, asyncio.CancelledError) and self._shutdown.has_signal
+            if is_shutdown or isinstance(error, KeyboardInterrupt):
                 await self.requeue()
             else:
                 await self._finish(*self._policy.fail_job_ops(self._item, _describe(error)))
@@ -370,8 +465,10 @@ class Job(SyncWrapper[AsyncJob]):
     def json(self, as_type: type[T]) -> T:
         """Return the payload converted to a type, such as `datetime`, `list[UUID]` or a dataclass.
 
+        The fields that were unset in a pydantic model are unset again.
+
         Raises:
-            ValueError: The payload does not match the type.
+            ValueError: The payload does not match the type, or a field seems to have been renamed.
         """
         return self._wrapped.json(as_type)
 

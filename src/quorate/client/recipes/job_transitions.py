@@ -6,19 +6,29 @@ See `quorate.client.recipes.job` for the key layout.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from heapq import nsmallest
 from itertools import accumulate
 from math import inf
 from typing import Final, NamedTuple, TypeAlias
 
-from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError
+from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError, NotExecuted
 from quorate.client.kv.expiry import ExpiryLeases, commit_expiring, expiry_leases
-from quorate.client.recipes.job import AsyncJob, JobRecord, QueuePolicy, job_id_of, move_job_op
+from quorate.client.recipes.job import (
+    AsyncJob,
+    JobRecord,
+    QueuePolicy,
+    job_id_of,
+    move_job_op,
+    requeue_op,
+    without_growth,
+)
 from quorate.client.shared.batcher import Batcher
 from quorate.client.shared.context import ClientContext
-from quorate.client.shared.exactly_once import SessionEnded
-from quorate.client.shared.session import SESSIONS_PREFIX
-from quorate.client.shared.values import decode_key, prefix_range_end
+from quorate.client.shared.exactly_once import CommitResult, SessionEnded
+from quorate.client.shared.session import SESSIONS_PREFIX, Session
+from quorate.client.shared.values import prefix_range_end
 from quorate.common.text import get_logger
 from quorate.errors import Refused, Unavailable
 from quorate.net.wire.etcd.etcd_pb2 import (
@@ -42,6 +52,11 @@ TAKE_BATCH_SIZE: Final = 16
 MAX_CANDIDATES: Final = 16
 POLL_INTERVAL_S: Final = 1.0
 """How often a queue is checked for jobs whose workers have died."""
+MIN_MOVING_S: Final = 0.2
+"""A take with a timeout moves due and orphaned jobs for half of its remaining time, but for at least this long."""
+MAX_SEARCH_S: Final = 0.8
+"""How long it then searches the remaining due jobs for the most urgent ones."""
+SEARCH_PAGE_SIZE: Final = 5000
 
 TakeResult: TypeAlias = AsyncJob | int
 """A job, or the revision at which the queue was found empty."""
@@ -53,6 +68,7 @@ class NewJob(NamedTuple):
     prefix: bytes
     rank: bytes
     value: bytes
+    id_suffix: bytes
     dedup_key: bytes
     """The key that marks the job's deduplication ID as used, or empty if the job has none."""
     dedup_window_s: int
@@ -105,7 +121,10 @@ class JobProducer:
         revision = await self._read_revision()
         batch_id = self._context.random.randrange(0, 1 << 32)
         jobs = [job for group in groups for job in group]
-        job_ids = [b"%s/%015d-%08x-%02d" % (job.rank, revision, batch_id, number) for number, job in enumerate(jobs)]
+        job_ids = [
+            b"%s/%015d-%08x-%02d%b" % (job.rank, revision, batch_id, number, job.id_suffix)
+            for number, job in enumerate(jobs)
+        ]
         originals = await self._commit(dict(zip(job_ids, jobs, strict=True)))
         results = (originals.get(job.dedup_key, job_id) for job_id, job in zip(job_ids, jobs, strict=True))
         return [[next(results) for _ in group] for group in groups]
@@ -162,18 +181,30 @@ class JobConsumer:
         """When the earliest delayed job is due, in Unix milliseconds, or 0 if there is none."""
         self._worker_count = 1
         self._last_recovery_s = 0.0
+        self._move_until_s: list[float] = []
+        """For each waiting caller, the loop time until which it can wait for jobs to be moved."""
         self.last_move_s = -inf
         """The loop time at which the cluster last responded to a move of due or waiting jobs."""
 
-    async def take(self, *, is_first_waiter: bool = False) -> TakeResult:
+    async def take(self, deadline_s: float | None = None, *, is_first_waiter: bool = False) -> TakeResult:
         """Take the first ready job, or return the revision at which there was none.
 
         Transient errors are retried indefinitely, and other errors raise `Refused`. The first waiter of an empty queue
-        checks for orphaned jobs more often than other consumers.
+        checks for orphaned jobs more often than other consumers. `deadline_s` limits the time for moving other jobs.
         """
-        while (result := await self._batcher.submit(is_first_waiter)) is None:
-            pass
+        now_s = asyncio.get_running_loop().time()
+        until_s = inf if deadline_s is None else now_s + max((deadline_s - now_s) / 2, MIN_MOVING_S)
+        self._move_until_s.append(until_s)
+        try:
+            while (result := await self._batcher.submit(is_first_waiter)) is None:
+                pass
+        finally:
+            self._move_until_s.remove(until_s)
         return result
+
+    @property
+    def _is_out_of_time(self) -> bool:
+        return asyncio.get_running_loop().time() >= min(self._move_until_s, default=0.0)
 
     def _requeue_abandoned(self, result: TakeResult | None) -> None:
         """Requeue a job whose caller was cancelled before it received the job."""
@@ -210,7 +241,7 @@ class JobConsumer:
         if taken:
             self.last_move_s = asyncio.get_running_loop().time()
             # A claim contains the payload of every candidate, so keep only one more than this take needed.
-            skipped = [decode_key(job_id_of(job)) for job in jobs].index(taken[0].id)
+            skipped = [*map(job_id_of, jobs)].index(job_id_of(taken[0]._item))
             wanted = min(skipped + 2, MAX_CANDIDATES) if skipped else 1
             self._candidate_count = max(self._candidate_count - 1, wanted)
         no_job = None if 0 < len(taken) < waiting_count else revision
@@ -237,48 +268,96 @@ class JobConsumer:
         return _limit_to_txn_size(jobs), response.responses[0].response_range.count, response.header.revision
 
     async def _move_due(self) -> None:
-        """Move all due jobs to the waiting state, because the last of them may have the highest priority."""
+        """Move all due jobs to the waiting state, because the last of them may have the highest priority.
+
+        If a caller's time runs out first, move only the most urgent of the remaining ones.
+        """
         key, range_end = self._delayed_prefix, self._delayed_prefix + b"%015d/" % (self._policy.now_ms() + 1)
         etcd, limit = self._context.etcd, TAKE_BATCH_SIZE
         backoff = etcd.backoff()
-        while True:
+        while not self._is_out_of_time:
             page = await etcd.range(RangeRequest(key=key, range_end=range_end, limit=limit))
             if not (jobs := _limit_to_txn_size(page.kvs)):
                 return
-            moves = [
-                move_job_op(job, self._waiting_prefix + job_id_of(job), JobRecord.decode(job.value)) for job in jobs
-            ]
-            response = await etcd.txn(TxnRequest(success=moves))
-            self.last_move_s = asyncio.get_running_loop().time()
+            has_moved_last = await self._move_to_waiting(jobs)
             if len(jobs) == len(page.kvs) and not page.more:
                 return
             key = jobs[-1].key + b"\0"
-            if response.responses[-1].response_txn.succeeded:
+            if has_moved_last:
                 # Few large jobs fit into a transaction, and the rest of a page is read again.
                 limit = min(2 * len(jobs), MAX_TXN_BYTES // JOB_OVERHEAD_BYTES)
             else:
                 # Another consumer is moving the same jobs. Sending them too would only slow it down.
                 limit = 1
                 await backoff.sleep()
+        await self._move_most_urgent(key, range_end)
+
+    async def _move_most_urgent(self, key: bytes, range_end: bytes) -> None:
+        """Move enough delayed jobs for one take. Their keys show their order, and are much faster to read than move."""
+        etcd, loop = self._context.etcd, asyncio.get_running_loop()
+        until_s, urgent = loop.time() + MAX_SEARCH_S, list[KeyValue]()
+        while True:
+            page = await etcd.range(RangeRequest(key=key, range_end=range_end, limit=SEARCH_PAGE_SIZE, keys_only=True))
+            self.last_move_s = loop.time()
+            urgent = nsmallest(TAKE_BATCH_SIZE, [*urgent, *page.kvs], key=job_id_of)
+            if not page.more or loop.time() >= until_s:
+                break
+            key = page.kvs[-1].key + b"\0"
+        reads = [RequestOp(request_range=RangeRequest(key=job.key)) for job in urgent]
+        response = await etcd.txn(TxnRequest(success=reads))
+        jobs = [job for read in response.responses for job in read.response_range.kvs]
+        while batch := _limit_to_txn_size(jobs):
+            await self._move_to_waiting(batch)
+            del jobs[: len(batch)]
+
+    async def _move_to_waiting(self, jobs: Sequence[KeyValue]) -> bool:
+        """Move delayed jobs in one transaction. Return False if another consumer has already moved the last one."""
+        moves = [move_job_op(job, self._waiting_prefix + job_id_of(job), job.value) for job in jobs]
+        response = await self._context.etcd.txn(TxnRequest(success=moves))
+        self.last_move_s = asyncio.get_running_loop().time()
+        return response.responses[-1].response_txn.succeeded
 
     async def _claim_jobs(self, jobs: list[KeyValue], count: int) -> list[AsyncJob]:
         """Take up to `count` of `jobs`, skipping those that other consumers took first. Raises `SessionEnded`."""
         session = await self._context.sessions.get_shared(self._ttl_s)
         own_prefix = self._taken_prefix + b"%b/%d/" % (session.id, self._context.next_sequence())
-        takes = []
-        for offset in range(min(count, len(jobs))):
-            # Nested transactions take the first candidate that still exists. Each take has its own candidates, so no
-            # two take the same job.
-            take: list[RequestOp] = []
-            for job in reversed(jobs[offset::count]):
-                record = JobRecord.decode(job.value)
-                take = [move_job_op(job, own_prefix + job_id_of(job), record.with_next_attempt(), on_failure=take)]
-            takes += take
         read = RangeRequest(key=own_prefix, range_end=prefix_range_end(own_prefix))
-        commit = await session.exactly_once.commit([*takes, RequestOp(request_range=read)])
-        while not commit.responses:  # the commit succeeded, but its response was lost
-            commit = await session.exactly_once.commit([RequestOp(request_range=read)])
-        return [AsyncJob(self._policy, session, job) for job in commit.responses[-1].response_range.kvs]
+
+        async def claim(encode: Callable[[KeyValue, JobRecord], bytes]) -> CommitResult:
+            takes = []
+            for offset in range(min(count, len(jobs))):
+                # Nested transactions take the first candidate that still exists. Each take has its own candidates, so
+                # no two take the same job.
+                take: list[RequestOp] = []
+                for job in reversed(jobs[offset::count]):
+                    value = encode(job, JobRecord.decode(job.value).with_next_attempt())
+                    take = [move_job_op(job, own_prefix + job_id_of(job), value, on_failure=take)]
+                takes += take
+            return await session.exactly_once.commit([*takes, RequestOp(request_range=read)])
+
+        # The entry remains if a shutdown cancels this task.
+        self._context.unfinished[own_prefix] = partial(self._undo_claim, session, read)
+        try:
+            try:
+                commit = await claim(lambda _, record: record.encode())
+            except NotExecuted as error:
+                if error.error not in STORAGE_ERRORS:
+                    raise
+                commit = await claim(without_growth)
+            while not commit.responses:  # the commit succeeded, but its response was lost
+                commit = await session.exactly_once.commit([RequestOp(request_range=read)])
+        except Exception:
+            del self._context.unfinished[own_prefix]
+            raise
+        del self._context.unfinished[own_prefix]
+        return [AsyncJob(self._context, self._policy, session, job) for job in commit.responses[-1].response_range.kvs]
+
+    async def _undo_claim(self, session: Session, read: RangeRequest) -> None:
+        """Requeue the jobs that an interrupted claim may have taken, without counting an attempt."""
+        await session.exactly_once.fence_abandoned()
+        jobs = (await self._context.etcd.range(read)).kvs
+        moves = [requeue_op(job, self._waiting_prefix + job_id_of(job)) for job in jobs]
+        await self._context.etcd.txn(TxnRequest(success=moves))
 
     # --- waiting and recovery --------------------------------------------------------------------------
 
@@ -329,6 +408,9 @@ class JobConsumer:
                     if error.error not in STORAGE_ERRORS:
                         raise
                     await self._context.etcd.txn(TxnRequest(success=[if_full]))
+                if self._is_out_of_time:
+                    self._last_recovery_s = -inf  # The next take continues.
+                    return
 
     def _read_orphans_op(self, session_id: bytes) -> RequestOp:
         """Return an operation that reads a session's jobs only if it has ended. A live session always has keys."""

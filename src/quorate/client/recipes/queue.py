@@ -22,8 +22,9 @@ clocks determine whether that time has come. If they differ by a minute, the job
 **Cost.** A put and a take each need one read and one write, regardless of the number of jobs. While other clients
 take jobs too, a take's write contains up to 16 candidate jobs, and the take is repeated if all of them are gone. A
 deduplication ID adds one lease request. Concurrent calls from one client are batched. Workers that wait on an empty
-queue form a wait queue, so a new job wakes only the first one. A take first moves all delayed jobs that are due
-to the waiting state, up to 64 per write. After many thousands have become due at once, that can outlast its timeout.
+queue form a wait queue, so a new job wakes only the first one. A take first moves the delayed jobs that are due
+to the waiting state, up to 64 per write. If half of its timeout is not enough, it moves only the most urgent of the
+rest, which it searches for at most 0.8 seconds.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from uuid import UUID
 
 from quorate._stored_names import stored_as
 from quorate.client.concurrency.handoff import AcquisitionHandoff
+from quorate.client.concurrency.shutdown_signals import ShutdownWatch
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
 from quorate.client.kv.expiry import whole_seconds
@@ -50,8 +52,11 @@ from quorate.client.recipes.job import (
     QueuePolicy,
     compare_unchanged,
     delete_job_op,
+    encode_job,
     job_id_of,
     move_job_op,
+    public_id,
+    without_growth,
 )
 from quorate.client.recipes.job_transitions import (
     POLL_INTERVAL_S,
@@ -63,7 +68,7 @@ from quorate.client.recipes.job_transitions import (
 )
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.shared.context import ClientContext
-from quorate.client.shared.values import decode_key, encode_key, prefix_range_end
+from quorate.client.shared.values import encode_key, prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.retry_policy import RetryPolicy
@@ -73,7 +78,6 @@ from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RequestOp, Tx
 
 LOG: Final = get_logger("quorate.client.queue")
 MAX_PRIORITY: Final = 99
-MAX_JOB_BYTES: Final = 256 << 10
 MAX_DEDUP_ID_BYTES: Final = 512
 DEDUP_WINDOW_S: Final = 300.0
 ENCODE_BATCH_SIZE: Final = 100
@@ -240,13 +244,13 @@ class AsyncQueue:
         window_s = whole_seconds("dedup_window", dedup_window)
         jobs: list[NewJob] = []
         for value, dedup_id in zip(values, dedup_ids, strict=True):
-            jobs.append(NewJob(prefix, rank, _encode_job(value), self._dedup_key(dedup_id), window_s))
+            jobs.append(NewJob(prefix, rank, *encode_job(value), self._dedup_key(dedup_id), window_s))
             if len(jobs) % ENCODE_BATCH_SIZE == 0:
                 await asyncio.sleep(0)
         producer, job_ids = self._context.get_shared(JobProducer, self._policy.root), list[str]()
         try:
             for group in atomic_groups(jobs):
-                job_ids += map(decode_key, await producer.put(group))
+                job_ids += map(public_id, await producer.put(group))
         except QuorateError as error:
             if not job_ids:
                 raise
@@ -285,11 +289,17 @@ class AsyncQueue:
         timeout = to_seconds(timeout)
         operation = f"take a job from queue {self._name!r}"
         failover = self._context.etcd.failover
-        async with wait_deadline(timeout, operation, failover, lambda: self._consumer.last_move_s) as deadline_s:
-            result = await self._consumer.take()
-            if not isinstance(result, AsyncJob) and not has_passed(deadline_s):
-                result = await self._wait_for_job(deadline_s)
+        shutdown = ShutdownWatch()
+        shutdown.start()
+        try:
+            async with wait_deadline(timeout, operation, failover, lambda: self._consumer.last_move_s) as deadline_s:
+                result = await self._consumer.take(deadline_s)
+                if not isinstance(result, AsyncJob) and not has_passed(deadline_s):
+                    result = await self._wait_for_job(deadline_s)
+        finally:
+            shutdown.stop()
         if isinstance(result, AsyncJob):
+            result._hand_over(shutdown)
             return result
         time_limit = f"within {timeout:g} s" if timeout else "ready"
         raise QueueEmpty(f"queue {self._name!r} had no job {time_limit}")
@@ -301,11 +311,11 @@ class AsyncQueue:
                 async with asyncio.timeout_at(deadline_s):
                     await self._waiter_lock.acquire()
             except TimeoutError:
-                return await self._consumer.take()
+                return await self._consumer.take(deadline_s)
             try:
                 while self._waiter_lock.held:
                     is_last_attempt = has_passed(deadline_s)
-                    result = await self._consumer.take(is_first_waiter=True)
+                    result = await self._consumer.take(deadline_s, is_first_waiter=True)
                     if isinstance(result, AsyncJob) or is_last_attempt:
                         return result
                     with suppress(TimeoutError):
@@ -364,7 +374,7 @@ class AsyncQueue:
         letters = []
         for item in result.kvs:
             record = JobRecord.decode(item.value)
-            letters.append(DeadLetter(decode_key(job_id_of(item)), record.value, record.attempts, record.error, item))
+            letters.append(DeadLetter(public_id(job_id_of(item)), record.value, record.attempts, record.error, item))
         return letters
 
     async def retry(self, letter: DeadLetter) -> None:
@@ -379,9 +389,8 @@ class AsyncQueue:
             OutcomeUnknown: No response arrived in time, so the job may have been requeued.
         """
         job = letter._item
-        await self._update_dead_letter(
-            letter, move_job_op(job, self._policy.waiting_key(job_id_of(job)), JobRecord(letter.value))
-        )
+        value = without_growth(job, JobRecord(JobRecord.decode(job.value).value))
+        await self._update_dead_letter(letter, move_job_op(job, self._policy.waiting_key(job_id_of(job)), value))
 
     async def discard(self, letter: DeadLetter) -> None:
         """Delete a dead letter.
@@ -400,13 +409,6 @@ class AsyncQueue:
         commit = await self._context.commit([operation], [compare_unchanged(letter._item)])
         if not commit.succeeded:
             raise Conflict(f"job {letter.id} is no longer a dead letter of queue {self._name!r}")
-
-
-def _encode_job(value: Any) -> bytes:
-    data = JobRecord(value).encode()
-    if len(data) > MAX_JOB_BYTES:
-        raise ValueError(f"a job of {len(data)} bytes: expected {MAX_JOB_BYTES} at most; keep its data elsewhere")
-    return data
 
 
 def _to_list(name: str, items: Iterable[Any]) -> list[Any]:

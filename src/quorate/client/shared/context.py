@@ -6,7 +6,7 @@ import asyncio
 import os
 import socket
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
@@ -41,6 +41,8 @@ class ClientContext:
         self.sessions = SessionPool(self.etcd, self.owner, settings.timeout_s)
         self.tasks = BackgroundTasks()
         """Background tasks that are cancelled when the client is closed."""
+        self.unfinished: dict[bytes, Callable[[], Awaitable[object]]] = {}
+        """Idempotent writes that `close` completes before it ends the sessions, by the key that they concern."""
         self._sequence = 0
         self._shared: OrderedDict[tuple[object, object], Any] = OrderedDict()
 
@@ -101,5 +103,12 @@ class ClientContext:
         self.tasks.cancel()
         with suppress(TimeoutError):  # if no server is reachable, the leases expire on their own
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                await self._complete_unfinished()
                 await self.sessions.close()
         await self.etcd.close()
+
+    async def _complete_unfinished(self) -> None:
+        if self.unfinished:
+            for _ in "requested", "delivered":  # Wait for the cancellation of the background tasks.
+                await asyncio.sleep(0)
+            await asyncio.gather(*[write() for write in self.unfinished.values()], return_exceptions=True)

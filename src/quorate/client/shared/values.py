@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from typing import Any, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
 
 from quorate._stored_names import stored_as
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue
+
+if TYPE_CHECKING:
+    from quorate.values.stored_records import DroppedMembers
 
 T = TypeVar("T")
 Key: TypeAlias = str | bytes
@@ -80,9 +83,14 @@ def to_json_value(value: object) -> Any:
 
 def from_json_value(value: Any, as_type: Any) -> Any:
     """Convert a decoded JSON value to `as_type`. Raises `ValueError` if it does not match the type."""
+    return _convert(value, as_type)[0]
+
+
+def _convert(value: Any, as_type: Any) -> tuple[Any, list[DroppedMembers]]:
+    """Return the result of `from_json_value`, and the members that the type has no fields for."""
     import msgspec
 
-    from quorate.values import pydantic_json
+    from quorate.values import pydantic_json, stored_records
 
     def validate(hint: Any, item: Any) -> Any:
         if not pydantic_json.needs_pydantic(hint):
@@ -90,9 +98,10 @@ def from_json_value(value: Any, as_type: Any) -> Any:
         return pydantic_json.decode_stored(hint, item)
 
     try:
-        return msgspec.convert(value, pydantic_json.json_type(as_type), str_keys=True, dec_hook=validate)
+        result = msgspec.convert(value, pydantic_json.json_type(as_type), str_keys=True, dec_hook=validate)
     except msgspec.ValidationError as error:
         raise ValueError(f"the value does not match {as_type!r}: {pydantic_json.with_full_path(error)}") from error
+    return result, stored_records.check_members(result, value, as_type, pydantic_json.ignored_members)
 
 
 def prefix_range_end(prefix: bytes) -> bytes:
@@ -101,9 +110,15 @@ def prefix_range_end(prefix: bytes) -> bytes:
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else b"\0"
 
 
+class _PartialReads:
+    """Lets an entry remember the members that `json` has dropped, without a field that is compared or stored."""
+
+    __slots__ = ("_dropped",)
+
+
 @stored_as("Entry", module="quorate.client.shared.values")
 @dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(_PartialReads):
     """A key with its value and metadata, as of one revision of the store.
 
     Attributes:
@@ -159,10 +174,35 @@ class Entry:
                 model. Without it, datetimes and UUIDs are returned as strings.
 
         Raises:
-            ValueError: The value is not valid JSON, or does not match `as_type`.
+            ValueError: The value is not valid JSON, or does not match `as_type`. That includes a record that both lacks
+                a field and has an unknown member, because the field may have been renamed.
         """
         value = json.loads(self.value)
-        return value if as_type is None else from_json_value(value, as_type)
+        if as_type is None:
+            return value
+        result, dropped = _convert(value, as_type)
+        object.__setattr__(self, "_dropped", dropped)
+        return result
+
+
+def refuse_erasing_members(entry: Entry | None, value: Value) -> None:
+    """Raise `ValueError` if `value` writes back a record that `entry.json` has read without some of its members."""
+    if not (dropped := getattr(entry, "_dropped", None)):
+        return
+    from quorate.values.stored_records import json_objects
+
+    assert entry is not None
+    try:
+        written = {frozenset(members) for members in json_objects(json.loads(encode_value(value)))}
+    except (json.JSONDecodeError, UnicodeDecodeError):
+        return
+    for record in dropped:
+        if any(members and members <= record.known for members in written):
+            raise ValueError(
+                f"{entry.key!r} was not changed: {record.type_name} has no field for the stored member "
+                f"`{record.dropped[0][:100]}`, so writing it back would erase that. Use the newer class, or change the "
+                "result of `entry.json()` without a type"
+            )
 
 
 def stored_revision(entry: Entry) -> int:

@@ -10,6 +10,7 @@ from typing import Final
 
 from quorate.client.async_client import AsyncClient
 from quorate.client.recipes.queue import QueueEmpty
+from quorate.client.shared.context import CLOSE_TIMEOUT_S
 from quorate.common.retry_policy import Backoff
 from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, RecipeActor
@@ -19,6 +20,7 @@ MAX_ATTEMPTS: Final = 2
 TIMEOUT_CHOICES_S: Final = (0.0, 0.5, 3.0)
 DRAIN_TIMEOUT_S: Final = 6.0
 """Longer than any job's delay, and longer than it takes to detect a dead worker."""
+SHUTDOWN_CALL_TIMEOUT_S: Final = 15.0
 DEDUP_WINDOW_S: Final = 8.0
 CERTAIN_WINDOW_S: Final = 0.9 * DEDUP_WINDOW_S
 """The part of the window that a node with a fast clock still honors."""
@@ -167,6 +169,26 @@ async def drain_and_check(jobs: JobObservations, world: ClientWorld, client: Asy
     if lost := [number for number in jobs.enqueued if number not in jobs.completing and number not in dead]:
         world.fail("jobs", f"jobs {lost} were enqueued but lost")
     _check_puts(jobs, world)
+    await _check_shutdown(world, client)
+
+
+async def _check_shutdown(world: ClientWorld, client: AsyncClient) -> None:
+    """Stop a worker while it takes a job, and check that the job has not lost an attempt."""
+    queue = client.queue("shutdown", attempts=1)
+    async with AsyncClient(world.servers, random=world.random, timeout=SHUTDOWN_CALL_TIMEOUT_S) as worker:
+        await worker.queue("warm-up").put("")
+        started_s = world.now_s()
+        await worker.queue("shutdown").put("")
+        taking = asyncio.ensure_future(worker.queue("shutdown").get())
+        # A take needs a read and a write, like the put, so this is usually during its write.
+        await asyncio.sleep(world.random.uniform(0.5, 1) * (world.now_s() - started_s))
+        if not taking.cancel():
+            return
+        started_s = world.now_s()
+    # Closing has a time limit, which a permanently slow disk can exceed.
+    if world.now_s() - started_s < 0.9 * CLOSE_TIMEOUT_S and (counts := await queue.counts()).waiting != 1:
+        world.fail("jobs", f"a job that its stopped worker never received was not returned: {counts}")
+    world.coverage["workers stopped during a take"] += 1
 
 
 def _check_puts(jobs: JobObservations, world: ClientWorld) -> None:

@@ -72,6 +72,8 @@ class SmallQuotaClients:
                 return
             if activity == self._add_jobs:
                 world.coverage["jobs refused by the quota"] += 1
+            elif activity == self._add_foreign_job:
+                return
             # A full disk causes the same error, but only until the faults end.
             elif world.number >= self._plan.clients or not self._has_full_disks:
                 world.fail("quota", f"admitted work was refused: {error}")
@@ -82,6 +84,12 @@ class SmallQuotaClients:
         numbers = self._jobs.new_numbers(min(BATCH_JOBS, 1 + BATCH_BYTES // (size_bytes + 1)))
         await _queue(client).put_many([str(number).ljust(size_bytes) for number in numbers])
         self._jobs.enqueued.update(dict.fromkeys(numbers))
+
+    async def _add_foreign_job(self, world: ClientWorld, client: AsyncClient) -> None:
+        """Write a first job that is no record, so that a take would enlarge it by converting it to Base64."""
+        (number,) = self._jobs.new_numbers(1)
+        await client.put("quorate/queues/jobs/waiting/000/foreign", str(number).ljust(BATCH_BYTES))
+        self._jobs.enqueued[number] = None
 
     async def _finish_job(
         self, world: ClientWorld, client: AsyncClient, queue: AsyncQueue | None = None, timeout_s: float = 0
@@ -107,6 +115,7 @@ class SmallQuotaClients:
     async def _fill_and_drain(self, world: ClientWorld) -> None:
         refusals = world.coverage["jobs refused by the quota"]
         async with _connect(world, DRAIN_TIMEOUT_S) as client:
+            await self._attempt(world, client, self._add_foreign_job)
             while world.coverage["jobs refused by the quota"] == refusals:
                 await self._attempt(world, client, self._add_jobs)
         async with _connect(world, DRAIN_TIMEOUT_S) as client:
