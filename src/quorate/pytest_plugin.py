@@ -10,6 +10,7 @@ import os
 import shlex
 import sys
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import pytest
@@ -40,8 +41,35 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "quorate(**options): arguments of the `quorate_server` fixture's quorate.Server")
 
 
+@pytest.hookimpl(hookwrapper=True)  # Old versions of pytest, which load this plugin too, lack `wrapper`.
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Keep a test's other fixtures away from real clusters before its server starts, and after that has stopped."""
+    if "_quorate_isolation" not in getattr(item, "fixturenames", ()):
+        yield
+        return
+    from quorate.client.concurrency.redirection import DISABLED_SCHEME, redirect
+    from quorate.testing.environment import client_environment, set_variables
+
+    reason = "this test's server is not running: request quorate_server or quorate_cluster before using a client"
+    address = DISABLED_SCHEME + reason
+    variables = client_environment(address, address, address)
+    original = {name: os.environ.get(name) for name in variables}
+    set_variables(variables)
+    try:
+        with redirect(reason):
+            yield
+    finally:
+        # A fixture of a wider scope may have set a variable for the later tests.
+        set_variables({name: original[name] for name, value in variables.items() if os.environ.get(name) == value})
+
+
 @pytest.fixture
-def simulate(request: pytest.FixtureRequest) -> Simulate:
+def _quorate_isolation() -> None:
+    """Mark the tests that use this plugin's fixtures. A project may have its own fixtures with the same names."""
+
+
+@pytest.fixture
+def simulate(request: pytest.FixtureRequest, _quorate_isolation: None) -> Simulate:
     """Return a callable that runs your state machine or client code in the deterministic simulator."""
     from quorate.simulation.user.runner import Simulate
 
@@ -62,7 +90,9 @@ def simulate(request: pytest.FixtureRequest) -> Simulate:
 
 
 @pytest.fixture
-def quorate_server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+def quorate_server(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, _quorate_isolation: None
+) -> Iterator[Server]:
     """Provide an empty in-process `quorate.Server` that accepts etcd, ZooKeeper, Consul and DNS clients.
 
     During the test, `quorate.Client()` without an address connects to it, and `CONSUL_HTTP_ADDR` names it.
@@ -70,12 +100,14 @@ def quorate_server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
     Pass arguments to the server with a marker on the test, its class or its module, such as
     `@pytest.mark.quorate(objects=[Stock])`. If there are objects, `quorate.Objects()` connects to it too.
     """
+    from quorate.testing.environment import client_environment
     from quorate.testing.server import Server
 
     options = _server_options(request)
     with Server(**options) as server:
-        _redirect_clients(monkeypatch, server.address, server.consul, server.objects if options.get("objects") else "")
-        yield server
+        objects_url = server.objects if options.get("objects") else ""
+        with _redirect_clients(monkeypatch, client_environment(server.address, server.consul, objects_url)):
+            yield server
 
 
 @pytest.fixture
@@ -90,15 +122,14 @@ def quorate_objects(request: pytest.FixtureRequest, quorate_server: Server) -> I
 
 
 @pytest.fixture
-def quorate_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+def quorate_cluster(monkeypatch: pytest.MonkeyPatch, _quorate_isolation: None) -> Iterator[Cluster]:
     """Provide a new cluster of three node processes that can be killed, restarted and partitioned.
 
     During the test, `quorate.Client()` without an address connects to it, and `CONSUL_HTTP_ADDR` names it.
     """
     from quorate.testing.cluster import Cluster
 
-    with Cluster() as cluster:
-        _redirect_clients(monkeypatch, cluster.address, cluster.consul[0])
+    with Cluster() as cluster, _redirect_clients(monkeypatch, cluster._client_environment()):
         yield cluster
 
 
@@ -113,12 +144,16 @@ def _server_options(request: pytest.FixtureRequest) -> dict[str, Any]:
 
 
 def _redirect_clients(
-    monkeypatch: pytest.MonkeyPatch, address: str, consul_address: str, objects_url: str = ""
-) -> None:
-    from quorate.testing.environment import client_environment
+    monkeypatch: pytest.MonkeyPatch, variables: dict[str, str | None]
+) -> AbstractContextManager[None]:
+    from quorate.client.concurrency.redirection import redirect
 
-    for name, value in client_environment(address, consul_address, objects_url).items():
-        monkeypatch.setenv(name, value)
+    for name, value in variables.items():
+        if value is None:
+            monkeypatch.delenv(name, raising=False)
+        else:
+            monkeypatch.setenv(name, value)
+    return redirect()
 
 
 def _seeds_from_options(config: pytest.Config) -> list[int] | None:

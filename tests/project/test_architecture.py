@@ -104,6 +104,7 @@ ALLOWED_MUTABLE_STATE = {
     ("quorate.client.shared.session", "_BY_LEASE"),
     ("quorate.client.kv.expiry", "_BY_LEASE"),
     ("quorate.client.concurrency.finalizer", "_BY_PROCESS"),
+    ("quorate.client.concurrency.redirection", "_ACTIVE"),
     ("quorate.net.resolver", "_LOOKUPS"),
     ("quorate.objects.debugging", "LOCAL_SERVERS"),
     ("quorate.objects.debugging", "_EXCEPTIONS"),

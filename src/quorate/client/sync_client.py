@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Any, Self, Unpack
 
 from quorate.client.async_client import AsyncClient
-from quorate.client.concurrency.finalizer import close_automatically
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
 from quorate.client.kv.lease import Lease
@@ -72,7 +70,9 @@ class Client(SyncWrapper[AsyncClient]):
         super().__init__(*self._recreate())
 
     def __getstate__(self) -> tuple[ClientSettings, dict[str, Any]]:
-        return self._settings, subclass_attributes(self, {"_settings", *self._wrapper_attribute_names()})
+        return self._settings.for_current_test(), subclass_attributes(
+            self, {"_settings", *self._wrapper_attribute_names()}
+        )
 
     def __setstate__(self, state: tuple[ClientSettings, dict[str, Any]]) -> None:
         self._settings = state[0]
@@ -80,9 +80,10 @@ class Client(SyncWrapper[AsyncClient]):
         super().__init__(*self._recreate())
 
     def _recreate(self) -> tuple[AsyncClient, Portal]:
-        client, portal = AsyncClient._with_settings(self._settings), Portal()
-        # Release the locks at exit even if the program never closes the client.
-        close_automatically(self, partial(portal.close, client.close))
+        settings = self._settings.for_current_test()
+        client, portal = AsyncClient._with_settings(settings), Portal()
+        portal.redirection = settings.redirection
+        self._close_with_owner(portal, client.close)  # This releases the locks even if the program never closes it.
         return client, portal
 
     def __enter__(self) -> Self:

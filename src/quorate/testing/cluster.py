@@ -24,6 +24,7 @@ from quorate.net.port_reservation import loopback_ports
 from quorate.node.config.config import NodeConfig, make_config, render_config
 from quorate.services.objects.workers.code_check import find_start_failure
 from quorate.services.registry import listeners_of
+from quorate.testing.environment import client_environment
 from quorate.testing.proxy import PartitionProxy
 
 HOST: Final = "127.0.0.1"
@@ -146,6 +147,10 @@ class Cluster:
     def console(self) -> str:
         """The URL of node 0's web console, as "http://127.0.0.1:PORT/"."""
         return f"http://{self._nodes[0].config.listen.admin}/"
+
+    def _client_environment(self) -> dict[str, str | None]:
+        admin_addresses = ",".join(str(node.config.listen.admin) for node in self._nodes)
+        return client_environment(self.address, self.consul[0], ",".join(self.objects), admin_addresses)
 
     # --- Fault injection -------------------------------------------------------------------------------
 

@@ -3,28 +3,46 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING
 from unittest import TestCase, TestResult, mock
 
+from quorate.client.concurrency.redirection import redirect
 from quorate.testing.cluster import Cluster
-from quorate.testing.environment import client_environment, invalid_address
+from quorate.testing.environment import client_environment, invalid_address, set_variables
 
 if TYPE_CHECKING:
     from quorate.testing.server import Server
 
 
+@contextmanager
+def _redirected(variables: dict[str, str | None], missing_server: str = "") -> Iterator[None]:
+    with mock.patch.dict(os.environ), redirect(missing_server):
+        set_variables(variables)
+        yield
+
+
+def _without_server() -> AbstractContextManager[None]:
+    reason = "use self.server or self.cluster before a client without an address"
+    address = invalid_address(reason)
+    return _redirected(client_environment(address, address, address), reason)
+
+
 class _IsolatedTestCase(TestCase):
     """A test case that keeps `quorate.Client()` away from real clusters, even before the test starts its own server."""
 
+    @classmethod
+    def setUpClass(cls) -> None:
+        """Keep the rest of `setUpClass`, and `tearDownClass`, away from real clusters too."""
+        cls.enterClassContext(_without_server())
+        super().setUpClass()
+
     def run(self, result: TestResult | None = None) -> TestResult | None:
         """Run the test. Until it starts a server, `quorate.Client()` without an address raises an error."""
-        address = invalid_address("use self.server or self.cluster before creating a Client() without an address")
-        with mock.patch.dict(os.environ, client_environment(address, address)):
+        with _without_server():
             return super().run(result)
-
-    def _redirect_clients(self, address: str, consul_address: str) -> None:
-        self.enterContext(mock.patch.dict(os.environ, client_environment(address, consul_address)))
 
 
 class ServerTestCase(_IsolatedTestCase):
@@ -48,7 +66,7 @@ class ServerTestCase(_IsolatedTestCase):
         from quorate.testing.server import Server
 
         server = self.enterContext(Server())
-        self._redirect_clients(server.address, server.consul)
+        self.enterContext(_redirected(client_environment(server.address, server.consul)))
         return server
 
 
@@ -70,5 +88,5 @@ class ClusterTestCase(_IsolatedTestCase):
     def cluster(self) -> Cluster:
         """This test's cluster. After the first access, `quorate.Client()` connects to it by default."""
         cluster = self.enterContext(Cluster())
-        self._redirect_clients(cluster.address, cluster.consul[0])
+        self.enterContext(_redirected(cluster._client_environment()))
         return cluster

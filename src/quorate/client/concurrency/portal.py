@@ -16,6 +16,7 @@ import warnings
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
+from quorate.client.concurrency.redirection import Redirection
 from quorate.common.runtime.loop_thread import LoopThread, call_soon_if_open
 from quorate.errors import ClientClosed, LockLost, OutcomeUnknown
 
@@ -126,7 +127,9 @@ class Portal:
     """
 
     def __init__(self) -> None:
-        self._pid = os.getpid()
+        self.redirection: Redirection | None = None
+        """The redirection under which the client took its default address. `None` for an explicit address."""
+        self.pid = os.getpid()
         self._callers = _PortalThreadLocal()
         self._lock = threading.RLock()  # reentrant, because a signal handler may make a call while its thread holds it
         self._guard_owners: dict[Guard, _PortalThreadState] = {}
@@ -206,7 +209,7 @@ class Portal:
     @property
     def is_current_process(self) -> bool:
         """Whether this process created the portal. False after a fork, because the thread stays in the parent."""
-        return self._pid == os.getpid()
+        return self.pid == os.getpid()
 
     def _check_not_forked(self) -> None:
         """Raise `RuntimeError` if the portal belongs to a parent process."""

@@ -17,8 +17,10 @@ import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator, Sequence
 from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, TypeVar
 
+from quorate.client.concurrency.finalizer import close_automatically
 from quorate.client.concurrency.lazy_results import LazyResults
 from quorate.client.concurrency.portal import Portal
+from quorate.client.concurrency.redirection import Redirection
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
@@ -31,31 +33,49 @@ class SyncWrapper(Generic[A_co]):
     """Base class of the blocking API: wraps an asynchronous object and runs its methods through a `Portal`."""
 
     _survives_fork: ClassVar[bool] = True
-    """Whether a forked child process gets a fresh copy. False for stateful objects, such as leases and watches."""
+    """Whether a forked child process gets a fresh copy, as does a test with its own server.
+
+    False for stateful objects, such as leases and watches.
+    """
+    _redirection: Redirection | None = None
+    """The redirection under which this object was created, if its client has no explicit address."""
 
     def __init__(self, wrapped: A_co, portal: Portal) -> None:
         self._wrapped = wrapped
         self._portal = portal
+        self._redirection = portal.redirection
+        self._copies = {(portal.pid, portal.redirection): (wrapped, portal)}
         self._factory: Callable[[], tuple[A_co, Portal]] | None = None
         """Recreates the object and its portal after a fork. It also keeps the client from being garbage collected."""
 
     @property
     def _current_portal(self) -> Portal:
-        """The portal for the current process.
+        """The portal for the current process and test.
 
-        Read it before `_wrapped`: in a forked child it recreates both, unless `_survives_fork` is false.
+        Read it before `_wrapped`: in a forked child and in a test it recreates both, unless `_survives_fork` is false.
         """
-        if not self._portal.is_current_process and self._survives_fork:
-            # If two threads race here, `setdefault` gives both of them the same pair.
-            wrapped, portal = vars(self).setdefault(f"_in_process_{os.getpid()}", self._recreate())
-            self._wrapped, self._portal = wrapped, portal
+        redirection = self._redirection and self._redirection.resolve()
+        place = os.getpid(), redirection
+        if place != (self._portal.pid, self._portal.redirection) and self._survives_fork:
+            if place not in self._copies:
+                # If two threads race here, `setdefault` gives both of them the same pair.
+                self._copies.setdefault(place, self._recreate())
+                if redirection is not None and redirection is not self._redirection:
+                    redirection.cleanup.callback(self._copies.pop, place, None)
+            self._wrapped, self._portal = self._copies[place]
         return self._portal
+
+    def _close_with_owner(self, portal: Portal, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Close a client's connection with this object, at exit, or with the test's server that it was made for."""
+        close_automatically(self, functools.partial(portal.close, close))
+        if portal.redirection is not None and self._redirection not in (None, portal.redirection):
+            portal.redirection.cleanup.callback(portal.close, close)
 
     def __getstate__(self) -> object:
         raise TypeError(f"cannot pickle a {type(self).__name__}: pass the client, and create it in the other process")
 
     def _wrapper_attribute_names(self) -> set[str]:
-        return {"_wrapped", "_portal", "_factory", *(name for name in vars(self) if name.startswith("_in_process_"))}
+        return {"_wrapped", "_portal", "_factory", "_redirection", "_copies"}
 
     def _recreate(self) -> tuple[A_co, Portal]:
         return (self._wrapped, self._portal) if self._factory is None else self._factory()

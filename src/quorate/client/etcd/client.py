@@ -77,6 +77,7 @@ from quorate.net.wire.etcd.extensions import CERTIFICATE_USER_PATH
 if TYPE_CHECKING:
     import ssl
 
+    from quorate.client.concurrency.redirection import Redirection
     from quorate.common.runtime.random_source import RandomSource
 
 M = TypeVar("M", bound=Message)
@@ -195,6 +196,7 @@ class EtcdClient:
         first_connect_timeout_s: float = inf,
         *,
         find_leader: bool = True,
+        redirection: Redirection | None = None,
     ) -> None:
         """Create a client without connecting yet.
 
@@ -208,6 +210,7 @@ class EtcdClient:
             first_connect_timeout_s: Seconds that a call waits if the client has never been connected. A short value
                 reports a wrong address quickly. The call waits longer until every address has been tried.
             find_leader: If false, a member without a leader may hold a request, and its rejection is not retried.
+            redirection: Decides when a test forbids new requests and watches. Leases are still renewed then.
 
         Raises:
             ValueError: `endpoints` is empty or contains an invalid address.
@@ -222,6 +225,7 @@ class EtcdClient:
         self._timeout_s = timeout_s
         self._first_connect_timeout_s = first_connect_timeout_s
         self._find_leader = find_leader
+        self._redirection = redirection
         if tls is not None:
             tls.set_alpn_protocols(["h2"])
         self._user = user
@@ -387,6 +391,7 @@ class EtcdClient:
 
     def watch(self, request: WatchCreateRequest) -> Watch:
         """Create a watch, which starts as soon as the client is connected. The request's `watch_id` is ignored."""
+        self._check_redirection()
         self.start()
         return self._watches.add(request)
 
@@ -448,6 +453,7 @@ class EtcdClient:
             NotExecuted: The request was not executed.
             OutcomeUnknown: The request may have been executed.
         """
+        self._check_redirection()
         path = method if method[0] == "/" else f"/etcdserverpb.{method}"
         message = request.SerializeToString()
         loop = asyncio.get_running_loop()
@@ -513,6 +519,10 @@ class EtcdClient:
         """Return whether a write may have been applied despite "no space". etcd checks its quota again afterwards."""
         is_write = _has_put(request) and (error.code, error.message) == EtcdError.NO_SPACE.value
         return is_write and not (await self._traits_of(channel)).is_quorate
+
+    def _check_redirection(self) -> None:
+        if self._redirection is not None and (reason := self._redirection.refusal()):
+            raise Rejected(reason)
 
     def _convert_error(self, error: GrpcError, method: str, request_bytes: int) -> EtcdClientError:
         if error.message.startswith(f"grpc: received message larger than max ({request_bytes} vs. "):

@@ -11,6 +11,7 @@ import os
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
 from random import SystemRandom
 from typing import (
@@ -30,9 +31,9 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from quorate.client.concurrency.finalizer import close_automatically
 from quorate.client.concurrency.lazy_results import lazy_results
 from quorate.client.concurrency.portal import Portal
+from quorate.client.concurrency.redirection import default_address
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
 from quorate.client.objects.errors import TaskNotFound
 from quorate.client.objects.inline_sender import InlineSender
@@ -161,8 +162,9 @@ class AsyncObjects:
         """
         if unknown := options.keys() - ObjectsOptions.__annotations__.keys():
             raise TypeError(f"unknown arguments: {', '.join(sorted(unknown))}")
+        redirection = None
         if address is None:
-            address = os.environ.get(ADDRESS_ENV_VAR) or DEFAULT_ADDRESS
+            address, redirection = default_address(ADDRESS_ENV_VAR, DEFAULT_ADDRESS)
         urls = [address] if isinstance(address, str) else [*address]
         tls, token = options.get("tls"), options.get("token")
         if tls is None and options.keys() & {"ca", "cert"}:
@@ -177,6 +179,7 @@ class AsyncObjects:
         self._nodes = NodePool(
             urls, tls, auth_headers, options.get("random") or SystemRandom(), self._create_http_client
         )
+        self._nodes.redirection = redirection
         effective: dict[str, Any] = {**options, **LOCAL_SERVERS.get(self._nodes.failover.nodes[0].client.url, {})}
         self._timeout_s = to_seconds(effective.get("timeout", 10.0))
         self._sender = self._create_sender(
@@ -190,6 +193,7 @@ class AsyncObjects:
     def __getstate__(self) -> _PickledClient:
         # The resolved address and TLS paths do not depend on the other process's environment or working directory.
         require_picklable(self._tls)
+        self._nodes.check_redirection()
         options: ObjectsOptions = self._options if self._tls is None else {**self._options, "tls": self._tls}
         return self._urls, options, subclass_attributes(self, vars(AsyncObjects(self._urls, **options)))
 
@@ -835,7 +839,8 @@ class Objects(SyncWrapper[AsyncObjects]):
         self._make_client.keywords.pop("random", None)  # A forked child must not repeat the request ids.
 
     def __getstate__(self) -> _PickledClient:
-        urls, options, _ = self._wrapped.__getstate__()
+        _portal, client = self._current_portal, self._wrapped
+        urls, options, _ = client.__getstate__()
         return urls, options, subclass_attributes(self, {"_make_client", *self._wrapper_attribute_names()})
 
     def __setstate__(self, state: _PickledClient) -> None:
@@ -845,7 +850,8 @@ class Objects(SyncWrapper[AsyncObjects]):
     def _recreate(self) -> tuple[AsyncObjects, Portal]:
         portal = Portal()
         client = self._make_client(portal)
-        close_automatically(self, partial(portal.close, client.close))
+        portal.redirection = client._nodes.redirection
+        self._close_with_owner(portal, client.close)
         return client, portal
 
     def __enter__(self) -> Self:
@@ -856,7 +862,8 @@ class Objects(SyncWrapper[AsyncObjects]):
 
     def close(self) -> None:
         """Close all connections. Later calls, from any thread, raise `ClientClosed`. Closing again does nothing."""
-        self._current_portal.close(self._wrapped.close)
+        with suppress(ValueError):  # A test's server without objects has no connection to close.
+            self._current_portal.close(self._wrapped.close)
 
     @overload
     def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R: ...

@@ -21,12 +21,14 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from quorate.client.concurrency.redirection import Redirection
 from quorate.client.objects.errors import parse_problem
 from quorate.client.shared.slot_cache import SlotCache
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.tls_context import default_context
 from quorate.common.text import get_logger, split_list
+from quorate.errors import ClientClosed, Refused
 from quorate.net.failover import Failover, Health
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.failover import HttpNode
@@ -119,10 +121,22 @@ class NodePool:
         """The node for eventually consistent objects, by level. Level `one` stays on a node that is cut off."""
         self.slots: Final = SlotCache(self._node_for_url, self.auth_headers, random)
         self.is_closed = False
+        self.redirection: Redirection | None = None
+        """The redirection under which the default address was read. `None` if the address is explicit."""
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     def __len__(self) -> int:
         return len(self.failover.nodes)
+
+    def check_usable(self) -> None:
+        """Raise `Refused` if the client must not send requests."""
+        if self.is_closed:
+            raise ClientClosed("the client is closed")
+        self.check_redirection()
+
+    def check_redirection(self) -> None:
+        if self.redirection is not None and (reason := self.redirection.refusal()):
+            raise Refused(reason)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task that holds a connection, and that `close` cancels."""

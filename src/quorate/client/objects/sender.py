@@ -40,7 +40,6 @@ from quorate.client.shared.config import (
     validate_timeout,
 )
 from quorate.errors import (
-    ClientClosed,
     InvalidCommand,
     OutcomeUnknown,
     QuorateError,
@@ -219,8 +218,7 @@ class RequestSender:
         try for a read that needs no leader. With `None`, the request goes to the current node. The leader of the
         request's shard may take precedence (`NodePool.choose`). `own_key` is the caller's idempotency key.
         """
-        if self._nodes.is_closed:
-            raise ClientClosed("the client is closed")
+        self._nodes.check_usable()
         request = StrongRequest(method, path, key, headers, body, start_index, own_key)
         request.id = self._new_request_id(request)
         return self._execute(request)
@@ -360,8 +358,7 @@ class RequestSender:
         self, method: str, path: str, key: str, level: str | None, body: bytes, headers: Mapping[str, str] = {}
     ) -> ClientResponse:
         """Send a request for an eventually consistent class, and try other nodes while that cannot apply it twice."""
-        if self._nodes.is_closed:
-            raise ClientClosed("the client is closed")
+        self._nodes.check_usable()
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_s
         level, slot, session = level or self._eventual_level, key_slot(key) if key else None, self._causal_session

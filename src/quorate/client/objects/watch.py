@@ -55,8 +55,7 @@ class EventReceiver:
     async def next(self) -> WatchEvent | None:
         """Return the latest unread event, or None after `close`. Raise the error that has ended the watch."""
         while not self._is_closed:
-            if self._nodes.is_closed:
-                raise ClientClosed("the client is closed")
+            self._nodes.check_usable()
             if self._unread is not None:
                 event, self._unread = self._unread, None
                 return event

@@ -6,14 +6,16 @@ import os
 import ssl
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from random import SystemRandom
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
 
+from quorate.client.concurrency.redirection import Redirection, default_address
 from quorate.client.shared.tls import ReloadingTlsContext, require_picklable
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.text import split_list
+from quorate.errors import Refused
 
 if TYPE_CHECKING:
     from quorate.common.runtime.random_source import RandomSource
@@ -40,11 +42,23 @@ class ClientSettings:
     name: str = ""
     random: RandomSource = field(default_factory=SystemRandom)
     wall_clock: Callable[[], float] = time.time
+    redirection: Redirection | None = None
+    """The redirection under which the default address was read. `None` if the address is explicit."""
+
+    def for_current_test(self) -> ClientSettings:
+        """Return these settings, with the server of the running test in place of a default address."""
+        if self.redirection is None or self.redirection.resolve() is self.redirection:
+            return self
+        kept = {"timeout_s": self.timeout_s, "name": self.name, "random": self.random, "wall_clock": self.wall_clock}
+        return replace(make_settings(None, {}), **cast(dict[str, Any], kept))
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The copy gets its own randomness. Two copies of a seeded generator would give different jobs the same ID.
         require_picklable(self.tls)
-        values = {item.name: getattr(self, item.name) for item in fields(self) if item.name != "random"}
+        if self.redirection is not None and (reason := self.redirection.refusal()):
+            raise Refused(reason)
+        omitted = ("random", "redirection")
+        values = {item.name: getattr(self, item.name) for item in fields(self) if item.name not in omitted}
         return partial(ClientSettings, **values), ()
 
 
@@ -85,8 +99,9 @@ def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -
         raise TypeError(f"unknown arguments: {', '.join(sorted(unknown))}")
     tls = options.get("tls")
     user, password = options.get("user", ""), options.get("password", "")
+    redirection = None
     if address is None:
-        address = os.environ.get(ADDRESS_ENV_VAR) or LOCAL_CLUSTER
+        address, redirection = default_address(ADDRESS_ENV_VAR, ",".join(LOCAL_CLUSTER))
         if not options.keys() & {"tls", "ca", "cert", "key"}:
             options = {**options, **_tls_files_from_environment()}
     parts = [part for item in ([address] if isinstance(address, str) else address) for part in split_list(item)]
@@ -113,7 +128,7 @@ def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -
         name = f"client-{random.randrange(0, 1 << 32):08x}"
     wall_clock = options.get("wall_clock", time.time)
     timeout_s = validate_timeout(to_seconds(options.get("timeout", 10.0)))
-    return ClientSettings(tuple(endpoints), tls, user, password, timeout_s, name, random, wall_clock)
+    return ClientSettings(tuple(endpoints), tls, user, password, timeout_s, name, random, wall_clock, redirection)
 
 
 def _tls_files_from_environment() -> ClientOptions:

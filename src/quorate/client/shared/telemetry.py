@@ -114,7 +114,7 @@ def make_client(settings: ClientSettings) -> tuple[EtcdClient, TelemetryObserver
     )
     args = (*connection_args, FIRST_CONNECT_TIMEOUT_S)
     if "opentelemetry" not in sys.modules:
-        return EtcdClient(*args), TelemetryObserver()
-    client = ObservedClient(*args)
+        return EtcdClient(*args, redirection=settings.redirection), TelemetryObserver()
+    client = ObservedClient(*args, redirection=settings.redirection)
     client.observer = OpenTelemetryObserver()
     return client, client.observer
