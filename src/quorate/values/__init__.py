@@ -10,6 +10,7 @@ Start with `codec`, which encodes the state of a class and the arguments of a ca
 - `declared_types` pairs the parts of a value with their annotations, and `constraints` checks them.
 - `accepted_types` refuses the types whose values could not pass between clients and objects unchanged.
 - `json_members` and `pydantic_json` make msgspec and pydantic decode JSON without dropping any of it.
+- `stored_records` finds the renamed, dropped and unset fields of the records in keys and jobs.
 - `plain_values` presents encoded state as plain values, for migrations.
 - `layout` describes encoded values as data and compares two descriptions, which `layout_builder` derives.
 

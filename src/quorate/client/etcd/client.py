@@ -259,7 +259,8 @@ class EtcdClient:
 
     def start(self) -> None:
         """Start connecting in the background. This is optional, because the first call also starts it."""
-        if self._task is None and not self._closed:
+        # At a shutdown, `asyncio.run` cancels all tasks, but their cleanup still has to return jobs and release locks.
+        if (self._task is None or self._task.cancelling()) and not self._closed:
             self._task = asyncio.get_running_loop().create_task(self._run())
             self._task.add_done_callback(_report_crash)
 
