@@ -24,6 +24,9 @@ R = TypeVar("R")
 CANCEL_TIMEOUT_S: Final = 5.0
 """How long `close` and Ctrl-C wait for cancelled work to finish."""
 
+CALLING_THREAD: Final[contextvars.ContextVar[threading.Thread]] = contextvars.ContextVar("quorate_calling_thread")
+"""In a coroutine that `Portal.run` has passed to the loop, the thread that waits for it."""
+
 
 class Guard(Protocol):
     """A thread-safe view of a held resource, such as a lock, whose loss fails client calls in its `with` block."""
@@ -195,7 +198,9 @@ class Portal:
             loop = self._ensure_loop()
             call.is_submitted = True
             # Copy the caller's context, so that its trace continues in the loop's thread.
-            loop.call_soon_threadsafe(call.start, context=contextvars.copy_context())
+            context = contextvars.copy_context()
+            context.run(CALLING_THREAD.set, threading.current_thread())
+            loop.call_soon_threadsafe(call.start, context=context)
 
     def call_soon(self, callback: Callable[[], object]) -> bool:
         """Schedule `callback` in the loop's thread.  Return False if this process has no running loop."""

@@ -64,6 +64,8 @@ class _InlineExchange:
 class InlineSender(RequestSender):
     """The sender of a blocking client. Outside the loop's thread, its coroutines block instead of suspending."""
 
+    _is_blocking = True
+
     def __init__(
         self, portal: Portal, nodes: NodePool, timeout_s: float, eventual_level: str, wall_clock: Callable[[], float]
     ) -> None:

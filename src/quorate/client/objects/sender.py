@@ -25,6 +25,7 @@ import msgspec
 
 from quorate.client.objects.batcher import MAX_BATCHED_BYTES, Batch, Batcher
 from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
+from quorate.client.objects.loss_reports import LossReports
 from quorate.client.objects.node_pool import (
     LOG,
     MAJORITY_LEVELS,
@@ -160,6 +161,8 @@ class StrongRequest:
 class RequestSender:
     """Retries one client's requests until their deadline, and keeps the session tokens from their responses."""
 
+    _is_blocking = False
+
     def __init__(
         self, nodes: NodePool, timeout_s: float, eventual_level: str, wall_clock: Callable[[], float] = time.time
     ) -> None:
@@ -178,6 +181,8 @@ class RequestSender:
         if self._eventual_level not in get_args(EventualConsistency):
             raise ValueError(f"eventual_consistency={self._eventual_level!r}: expected one, session, quorum or all")
         self._causal_session = CausalSession()
+        self._strong_losses: Final = LossReports(is_blocking=self._is_blocking)
+        self._eventual_losses: Final = LossReports(is_blocking=self._is_blocking)
         self._clock_offset_ms = 0
         self._wall_clock = wall_clock
         self._random = nodes.random
@@ -197,6 +202,8 @@ class RequestSender:
         headers = {"quorate-consistency": level}
         if level == "strong":
             return self.request("GET", path, key, headers, b"")
+        if level == "session":
+            self._strong_losses.check()
         self._read_count += 1
         headers["quorate-token"] = str(self.session_token().renewed(self._renewed_era))
         return self.request("GET", path, key, headers, b"", self._read_count)
@@ -347,6 +354,15 @@ class RequestSender:
         if era > self._renewed_era:
             self._renewed_era = era
             LOG.warning("writes to strongly consistent objects may be lost; continuing in a new session")
+            self._strong_losses.on_session_ended()
+        self._strong_losses.on_reported()
+
+    def _renew_causal_session(self, lost: CausalSession) -> None:
+        if self._causal_session is lost:
+            self._causal_session = CausalSession()
+            LOG.warning("writes to eventually consistent objects were lost; continuing in a new session")
+            self._eventual_losses.on_session_ended()
+        self._eventual_losses.on_reported()
 
     def _learn_key_parameter(self, path: str, response: ClientResponse) -> None:
         _, has_key, parameter = response.headers.get("quorate-shard", "").partition("; key=")
@@ -369,6 +385,7 @@ class RequestSender:
             "quorate-consistency": level,
         }
         if level == "session" or (self._eventual_level == "session" and level in ("quorum", "all")):
+            self._eventual_losses.check()
             headers["quorate-token"] = str(session.token(slot))
         needs_majority = level in MAJORITY_LEVELS
         rotation = NodeRotation(self._nodes.failover, needs_leader=needs_majority)
@@ -400,9 +417,8 @@ class RequestSender:
                     return response
                 problem = parse_problem(response)
                 outage = error_from_problem(problem)
-                if problem.code == "session_lost" and self._causal_session is session:
-                    self._causal_session = CausalSession()
-                    LOG.warning("writes to eventually consistent objects were lost; continuing in a new session")
+                if problem.code == "session_lost":
+                    self._renew_causal_session(session)
                 if problem.code not in ("unavailable", "unknown"):
                     raise outage
                 if problem.code == "unknown" and method != "GET":

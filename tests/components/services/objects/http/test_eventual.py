@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from itertools import permutations
 from typing import Any, TypeVar
 from unittest.mock import Mock
@@ -367,6 +368,47 @@ def test_only_the_report_of_a_loss_renews_a_strong_session() -> None:
             renewed = response.headers["quorate-token"]
             assert (response.status, site.send(node, line, token=renewed, consistency="session").status) == (410, 200)
             assert parse_client_token(renewed).contexts == parse_client_token(token).contexts != ()
+
+
+def test_each_task_of_a_client_learns_of_a_lost_strong_session() -> None:
+    site = Site()
+    client = quorate.AsyncObjects(site.urls[0])
+    site.run(client.get(Cell, "a"))
+    restore(site)
+
+    async def count_errors(turn: asyncio.Lock) -> int:
+        count = 0
+        async with turn:
+            for _ in range(3):
+                try:
+                    await client.get(Cell, "a", consistency="session")
+                except quorate.SessionLost:
+                    count += 1
+        return count
+
+    async def read_in_turn() -> list[int]:
+        turn = asyncio.Lock()
+        return await asyncio.gather(*[count_errors(turn) for _ in range(3)])
+
+    assert site.run(read_in_turn()) == [1, 1, 1]
+    assert site.run(read_in_turn()) == [0, 0, 0]
+
+
+@pytest.mark.integration
+def test_each_thread_of_a_client_learns_of_a_lost_causal_session() -> None:
+    with (
+        quorate.Server(objects=[Cart]) as server,
+        quorate.Objects(server.objects, eventual_consistency="session") as client,
+        ThreadPoolExecutor(1) as other,
+    ):
+        assert other.submit(client.call, Cart.view, "ann").result() == 1
+        client._wrapped._sender._causal_session.observe(parse_client_token("0~wiped~0-16384.0-5").contexts)
+        with pytest.raises(quorate.SessionLost):
+            client.get(Cart, "ann")
+        assert client.call(Cart.view, "ann") == 2
+        with pytest.raises(quorate.SessionLost):
+            other.submit(client.call, Cart.view, "ann").result()
+        assert other.submit(client.call, Cart.view, "ann").result() == 3
 
 
 def test_client_continues_after_each_loss_of_a_strong_session(caplog: pytest.LogCaptureFixture) -> None:
