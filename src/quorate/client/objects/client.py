@@ -61,9 +61,9 @@ from quorate.objects.debugging import LOCAL_SERVERS
 from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import (
     build_path,
+    caller_versions,
     encode_call,
     encode_transaction,
-    result_classes,
     validate_key,
 )
 from quorate.objects.model.eventual_object import EventualObject
@@ -78,6 +78,7 @@ from quorate.objects.model.reflection import (
 )
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.indexes import COUNT_PATH
+from quorate.objects.protocol.messages import ClassVersions
 from quorate.objects.protocol.request_id import check_key
 from quorate.objects.protocol.task_info import TaskInfo, TaskPage, TaskState
 
@@ -244,7 +245,8 @@ class AsyncObjects:
             InvalidCommand: The method, the key or the arguments are invalid, so the call was not executed.
             Refused: The call was not executed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
-            VersionRefused: The call was not executed, because a class in its return type has another version.
+            VersionRefused: The call was not executed, because it would reset a field that this program lacks, or a
+                class in its return type has another version.
             VersionMismatch: The call was executed, but its result does not match the declared return type.
         """
         return await self._call(method, key, args, kwargs, _take_own_key(method, kwargs))
@@ -315,7 +317,8 @@ class AsyncObjects:
             InvalidCommand: The function is not a transaction that the cluster serves, or the arguments are invalid.
             Refused: The transaction was not committed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
-            VersionRefused: The transaction did not run, because a class in its return type has another version.
+            VersionRefused: The transaction did not run, because it would reset a field that this program lacks, or a
+                class in its return type has another version.
             VersionMismatch: The transaction was committed, but its result does not match the declared return type.
         """
         return await self._run(function, args, kwargs, _take_own_key(function, kwargs))
@@ -894,7 +897,8 @@ class Objects(SyncWrapper[AsyncObjects]):
             InvalidCommand: The method, the key or the arguments are invalid, so the call was not executed.
             Refused: The call was not executed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
-            VersionRefused: The call was not executed, because a class in its return type has another version.
+            VersionRefused: The call was not executed, because it would reset a field that this program lacks, or a
+                class in its return type has another version.
             VersionMismatch: The call was executed, but its result does not match the declared return type.
         """
         return self._current_portal.run_inline(self._wrapped.call(method, key, *args, **kwargs), is_write=True)
@@ -958,7 +962,8 @@ class Objects(SyncWrapper[AsyncObjects]):
             InvalidCommand: The function is not a transaction that the cluster serves, or the arguments are invalid.
             Refused: The transaction was not committed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
-            VersionRefused: The transaction did not run, because a class in its return type has another version.
+            VersionRefused: The transaction did not run, because it would reset a field that this program lacks, or a
+                class in its return type has another version.
             VersionMismatch: The transaction was committed, but its result does not match the declared return type.
         """
         return self._current_portal.run_inline(self._wrapped.run(function, *args, **kwargs), is_write=True)
@@ -1037,11 +1042,15 @@ class KeyedRequest:
         self._client.delete(cls, key, idempotency_key=self._own_key.key)
 
 
-@lru_cache(maxsize=1024)
 def _version_headers(function: Callable[..., Any]) -> Mapping[str, str]:
-    """Return the header with which the cluster refuses a call whose result this program could not read."""
-    versions = sorted(f"{quote(name)}={cls._quorate_version}" for name, cls in result_classes(function).items())
-    return {"quorate-class-versions": ", ".join(versions)} if versions else {}
+    """Return the header with which the cluster refuses a call that would reset a field or have an unreadable result."""
+    return _format_versions(caller_versions(function))
+
+
+@lru_cache(maxsize=1024)
+def _format_versions(versions: ClassVersions) -> Mapping[str, str]:
+    text = ", ".join(f"{quote(name)}={number}" for name, number in versions)
+    return {"quorate-class-versions": text} if text else {}
 
 
 def _take_own_key(function: Callable[..., Any], kwargs: dict[str, Any]) -> OwnKey | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache, wraps
 from types import MappingProxyType, NoneType, UnionType
@@ -33,11 +33,19 @@ from quorate.objects.model.base import (
     to_url_name,
 )
 from quorate.objects.model.json_values.encoder import has_hidden_values
+from quorate.objects.model.json_values.known_fields import UNSET_FIELDS, KnownFields
 from quorate.objects.model.outbound import Secret, encode_headers, host_of
-from quorate.objects.model.reflection import RemoteFunction, encode_outbound, function_type_hints, object_type_of
-from quorate.objects.protocol.messages import ACTIVITY_SCHEME, HIDDEN_ARGUMENTS, Callback, TaskSpec
+from quorate.objects.model.reflection import (
+    RemoteFunction,
+    encode_outbound,
+    function_type_hints,
+    object_type_of,
+    record_type,
+)
+from quorate.objects.protocol.messages import ACTIVITY_SCHEME, HIDDEN_ARGUMENTS, Callback, ClassVersions, TaskSpec
 from quorate.objects.protocol.task_info import TaskFailure
 from quorate.values.declared_types import DeclaredType
+from quorate.values.models import is_model
 
 P = ParamSpec("P")
 O = TypeVar("O")  # noqa: E741
@@ -131,6 +139,31 @@ def result_classes(function: Callable[..., Any]) -> Mapping[str, type[ObjectBase
     """Return the object classes in the return type of a method or transaction, by their names in URLs."""
     declared = DeclaredType(function_type_hints(function, function.__qualname__).get("return"))
     return {to_url_name(part.cls.__name__): part.cls for part in declared.walk() if issubclass(part.cls, ObjectBase)}
+
+
+@lru_cache(maxsize=1024)
+def parameter_records(function: Callable[..., Any]) -> Sequence[DeclaredType]:
+    """Return the types with fields that a function's parameters contain, also inside objects."""
+    hints = function_type_hints(function, function.__qualname__)
+    names = [*_cached_signature(function).parameters][receiver_count(function) :]
+    parts = [part for name in names for part in DeclaredType(hints.get(name)).walk()]
+    parts += [inner for part in parts if issubclass(part.cls, ObjectBase) for inner in record_type(part).walk()]
+    return [*{part.cls: part for part in parts if part.fields and not part.is_root_model}.values()]
+
+
+def caller_versions(function: Callable[..., Any]) -> ClassVersions:
+    """Return the `Call.versions` that describe this program's declaration of a method or transaction."""
+    result_entries, known_fields = _describe_declaration(function)
+    return result_entries if known_fields is None else result_entries + known_fields.entries()
+
+
+@lru_cache(maxsize=1024)
+def _describe_declaration(function: Callable[..., Any]) -> tuple[ClassVersions, KnownFields | None]:
+    entries = sorted((name, cls._quorate_version) for name, cls in result_classes(function).items())
+    result = DeclaredType(function_type_hints(function, function.__qualname__).get("return"))
+    if any(is_model(part.cls) for part in result.walk()):
+        entries.append(UNSET_FIELDS)
+    return tuple(entries), KnownFields(records) if (records := parameter_records(function)) else None
 
 
 def check_task_arguments(function: Callable[..., Any], body: bytes) -> None:

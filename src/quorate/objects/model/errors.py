@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate._stored_names import error_name
+from quorate._stored_names import error_name, stored_as
 from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.debugging import KEEPS_EXCEPTIONS, keep_exception
@@ -38,6 +38,11 @@ MAX_CAUSE_CHARS: Final = 500
 
 _LIBRARY_DIRS: Final = (str(Path(os.__file__).parent), str(Path(__file__).parents[2]))
 """The directories of the standard library and of Quorate, which contain no user code."""
+
+
+@stored_as("VersionRefused")
+class FieldReset(Exception):
+    """Discards a call that would lose a field's value, because its caller declares a record differently."""
 
 
 def is_user_file(file: str) -> bool:
@@ -74,6 +79,8 @@ def _describe_exception(error: BaseException, label: str) -> Problem:
         return Problem(codes.get(type(error), "object_error"), name, _safe_str(error), _encode_details(error))
     if isinstance(error, NewerSchema):
         return Problem(NEWER_SCHEMA, name, f"not executed: {error}; use a node that has the newer code")
+    if isinstance(error, FieldReset):
+        return Problem(VERSION_MISMATCH, name, f"not executed: {label}: {error}")
     if isinstance(error, TooLarge | CounterOverflowError):
         return Problem("too_large", name, f"{label}: {error}")
     if isinstance(error, UnsupportedOperation | InvalidSchedule):

@@ -45,7 +45,7 @@ _ERRORS: Final = MappingProxyType(
         "404": "`not_found`: the object or task does not exist",
         "409": "`object_error`, `exists`: the code raised an `ObjectError`, and nothing was changed",
         "410": "`session_lost`: no replica has the writes that the token names. Start a new session",
-        "412": "`version_mismatch`: the call did not run, because its result would have another class version",
+        "412": "`version_mismatch`: the call would reset an omitted field, or return another class version",
         "413": "`too_large`: a size limit was exceeded",
         "415": "`unsupported`: the content type is not JSON",
         "500": "`failed`, `too_long`: the code failed or timed out, and nothing was changed",

@@ -44,8 +44,10 @@ from quorate.objects.model.json_values.encoder import (
     JsonEncoder,
     check_unchanged,
 )
+from quorate.objects.model.json_values.known_fields import UNSET_FIELDS
 from quorate.objects.model.read_only import make_read_only
 from quorate.objects.protocol.indexes import MAX_INDEXES, Index, ValueKind, with_entries
+from quorate.objects.protocol.messages import ClassVersions
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
 from quorate.values.accepted_types import Use, check_type, decorator_problems
 from quorate.values.codec import AttributesCodec
@@ -192,6 +194,11 @@ class RemoteFunction:
         self._parameter_names = self.arguments_struct.__struct_fields__
         self._decoder = InputDecoder(self.arguments_struct, partial(decode_custom_type, mode="input"))
         self._parameter_types = {field[0]: DeclaredType(field[1]) for field in fields}
+        self.takes_records = any(
+            part.fields or issubclass(part.cls, ObjectBase)
+            for each in self._parameter_types.values()
+            for part in each.walk()
+        )
         # A result without a type may be anything that has a JSON form, and callers receive that form.
         self._declared_result = UNDECLARED if self.return_type is Any else DeclaredType(self.return_type)
         result = DeclaredType(hints.get("return"))
@@ -251,8 +258,10 @@ class RemoteFunction:
     def _result_checker(self) -> OutputDecoder:
         return OutputDecoder(self.return_type, partial(decode_custom_type, mode="check"), refuses_unknown=True)
 
-    def encode_result(self, value: Any, for_callback: bool = False) -> bytes:
+    def encode_result(self, value: Any, for_callback: bool = False, versions: ClassVersions = ()) -> bytes:
         """Encode a return value as JSON. For a callback, it is encoded as an argument, with its secrets.
+
+        `versions` is the `Call.versions`, with which a caller can ask for the unset fields of models.
 
         Raises:
             TypeError: Decoding it as the declared type would fail, or give another value.
@@ -260,7 +269,8 @@ class RemoteFunction:
         if type(value) is self._trusted_return_type:
             return msgspec.json.encode(value)
         try:
-            encoded = (encode_input if for_callback else encode_output)(value, self._declared_result)
+            encode = encode_input if for_callback else _encode_marked if UNSET_FIELDS in versions else encode_output
+            encoded = encode(value, self._declared_result)
             if self.return_type is not Any:
                 received = (
                     _decode_as(self.return_type, encoded, "input")
@@ -554,6 +564,11 @@ class ObjectType(Generic[O]):
         struct.__doc__ = vars(self.cls).get("__doc__")
         return struct
 
+    @cached_property
+    def received_struct(self) -> type[msgspec.Struct]:
+        """The `state_struct` with which msgspec detects the fields of another release at no cost."""
+        return msgspec.defstruct(self.cls.__name__, [], bases=(self.state_struct,), forbid_unknown_fields=True)
+
     def to_json(self, instance: O) -> bytes:
         if (classes := self._plain_records) is not None and not any(map(has_subclasses, classes)):
             return msgspec.json.encode(vars(instance))  # several times as fast for a list of dataclasses
@@ -575,7 +590,7 @@ class ObjectType(Generic[O]):
 
     def from_json(self, key: str, data: bytes | msgspec.Raw, revision: int = 0) -> O:
         """Decode an instance from JSON. Raises `msgspec.DecodeError` if the JSON does not match the fields."""
-        fields = _decode_as(self.state_struct, bytes(data), "output")
+        fields = _decode_as(self.received_struct, bytes(data), "output")
         return self._instantiate(key, revision, msgspec.structs.asdict(fields))
 
     def from_plain(self, value: Any, mode: Mode) -> O:
@@ -586,7 +601,7 @@ class ObjectType(Generic[O]):
         members = {**msgspec.convert(value, dict[str, Any])}
         key = msgspec.convert(members.pop(KEY_MEMBER, ""), str)
         self.check_version(members.pop(VERSION_MEMBER, 1))
-        fields = _decode_as(self.state_struct, msgspec.json.encode(members), mode)
+        fields = _decode_as(self.received_struct, msgspec.json.encode(members), mode)
         return self._instantiate(key, 0, msgspec.structs.asdict(fields))
 
 
@@ -687,12 +702,19 @@ def _input_decoder(hint: Any, mode: Mode) -> InputDecoder:
 
 @lru_cache(maxsize=1024)
 def _output_decoder(hint: Any, mode: Mode) -> OutputDecoder:
-    return OutputDecoder(hint, partial(decode_custom_type, mode=mode))
+    return OutputDecoder(hint, partial(decode_custom_type, mode=mode), is_client=mode == "output")
 
 
 def result_decoder(hint: Any) -> OutputDecoder:
     """Return a client's decoder for results of this type. Unlike a state, a result has no class version."""
-    return OutputDecoder(hint, decode_custom_type, refuses_missing=True)
+    return OutputDecoder(hint, decode_custom_type, refuses_missing=True, is_client=True)
+
+
+def record_type(declared: DeclaredType) -> DeclaredType:
+    """Return the type that has the JSON fields of an object's class, and any other type unchanged."""
+    return (
+        DeclaredType(object_type_of(declared.cls).received_struct) if issubclass(declared.cls, ObjectBase) else declared
+    )
 
 
 def _field_types(cls: type[ObjectBase]) -> Mapping[str, DeclaredType]:
@@ -701,6 +723,7 @@ def _field_types(cls: type[ObjectBase]) -> Mapping[str, DeclaredType]:
 
 encode_input: Final = JsonEncoder("input", _field_types).encode
 encode_output: Final = JsonEncoder("result", _field_types).encode
+_encode_marked: Final = JsonEncoder("result", _field_types, marks_unset=True).encode
 encode_outbound: Final = JsonEncoder("outbound", _field_types).encode
 _STATE_ENCODER: Final = JsonEncoder("state", _field_types)
 

@@ -38,6 +38,7 @@ from quorate.values.layout import (
     Difference,
     Field,
     Layout,
+    Presence,
     Record,
     Type,
 )
@@ -73,6 +74,17 @@ class StateSchema(msgspec.Struct, frozen=True):
     @property
     def is_eventual(self) -> bool:
         return self.version == 0
+
+    def json_layout(self) -> Layout:
+        """Return the layout with the keys that clients see."""
+        aliases, records = self.aliases or {}, {}
+        for name, record in self.layout.records.items():
+            fields = {
+                each: msgspec.structs.replace(field, key=aliases.get(f"{name}.{each}", field.key))
+                for each, field in record.fields.items()
+            }
+            records[name] = msgspec.structs.replace(record, fields=fields)
+        return Layout(self.name, records)
 
 
 class Schema(msgspec.Struct, frozen=True):
@@ -112,6 +124,10 @@ class Schema(msgspec.Struct, frozen=True):
         for part, parameters in self.functions.items():
             if not part.startswith(ACTIVITY_SCHEME) and not parameters.name.rpartition(".")[2].startswith("_"):
                 yield part, parameters
+
+    def sends_states(self, name: str) -> bool:
+        """Return whether clients can read or list the objects of a class."""
+        return (name, "read") not in self.disabled or (name, "list") not in self.disabled
 
     def to_json(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -313,7 +329,7 @@ def added_fields(old: Layout, new: Layout) -> Iterator[tuple[str, str, Field]]:
 
 def misleading_changes(registered: Sequence[Schema], new: Schema) -> tuple[str, ...]:
     """Return the refusals that apply whatever data is stored."""
-    return _withdrawn_defaults(registered, new) + _reassigned_positions(registered, new)
+    return _withdrawn_defaults(registered, new) + _reassigned_keys(registered, new) + _changed_aliases(registered, new)
 
 
 def _withdrawn_defaults(registered: Sequence[Schema], new: Schema) -> tuple[str, ...]:
@@ -342,10 +358,11 @@ def _withdrawn_defaults(registered: Sequence[Schema], new: Schema) -> tuple[str,
     return tuple(problems)
 
 
-def _reassigned_positions(registered: Sequence[Schema], new: Schema) -> tuple[str, ...]:
-    """Return a refusal for each position in a JSON array to which `new` gives another field.
+def _reassigned_keys(registered: Sequence[Schema], new: Schema) -> tuple[str, ...]:
+    """Return a refusal for each position in a JSON array, and each alias, to which `new` gives another field.
 
-    A named tuple or an `array_like` Struct travels without names, so no client of another release would notice.
+    A named tuple or an `array_like` Struct travels without names, and swapped aliases leave the keys as they were, so
+    no client of another release would notice.
     """
     latest = {key: layout for schema in registered for key, layout in _client_layouts(schema)}
     problems = []
@@ -355,20 +372,50 @@ def _reassigned_positions(registered: Sequence[Schema], new: Schema) -> tuple[st
             continue
         for old_name, name in Comparison(old, layout, is_json=True).pairs:
             before, after = old.records[old_name], layout.records[name]
-            names = {field.key: field_name for field_name, field in before.fields.items() if before.is_array}
+            # A field may be renamed if it keeps its alias.
+            names = {
+                field.key: each for each, field in before.fields.items() if before.is_array or each in after.fields
+            }
             if moved := [each for each, field in after.fields.items() if names.get(field.key, each) != each]:
+                taken, kept = ("position", "order") if before.is_array else ("alias", "aliases")
                 problems.append(
-                    f"  {name}.{moved[0]} has taken the position of another field, so clients of {layout.name} would "
+                    f"  {name}.{moved[0]} has taken the {taken} of another field, so clients of {layout.name} would "
                     "confuse their values.\n"
-                    "  Keep the order, rename the function, or raise the version of the class that stores it."
+                    f"  Keep the {kept}, rename the function, or raise the version of the class that stores it."
                 )
     return tuple(dict.fromkeys(problems))
+
+
+def _changed_aliases(registered: Sequence[Schema], new: Schema) -> tuple[str, ...]:
+    """Return a refusal for each stored field with a default that clients would receive under another key.
+
+    A client takes a missing key for a field that the nodes do not have yet, and uses the default.
+    """
+    problems = []
+    for class_name, state in new.classes.items():
+        schema = next((each for each in reversed(registered) if class_name in each.classes), new)
+        old = schema.classes[class_name]
+        is_returned = any(old.name in schema.results[part].records for part, _ in schema.public_functions())
+        if old.version != state.version or not (is_returned or schema.sends_states(class_name)):
+            continue
+        before = old.json_layout().records
+        for name, record in state.json_layout().records.items():
+            for field_name, field in record.fields.items():
+                previous = before.get(name, record).fields.get(field_name, field)
+                if previous.key != field.key and {previous.presence, field.presence} != {Presence.REQUIRED}:
+                    problems.append(
+                        f"  The alias of {name}.{field_name} has changed from `{previous.key}` to `{field.key}`, so "
+                        "clients of another release could read its default instead of the stored value.\n"
+                        f"  Write `class {state.name}(quorate.Object, version={state.version + 1})`, which needs no "
+                        "__upgrade__()."
+                    )
+    return tuple(problems)
 
 
 def _client_layouts(schema: Schema) -> Iterator[tuple[tuple[str, object], Layout]]:
     """Yield the layouts that clients read or write, with keys that identify them across schemas."""
     for name, state in schema.classes.items():
-        yield (name, state.version), state.layout
+        yield (name, state.version), state.json_layout()
     for part, parameters in schema.public_functions():
         yield (part, "parameters"), parameters
         yield (part, "result"), schema.results[part]

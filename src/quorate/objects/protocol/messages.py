@@ -259,7 +259,7 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
 
 
 ClassVersions: TypeAlias = tuple[tuple[str, int], ...]
-"""Class names, in the form used in URLs, with their versions."""
+"""Class names, in the form used in URLs, with their versions. Names with `$` are those of `known_fields`."""
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):

@@ -19,7 +19,14 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.objects.model.reflection import NewerSchema, ObjectType, SchemaMismatchError, StateFormats, Upgrade
+from quorate.objects.model.reflection import (
+    NewerSchema,
+    ObjectType,
+    RemoteFunction,
+    SchemaMismatchError,
+    StateFormats,
+    Upgrade,
+)
 from quorate.objects.model.schema import (
     Schema,
     added_fields,
@@ -29,7 +36,14 @@ from quorate.objects.model.schema import (
     state_incompatibility,
 )
 from quorate.objects.protocol.messages import Callback, TaskSpec
-from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, called_function, result_part_name
+from quorate.objects.protocol.schema_parts import (
+    NO_SCHEMA,
+    SchemaPart,
+    called_function,
+    function_part_name,
+    result_part_name,
+)
+from quorate.objects.worker.omitted_fields import ArgumentChecker
 from quorate.values.codec import AttributesCodec
 from quorate.values.layout import ROOT, Comparison, Field, Layout, Presence, canonical_json, has_key
 from quorate.values.layout_builder import LayoutBuilder
@@ -61,6 +75,7 @@ class SchemaHistory:
         self._stranded = frozenset(stranded)
         self._states: dict[str, StateFormats] = {}
         self._functions: dict[tuple[str, bool], _FunctionHistory] = {}
+        self._checkers: dict[RemoteFunction, ArgumentChecker] = {}
 
     def has_later_layout(self, type_name: str) -> bool:
         """Return whether a later schema has changed this class."""
@@ -77,6 +92,14 @@ class SchemaHistory:
                 object_type, self._schemas, self._writable(name, self._schemas), self._stranded
             )
         return self._states[name]
+
+    def argument_checker(self, type_name: str, name: str, function: RemoteFunction) -> ArgumentChecker:
+        """Return the checker for the clients' calls of a method, or of a transaction if `type_name` is empty."""
+        if (checker := self._checkers.get(function)) is None:
+            part = function_part_name(type_name, name)
+            layouts = [schema.functions[part] for schema in self._schemas.values() if part in schema.functions]
+            checker = self._checkers[function] = ArgumentChecker(function, self._own.functions[part], layouts)
+        return checker
 
     def mark_task(self, spec: TaskSpec) -> TaskSpec:
         """Return a new task with the oldest schema that can represent it. Raises `NewerSchema`."""

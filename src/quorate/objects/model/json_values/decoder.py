@@ -19,6 +19,7 @@ import msgspec
 from quorate.objects.model.base import ObjectBase
 from quorate.objects.model.json_values.decimals import may_have_decimals, quote_decimals
 from quorate.objects.model.json_values.encoder import EXACT_TYPES
+from quorate.objects.model.json_values.known_fields import note_dropped
 from quorate.values import pydantic_json
 from quorate.values.declared_types import (
     DeclaredType,
@@ -29,6 +30,7 @@ from quorate.values.declared_types import (
 )
 from quorate.values.json_members import MemberChecker, parse_extended
 from quorate.values.models import (
+    DEFAULTED_MEMBER,
     annotate,
     derives_from,
     map_arguments,
@@ -42,6 +44,7 @@ from quorate.values.type_codecs import find_subclass
 from quorate.values.zoned_times import may_have_zones, parse_zoned
 
 _CLASS_MEMBER_JSON: Final = msgspec.json.encode(CLASS_MEMBER)
+_KEY_PATTERN: Final = re.compile(rb'"([^"]*)":')
 _WHOLE_FLOAT_PATTERN: Final = re.compile(rb"\d\.0(?![\deE])")
 
 
@@ -106,6 +109,7 @@ class OutputDecoder:
         *,
         refuses_missing: bool = False,
         refuses_unknown: bool = False,
+        is_client: bool = False,
     ) -> None:
         """Prepare the decoder.
 
@@ -115,7 +119,10 @@ class OutputDecoder:
             refuses_missing: Whether a field must be present even if it has a default. A node sends every field, so a
                 missing one means that its code declares another type.
             refuses_unknown: Whether the JSON of a pydantic model must have only its fields.
+            is_client: Whether the JSON may come from another release. The decoder then refuses a record with a renamed
+                field, and notes the members that it drops.
         """
+        self._is_client = is_client
         self._refuses_missing, self._refuses_unknown = refuses_missing, refuses_unknown
         self._declared = DeclaredType(hint)
         self._hook = dec_hook
@@ -128,12 +135,18 @@ class OutputDecoder:
             for part in self._declared.walk()
         )
         self._decoder = None if needs_conversion else msgspec.json.Decoder(stored_type(hint), dec_hook=dec_hook)
+        self._may_drop = is_client and any(
+            part.fields and not getattr(getattr(part.cls, "__struct_config__", None), "forbid_unknown_fields", False)
+            for part in self._declared.walk()
+        )
 
     def decode(self, data: bytes) -> Any:
         """Raises `msgspec.DecodeError` if the JSON does not match the type."""
         if self._decoder is not None and _CLASS_MEMBER_JSON not in data:
             try:
-                return self._decoder.decode(data)
+                value = self._decoder.decode(data)
+                if not self._may_drop or _has_same_keys(value, data):
+                    return value
             except msgspec.ValidationError:
                 pass  # The cause may be a constraint or a time zone.
         return self._convert(msgspec.json.decode(data), self._declared, "$")
@@ -196,6 +209,8 @@ class OutputDecoder:
         if declared.is_typed_dict:
             if missing := _required_keys(declared.hint) - plain.keys():
                 raise msgspec.ValidationError(f"Object missing required field `{min(missing)}` - at `{path}`")
+            if self._is_client:
+                _note_unknown(plain, declared)
             plain = {name: item for name, item in plain.items() if name in declared.fields}
         result = declared.cls() if declared.cls in (Counter, OrderedDict) else {}
         if declared.cls is defaultdict:
@@ -216,10 +231,9 @@ class OutputDecoder:
         else:
             plain = self._convert_leaf(plain, dict, path)
             members = {name: plain.get(key, msgspec.UNSET) for name, key in names.items()}
-        if self._refuses_unknown and is_pydantic_class(cls):
-            computed = [info.alias or name for name, info in getattr(cls, "model_computed_fields", {}).items()]
-            if unknown := plain.keys() - {*names.values(), *computed}:
-                raise msgspec.ValidationError(f"{cls.__name__} has no field `{min(unknown)}` - at `{path}`")
+        if self._refuses_unknown and is_pydantic_class(cls) and (extra := plain.keys() - _expected_keys(cls)):
+            raise msgspec.ValidationError(f"{cls.__name__} has no field `{min(extra)}` - at `{path}`")
+        unknown = _note_unknown(plain, declared) if self._is_client else ()
         values = {}
         for field in _fields_of(cls):
             name = field.name
@@ -231,9 +245,17 @@ class OutputDecoder:
                 raise msgspec.ValidationError(
                     f"the field `{path}.{names[name]}` is missing, so it was renamed, removed or not yet added"
                 )
+            elif unknown and field.default is not msgspec.UNSET:
+                raise msgspec.ValidationError(
+                    f"{cls.__name__} has `{min(unknown)}` instead of `{names[name]}`, so a field has another name or "
+                    f"alias - at `{path}`"
+                )
             else:
                 values[name] = field.default if field.default_factory in _NO_DEFAULT else field.default_factory()
-        instance = _blank_factory(cls, tuple([name for name in members if members[name] is msgspec.UNSET]))()
+        unset = [name for name in members if members[name] is msgspec.UNSET]
+        if DEFAULTED_MEMBER in plain and self._is_client:
+            unset += str(plain[DEFAULTED_MEMBER]).split()
+        instance = _blank_factory(cls, tuple(unset))()
         if hasattr(cls, "__post_init__") and hasattr(instance, "__dict__"):
             # It may derive attributes that are not fields. It gets copies, so that it cannot change the fields.
             vars(instance).update(copy.deepcopy(values))
@@ -250,6 +272,38 @@ _field_setter: Final = lru_cache(maxsize=1024)(field_setter)
 _required_keys: Final = lru_cache(maxsize=1024)(required_keys)
 _declared_class: Final = lru_cache(maxsize=1024)(DeclaredType)
 _fields_of: Final = lru_cache(maxsize=1024)(fields_of)
+
+
+def _has_same_keys(value: Any, data: bytes) -> bool:
+    """Return whether msgspec, which silently skips unknown members, has certainly decoded all of them."""
+    try:
+        encoded = msgspec.json.encode(value)
+    except TypeError:  # It contains an object.
+        return False
+    if data.startswith(encoded):
+        return True
+    # The items of a set may have another order. The commas reveal an array that has lost some fields.
+    return data.count(b",") == encoded.count(b",") and _KEY_PATTERN.findall(data) == _KEY_PATTERN.findall(encoded)
+
+
+def _note_unknown(plain: Any, declared: DeclaredType) -> dict[str, Any]:
+    """Note the members of a record's JSON that its class lacks, and return those that have names."""
+    if isinstance(plain, list):
+        if len(plain) > (length := _array_length(declared.cls) or 0):
+            note_dropped(declared.cls, dict(enumerate(plain[length:], length)))
+        return {}
+    expected = _expected_keys(declared.cls)
+    if plain.keys() <= expected:
+        return {}
+    note_dropped(declared.cls, unknown := {key: item for key, item in plain.items() if key not in expected})
+    return unknown
+
+
+@lru_cache(maxsize=1024)
+def _expected_keys(cls: Any) -> frozenset[str | None]:
+    computed = [info.alias or name for name, info in getattr(cls, "model_computed_fields", {}).items()]
+    tag_field = getattr(getattr(cls, "__struct_config__", None), "tag_field", None)
+    return frozenset([*json_names(cls).values(), *computed, tag_field, DEFAULTED_MEMBER])
 
 
 def _convert_constant(plain: Any, declared: DeclaredType, path: str) -> Any:

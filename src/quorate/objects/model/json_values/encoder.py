@@ -77,8 +77,14 @@ _ARRAY_TYPES: Final = (list, tuple, set, frozenset)
 class JsonEncoder:
     """Encodes values in one form. It raises `TypeError` or `ValueError` for a value that JSON would change."""
 
-    def __init__(self, form: Form, field_types: Callable[[Any], Mapping[str, DeclaredType]]) -> None:
-        """`field_types` returns the types of the fields of an object's class."""
+    def __init__(
+        self, form: Form, field_types: Callable[[Any], Mapping[str, DeclaredType]], *, marks_unset: bool = False
+    ) -> None:
+        """`field_types` returns the types of the fields of an object's class.
+
+        With `marks_unset`, a model in a result names its unset fields, as it does in an argument.
+        """
+        self._marks_unset = marks_unset
         self._form = form
         self._field_types = field_types
 
@@ -193,6 +199,8 @@ class JsonEncoder:
                     row.update(self._to_plain(value.model_extra, _JSON_VALUE) | row)
                 if has_computed:
                     row.update(computed_members(value))
+                if self._marks_unset and (unset := names.keys() - value.model_fields_set):
+                    row[DEFAULTED_MEMBER] = " ".join(sorted(unset))
         return [[*row.values()] for row in rows] if is_array else rows
 
 

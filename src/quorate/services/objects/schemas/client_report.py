@@ -41,11 +41,11 @@ def _group(found: Iterable[tuple[str, str]]) -> tuple[ClientProblem, ...]:
 
 
 def _reset_fields(old: Schema, new: Schema) -> Iterator[tuple[str, str]]:
-    states = [state.layout for name, state in old.classes.items() if _sends_states(old, name)]
+    states = [state.layout for name, state in old.classes.items() if old.sends_states(name)]
     results = [old.results[part] for part, _ in old.public_functions()]
     received = {name for layout in (*states, *results) for name in layout.records if name != ROOT}
     received.update(state.name for state in states)
-    effect = "old clients ignore it, and may reset it if they send the record back"
+    effect = "once it is in use, old clients that send the record back are refused"
     for part, before in old.public_functions():
         after = new.functions.get(part, before)
         if after == before:
@@ -55,10 +55,6 @@ def _reset_fields(old: Schema, new: Schema) -> Iterator[tuple[str, str]]:
             for field_name, field in after.records[name].fields.items():
                 if old_name in received and field.key not in known:
                     yield after.name, f"{name}.{field_name} is new: {effect}"
-
-
-def _sends_states(schema: Schema, name: str) -> bool:
-    return (name, "read") not in schema.disabled or (name, "list") not in schema.disabled
 
 
 def _failures(client: Schema, node: Schema) -> Iterator[tuple[str, str]]:
@@ -73,7 +69,7 @@ def _failures(client: Schema, node: Schema) -> Iterator[tuple[str, str]]:
                 yield own.name, f"the nodes do not allow clients to {operation} objects"
         if own.version != served.version:
             mismatches[own.name] = f"{own.name} has version {served.version} on the nodes, not {own.version}"
-        if _sends_states(client, name):
+        if client.sends_states(name):
             reasons = [mismatches[own.name]] if own.name in mismatches else _state_failures(own, served)
             yield from ((own.name, reason) for reason in reasons)
     for part, parameters in client.public_functions():
@@ -97,18 +93,7 @@ def _records_in_objects(schema: Schema, part: str) -> set[str]:
 
 def _state_failures(own: StateSchema, served: StateSchema) -> list[str]:
     missing = [f"the nodes have no index of {field}" for field in own.indexes if field not in served.indexes]
-    return missing + _Output(_json_layout(served), _json_layout(own), served.layout.records).reasons
-
-
-def _json_layout(state: StateSchema) -> Layout:
-    """Return the layout of a state with the keys that clients see."""
-    aliases, records = state.aliases or {}, {}
-    for name, record in state.layout.records.items():
-        fields = {
-            each: replace(field, key=aliases.get(f"{name}.{each}", field.key)) for each, field in record.fields.items()
-        }
-        records[name] = replace(record, fields=fields)
-    return Layout(state.name, records)
+    return missing + _Output(served.json_layout(), own.json_layout(), served.layout.records).reasons
 
 
 def _by_key(record: Record) -> dict[str | int, Field]:

@@ -1,0 +1,214 @@
+"""Refuses the calls with which a client of another release would reset a field that it does not know.
+
+Such a client omits the field from a record in its arguments, and the field gets its default. That is harmless until
+the field is in use, so the call is refused only if it would lose a value:
+
+- The client reports that it has received another value, and has dropped it (`known_fields`).
+- The call replaces a stored value with the default, or removes it.
+- An object of the call has such a value, and the call passes the record on to a task, which could replace it later.
+
+Stored values are found by the field's name, because a method may copy an argument to another class or to plain fields.
+A caller that does not describe its records, such as any HTTP client, may lack each field that a release has added.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from quorate.crdt.datatypes import CRDT
+from quorate.objects.model.base import ObjectBase, PendingTask
+from quorate.objects.model.deferred_calls import parameter_records
+from quorate.objects.model.errors import FieldReset
+from quorate.objects.model.json_values.known_fields import (
+    DROPPED_VALUE,
+    KNOWN_FIELDS,
+    fingerprint,
+    has_other_value,
+    json_keys,
+)
+from quorate.objects.model.reflection import RemoteFunction, encode_output, record_type
+from quorate.objects.protocol.messages import ClassVersions
+from quorate.values.declared_types import UNDECLARED, DeclaredType, is_record
+from quorate.values.layout import Comparison, Layout, Record, has_key
+from quorate.values.models import DEFAULTED_MEMBER, config_of
+
+_Keys = frozenset[str | int]
+_ABSENT: Final = msgspec.UNSET
+"""The default of an optional key of a `TypedDict`."""
+_MAX_CALLERS: Final = 16
+
+
+class OmittedFields:
+    """The fields that one call has omitted, and that its caller may not know."""
+
+    def __init__(self) -> None:
+        self._fields: dict[str, tuple[type, list[Any]]] = {}
+        """The record's class and the defaults that were applied, by the name of the field."""
+        self._counts: Counter[tuple[Any, ...]] = Counter()
+
+    def __bool__(self) -> bool:
+        return bool(self._fields)
+
+    def add(self, cls: type, name: str, default: Any) -> bool:
+        """Return whether this field or this default is new."""
+        _, defaults = self._fields.setdefault(name, (cls, []))
+        if is_new := default not in defaults:
+            defaults.append(default)
+        return is_new
+
+    def before(self, instance: ObjectBase) -> None:
+        """Record the values that an object has before the call."""
+        self._counts = self._count_values(instance)
+
+    def after(self, instance: ObjectBase | None, tasks: Sequence[PendingTask] = ()) -> None:
+        """Raise `FieldReset` if that object has lost one of them, or if one of the call's tasks could reset one."""
+        if not self._counts:
+            return
+        passed_on = {record.cls for task in tasks if task.function for record in parameter_records(task.function)}
+        lost = self._counts - self._count_values(instance)
+        for path in self._counts:
+            if (cls := self._fields[path[-1]][0]) in passed_on or path in lost:
+                raise _reset_error(cls, path[-1])
+
+    def _count_values(self, instance: ObjectBase | None) -> Counter[tuple[Any, ...]]:
+        """Count an object's values of these fields that differ from the defaults, by their path without positions."""
+        return Counter(() if instance is None else self._find_values(vars(instance), ()))
+
+    def _find_values(self, value: Any, path: tuple[Any, ...]) -> Iterator[tuple[Any, ...]]:
+        value = value.to_plain() if isinstance(value, CRDT) else value
+        if isinstance(value, tuple) and hasattr(value, "_fields"):
+            value = dict(zip(value._fields, value, strict=True))
+        has_names = isinstance(value, Mapping) or is_record(value.__class__)
+        for key, part, _ in UNDECLARED.parts(value):
+            part_path = (*path, key) if has_names else path
+            if has_names and key in self._fields and part not in (defaults := self._fields[key][1]):
+                # The method chooses the value for an absent key, so any change may be a reset.
+                yield (repr(part), *part_path) if _ABSENT in defaults else part_path
+            if not isinstance(part, str | int | float):
+                yield from self._find_values(part, part_path)
+
+
+class ArgumentChecker:
+    """Compares the records in the arguments of one function with those that its callers know."""
+
+    def __init__(self, function: RemoteFunction, own: Layout, history: Iterable[Layout]) -> None:
+        """`own` describes the function's parameters, and `history` has those in the registered schemas."""
+        self._parameters = DeclaredType(function.arguments_struct).fields
+        self._keys = {each.cls: frozenset(json_keys(each).values()) for each in parameter_records(function.run)}
+        self._earlier: dict[_Keys, set[_Keys]] = {}
+        for layout in history:
+            for old_name, name in Comparison(layout, own, is_json=True).pairs[1:]:
+                self._earlier.setdefault(_keys_of(own.records[name]), set()).add(_keys_of(layout.records[old_name]))
+        self._callers: dict[ClassVersions, Mapping[type, tuple[_Keys, _Keys | None]]] = {}
+
+    def find_omitted(
+        self, arguments: bytes, args: Sequence[Any], kwargs: Mapping[str, Any], versions: ClassVersions
+    ) -> OmittedFields | None:
+        """Return the fields whose stored values the call must keep. Raises `FieldReset` if a value is already lost."""
+        if (differences := self._callers.get(versions)) is None:
+            if len(self._callers) == _MAX_CALLERS:
+                self._callers.clear()
+            differences = self._callers[versions] = self._compare(versions)
+        if not differences:
+            return None
+        omitted, dropped = OmittedFields(), [number for name, number in versions if name == DROPPED_VALUE]
+        plain = _parse(arguments or b"{}")
+        for (parameter, declared), value in zip(self._parameters.items(), [*args, *kwargs.values()], strict=True):
+            for record, fields, members in _walk(declared, value, plain.get(parameter)):
+                if record.cls not in differences:
+                    continue
+                unknown, foreign = differences[record.cls]
+                keys = json_keys(record)
+                missing = [name for name, key in keys.items() if key in unknown and not _is_sent(members, name, key)]
+                _check_ignored(record, members, foreign, bool(missing))
+                for name in missing:
+                    default = fields.get(name, _ABSENT)
+                    is_new = omitted.add(record.cls, name, default)
+                    if is_new and dropped and has_other_value(dropped, keys[name], _json_of(default, record, name)):
+                        raise _reset_error(record.cls, name)
+        return omitted or None
+
+    def _compare(self, versions: ClassVersions) -> dict[type, tuple[_Keys, _Keys | None]]:
+        """For each record that the caller may declare differently, return the keys that only one side may have.
+
+        These are the keys of this code, and those of the caller. None stands for any key, because a caller that
+        describes its records sends only their fields.
+        """
+        described = {number for name, number in versions if name == KNOWN_FIELDS}
+        differences: dict[type, tuple[_Keys, _Keys | None]] = {}
+        for cls, keys in self._keys.items():
+            if fingerprint(keys) in described:
+                continue
+            earlier = self._earlier.get(keys, set()) - {keys}
+            candidates = [each for each in earlier if not described or fingerprint(each) in described]
+            if candidates:
+                foreign = None if described else keys.union(*candidates) - keys
+                differences[cls] = keys - keys.intersection(*candidates), foreign
+            elif described:
+                differences[cls] = keys, None
+        return differences
+
+
+_parse: Final = msgspec.json.Decoder(float_hook=str).decode
+"""Only the structure is needed, and a `Decimal` may be outside the range of a float."""
+
+
+def _keys_of(record: Record) -> _Keys:
+    return frozenset(field.key for field in record.fields.values())
+
+
+def _is_sent(members: Any, name: str, key: str | int) -> bool:
+    return has_key(members, key) or has_key(members, name)  # A model may accept a name in place of its alias.
+
+
+def _walk(declared: DeclaredType, value: Any, plain: Any) -> Iterator[tuple[DeclaredType, Mapping[str, Any], Any]]:
+    """Yield the type, the decoded fields and the JSON of each record in an argument."""
+    if not isinstance(plain, dict | list):
+        return
+    declared = record_type(declared.resolve(value))
+    if declared.is_root_model:
+        yield from _walk(declared.fields["root"], getattr(value, "root", None), plain)
+    elif declared.fields:
+        fields = value if isinstance(value, dict) else {name: getattr(value, name, _ABSENT) for name in declared.fields}
+        yield declared, fields, plain
+        for name, key in json_keys(declared).items():
+            if _is_sent(plain, name, key):
+                members: Any = plain
+                yield from _walk(declared.fields[name], fields.get(name), members[key if has_key(plain, key) else name])
+    elif declared.args:
+        items: Collection[Any] = plain.values() if isinstance(plain, dict) else plain
+        for (_, part, part_type), item in zip(declared.parts(value), items, strict=False):
+            yield from _walk(part_type, part, item)
+
+
+def _check_ignored(record: DeclaredType, members: Any, foreign: _Keys | None, has_missing: bool) -> None:
+    """Raise `FieldReset` if a model's `extra` setting would hide that the caller has sent a field of its own class."""
+    config = config_of(record.cls)
+    may_be_renamed = has_missing and config.get("extra") in ("ignore", "allow")
+    if isinstance(members, dict) and (may_be_renamed or (foreign is None and config.get("extra") == "ignore")):
+        for key in sorted(members.keys() - {*json_keys(record).values(), DEFAULTED_MEMBER}):
+            is_name = key in record.fields and config.get("validate_by_name", config.get("populate_by_name"))
+            if not is_name and (foreign is None or key in foreign):
+                raise FieldReset(
+                    f"`{key[:100]}` would be lost, because {record.cls.__name__} has no such field on the nodes; "
+                    "deploy the same code to the clients and the nodes"
+                )
+
+
+def _json_of(default: Any, record: DeclaredType, name: str) -> Any:
+    """Return the parsed JSON in which a client would have received a field's default."""
+    try:
+        return msgspec.json.decode(encode_output(default, record.fields[name]))
+    except (TypeError, ValueError):
+        return ["$absent"]  # A client never receives this default, so every value that it has dropped differs.
+
+
+def _reset_error(cls: type, name: str) -> FieldReset:
+    return FieldReset(
+        f"the arguments omit {cls.__name__}.{name}, which is in use and would be reset to its default; deploy the "
+        "code that has this field to the client, or send the field explicitly"
+    )
