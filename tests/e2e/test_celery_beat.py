@@ -21,6 +21,7 @@ import redis
 
 import quorate
 from quorate.client.etcd.client import EtcdClient
+from quorate.net.port_reservation import loopback_ports
 from quorate.net.wire.etcd.etcd_pb2 import LeaseTimeToLiveRequest
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
@@ -74,8 +75,9 @@ class Deployment:
         self.processes.append(process)
         return process
 
-    def start_broker(self) -> subprocess.Popen[bytes]:
-        process = self.start("redis-server", "--port", "0", "--unixsocket", "r", "--save", "3600 1")
+    def start_broker(self, port: int = 0) -> subprocess.Popen[bytes]:
+        listeners = ("--bind", "127.0.0.1", "--port", str(port), "--unixsocket", "r")
+        process = self.start("redis-server", *listeners, "--save", "3600 1")
         eventually((self.directory / "r").exists, "Redis listens")
         return process
 
@@ -155,11 +157,12 @@ def test_standby_sends_the_run_that_was_due_when_the_active_process_was_killed(d
 
 
 def test_second_broker_is_used_while_the_first_is_down(deployment: Deployment) -> None:
-    brokers = [f"redis+socket://{deployment.directory}/{name}" for name in ("down", "r")]
-    (deployment.directory / "app.py").write_text(f"{APP}\nos.environ['CELERY_BROKER_URL'] = {';'.join(brokers)!r}")
-    deployment.start_broker()
-    deployment.start_beat()
-    deployment.wait_for_runs()
+    with loopback_ports(2) as ports:
+        brokers = ";".join(f"redis://127.0.0.1:{port}" for port in ports)
+        (deployment.directory / "app.py").write_text(APP.replace('os.environ["BROKER"]', repr(brokers)))
+        deployment.start_broker(ports[1])
+        deployment.start_beat()
+        deployment.wait_for_runs()
 
 
 @pytest.mark.soak  # It waits for several leases to expire.

@@ -9,7 +9,7 @@ from quorate.client.kv.keys import AsyncKVClient
 from quorate.client.recipes.barrier import AsyncBarrier
 from quorate.client.recipes.config import AsyncConfig
 from quorate.client.recipes.counter import AsyncCounter
-from quorate.client.recipes.cron import AsyncCron
+from quorate.client.recipes.cron import DEFAULT_CRON_BACKOFF, AsyncCron
 from quorate.client.recipes.discovery import AsyncRegistration, AsyncService
 from quorate.client.recipes.double_barrier import AsyncDoubleBarrier
 from quorate.client.recipes.election import AsyncElection
@@ -125,6 +125,7 @@ class AsyncClient(AsyncKVClient):
         *,
         timezone: str = "UTC",
         attempts: int = 5,
+        backoff: Backoff = DEFAULT_CRON_BACKOFF,
         ttl: Duration = DEFAULT_TTL_S,
         timeout: Duration | None = None,
     ) -> AsyncCron:
@@ -137,15 +138,17 @@ class AsyncClient(AsyncKVClient):
             expression: Five fields as in `"0 3 * * *"`, six that start with the second, or a nickname like `"@daily"`.
             timezone: An IANA name such as `"Europe/Berlin"`.
             attempts: How often a run is started if it raises an exception or loses its process. 1 means at most once.
+            backoff: The delays between attempts. By default, they double from one second. A retry starts at the next
+                scheduled time at the latest.
             ttl: Seconds until another process can repeat the run if this one stops responding.
             timeout: Seconds to wait for a run before `NotAcquired` is raised. `None` waits forever; 0 tries once.
 
         Raises:
+            TypeError: `backoff` is not a `quorate.Backoff`.
             ValueError: The expression or the time zone is invalid, or `attempts` is less than 1.
         """
-        return AsyncCron(
-            self._context, name, CronSchedule(expression, timezone), attempts, to_seconds(ttl), to_seconds(timeout)
-        )
+        schedule = CronSchedule(expression, timezone)
+        return AsyncCron(self._context, name, schedule, attempts, backoff, to_seconds(ttl), to_seconds(timeout))
 
     def barrier(self, name: str) -> AsyncBarrier:
         """Return a distributed barrier, which blocks its waiters while it is closed. Any client can open or close it.

@@ -9,12 +9,13 @@ Guarantees:
   the loss, so its writes should carry the fencing `token`.
 - A run that has completed is never started again.
 - A run that raises an exception or loses its process is started again with the same `scheduled_at`, up to `attempts`
-  times in total. With `attempts=1`, each run starts at most once.
+  times in total. After that it is abandoned, and one client logs an error. With `attempts=1`, each run starts at most
+  once. Otherwise, an attempt that a graceful shutdown interrupts does not count.
 - Times that pass while no process waits, during an outage or during a long run are coalesced into one run, which starts
-  as soon as possible. Times before the schedule's first use do not count as missed.
+  as soon as possible. Times before the first use of the schedule, or of a new expression, do not count as missed.
 
-**Clocks.** Each client compares the schedule with its own wall clock. A clock that is ahead starts runs early, but
-clock errors cannot repeat a completed run.
+**Clocks.** Each client compares the schedule with its own wall clock. A clock that is ahead starts runs early, but the
+other clients still get the times that it has skipped. No scheduled time runs twice. `cron_state` has the rules.
 """
 
 from __future__ import annotations
@@ -22,19 +23,32 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from datetime import datetime
+from functools import partial
 from math import inf
-from typing import Final
+from types import TracebackType
+from typing import Final, Self
 
+from quorate.client.concurrency.shutdown_signals import ShutdownWatch
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
+from quorate.client.recipes.cron_state import (
+    CLOCK_TOLERANCE_MS,
+    CronState,
+    RunRecord,
+    Status,
+    expression_key,
+    state_for_record,
+)
+from quorate.client.recipes.lock_base import RELEASE_TIMEOUT_S, AsyncBaseLock, BaseLock
 from quorate.client.recipes.wait_queue import Claim, recipe_key, recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.wait_timeout import has_passed
 from quorate.common.cron import CronSchedule
+from quorate.common.retry_policy import Backoff, RetryPolicy
 from quorate.common.text import get_logger
+from quorate.errors import QuorateError
 from quorate.net.wire.etcd.etcd_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 logger = get_logger("quorate.client.cron")
@@ -42,18 +56,12 @@ logger = get_logger("quorate.client.cron")
 CLOCK_CHECK_INTERVAL_S: Final = 1.0
 """A waiting client reads its wall clock this often, because a timer does not notice a clock step or a suspend."""
 OUTAGE_RETRY_DELAY_S: Final = 1.0
-MAX_BACKOFF_DOUBLINGS: Final = 9
+DEFAULT_CRON_BACKOFF: Final = Backoff(1, 512, jitter=False)
+"""A schedule has only one attempt at a time, so there is nothing for jitter to spread out."""
 
 
-@dataclass(frozen=True, slots=True)
-class _RunRecord:
-    """The stored state of a cron schedule, which describes its latest run."""
-
-    scheduled_ms: int
-    started_ms: int
-    """When the latest attempt started. The run stands for all scheduled times until then."""
-    attempt: int
-    is_complete: bool
+def _is_held(claim: Claim) -> Compare:
+    return Compare(key=claim.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=claim.token)
 
 
 class AsyncCron(AsyncBaseLock):
@@ -77,6 +85,7 @@ class AsyncCron(AsyncBaseLock):
         name: str,
         schedule: CronSchedule,
         attempts: int,
+        backoff: Backoff,
         ttl: float,
         timeout: float | None,
     ) -> None:
@@ -84,9 +93,15 @@ class AsyncCron(AsyncBaseLock):
             raise ValueError(f"schedule {name!r}: expected at least 1 attempt, not {attempts}")
         super().__init__(context, f"run of schedule {name!r}", recipe_prefix("cron", name), ttl, timeout)
         self._key = recipe_key("cron", name)
+        self._state_key = self._key + b"%state"
         self._schedule = schedule
-        self._attempts = attempts
-        self._run: _RunRecord | None = None
+        self._retries = RetryPolicy(attempts, backoff)
+        self._state: CronState | None = None
+        """The state with which this object started its latest attempt."""
+
+    def _init_acquisition(self) -> None:
+        super()._init_acquisition()
+        self._shutdown = ShutdownWatch()
 
     @property
     def scheduled_at(self) -> datetime:
@@ -98,27 +113,30 @@ class AsyncCron(AsyncBaseLock):
         """The number of this attempt, starting at 1."""
         return self._latest_run().attempt
 
-    def _latest_run(self) -> _RunRecord:
-        if self._run is None:
+    def _latest_run(self) -> RunRecord:
+        if self._state is None:
             raise RuntimeError(f"{self._description} is not acquired")
-        return self._run
+        return self._state.run
 
     # --- starting a run ----------------------------------------------------------------------
 
     async def _wait_for_grant(self, deadline_s: float | None) -> Claim:
+        since_ms = self._now_ms()
         while True:
             try:
                 # Waiting without the lock means that the crash of an idle process delays no run.
-                await self._wait_until_due(deadline_s)
+                since_ms = await self._wait_until_due(since_ms, deadline_s)
                 claim = await super()._wait_for_grant(deadline_s)
                 has_started = False
                 try:
-                    has_started = await self._start_run(claim)
+                    has_started = await self._start_run(claim, since_ms)
                 finally:
                     if not has_started:
-                        claim.session.spawn(claim.withdraw())
+                        withdrawal = claim.session.spawn(claim.withdraw())
                 if has_started:
                     return claim
+                # The next attempt to take the lock must not find this claim, or a timeout of 0 would end it.
+                await asyncio.wait([withdrawal], timeout=RELEASE_TIMEOUT_S)
             except EtcdClientError as error:
                 # A client that has never connected probably has the wrong address.
                 if not error.is_transient or not self._context.etcd.member:
@@ -126,41 +144,80 @@ class AsyncCron(AsyncBaseLock):
                 logger.warning("the next %s waits for the cluster: %s", self._description, error)
                 await asyncio.sleep(OUTAGE_RETRY_DELAY_S)
 
-    async def _wait_until_due(self, deadline_s: float | None) -> None:
-        """Wait until a run may be due. Raises `TimeoutError` if the cluster confirms that none is at the deadline."""
+    async def _wait_until_due(self, since_ms: int, deadline_s: float | None) -> int:
+        """Wait until a run may be due, or the state needs a write. Return since when the expression has been in use.
+
+        Raises:
+            TimeoutError: The cluster confirmed that no run was due at the deadline.
+        """
         loop = asyncio.get_running_loop()
-        while (due_ms := self._due_ms(await self._read_record())) > self._now_ms():
+        while True:
+            state, is_stored = await self._read_state(since_ms)
+            # A run under another expression erases this time from the state, so it must be remembered while waiting.
+            since_ms = state.used_since_ms[expression_key(self._schedule)]
+            read_at_ms = self._now_ms()
+            if not is_stored or self._needs_outcome(state) or (due_ms := self._due_ms(state, read_at_ms)) <= read_at_ms:
+                return since_ms
             if has_passed(deadline_s):
                 raise TimeoutError
-            while (wait_ms := due_ms - self._now_ms()) > 0 and not has_passed(deadline_s):
+            # If the clock steps back, earlier times may be due.
+            while read_at_ms <= (now_ms := self._now_ms()) < due_ms and not has_passed(deadline_s):
                 remaining_s = inf if deadline_s is None else deadline_s - loop.time()
-                await asyncio.sleep(max(0.001, min(wait_ms / 1000, remaining_s, CLOCK_CHECK_INTERVAL_S)))
+                await asyncio.sleep(max(0.001, min((due_ms - now_ms) / 1000, remaining_s, CLOCK_CHECK_INTERVAL_S)))
+                read_at_ms = now_ms
 
-    async def _start_run(self, claim: Claim) -> bool:
-        """Record the start of an attempt, unless the previous holder of the lock has completed the run."""
-        previous = await self._read_record()
-        now_ms, due_ms = self._now_ms(), self._due_ms(previous)
-        if now_ms < due_ms:
+    async def _start_run(self, claim: Claim, since_ms: int) -> bool:
+        """Bring the state up to date while holding the lock, and record the start of an attempt if one is due."""
+        state, is_stored = await self._read_state(since_ms)
+        if self._needs_outcome(state):
+            state, is_stored = self._after_failure(state, "its process stopped or lost the lock"), False
+        now_ms = self._now_ms()
+        if now_ms < self._due_ms(state, now_ms):
+            if not is_stored:
+                await self._write(claim, *self._put_state(state))
             return False
-        if self._needs_retry(previous):
-            run = replace(previous, started_ms=now_ms, attempt=previous.attempt + 1)
+        if state.run.started_ms > now_ms + CLOCK_TOLERANCE_MS:
+            lead_s = (state.run.started_ms - now_ms) / 1000
+            logger.warning("the latest %s started %.0f s in the future: check the clocks", self._description, lead_s)
+        if self._needs_retry(state):
+            scheduled_ms, attempt = state.run.scheduled_ms, state.run.attempt + (state.status is Status.FAILED)
         else:
-            run = _RunRecord(due_ms, now_ms, attempt=1, is_complete=False)
-        if not await self._write_record(claim, run):
+            scheduled_ms, attempt = state.next_time_ms(self._schedule, now_ms), 1
+        state = state.with_attempt(self._schedule, scheduled_ms, attempt, now_ms)
+        if not await self._write(claim, *self._put_state(state)):
             return False
-        if run.attempt == 1 and not previous.is_complete:
-            logger.warning("the previous %s did not complete in %d attempts", self._description, previous.attempt)
-        self._run = run
+        self._state = state
         return True
 
-    def _needs_retry(self, record: _RunRecord) -> bool:
-        return not record.is_complete and record.attempt < self._attempts
+    def _needs_outcome(self, state: CronState) -> bool:
+        """Return whether the latest run is unfinished, and neither waits for a retry nor is known to be abandoned."""
+        return not state.run.is_complete and state.status is not Status.ABANDONED and not self._needs_retry(state)
 
-    def _due_ms(self, record: _RunRecord) -> int:
-        next_ms = self._schedule.next_after_ms(record.started_ms)
-        if self._needs_retry(record):
-            return min(next_ms, record.started_ms + (1000 << min(record.attempt - 1, MAX_BACKOFF_DOUBLINGS)))
-        return next_ms
+    def _needs_retry(self, state: CronState) -> bool:
+        attempts = self._retries.attempts or inf
+        return not state.run.is_complete and (
+            (state.status is Status.FAILED and state.run.attempt < attempts)
+            or (state.status is Status.INTERRUPTED and attempts > 1)
+        )
+
+    def _due_ms(self, state: CronState, now_ms: int) -> int:
+        next_ms = state.next_time_ms(self._schedule, now_ms)
+        return min(next_ms, state.retry_time_ms(now_ms)) if self._needs_retry(state) else next_ms
+
+    def _after_failure(self, state: CronState, cause: str, error: BaseException | None = None) -> CronState:
+        """Return the state after a failed attempt. If it was the last one, log that the run is abandoned."""
+        delay_s = self._retries.delay_s(state.run.attempt, self._context.random)
+        if delay_s is not None:
+            return replace(state, status=Status.FAILED, retry_delay_ms=int(delay_s * 1000))
+        logger.error(
+            "the %s for %s is abandoned after attempt %d: %s",
+            self._description,
+            datetime.fromtimestamp(state.run.scheduled_ms / 1000, self._schedule.zone).isoformat(),
+            state.run.attempt,
+            cause,
+            exc_info=error,
+        )
+        return replace(state, status=Status.ABANDONED)
 
     def _now_ms(self) -> int:
         return int(self._context.settings.wall_clock() * 1000)
@@ -178,38 +235,93 @@ class AsyncCron(AsyncBaseLock):
         if claim is None:
             raise RuntimeError(f"{self._description} is not acquired")
         try:
-            is_recorded = await self._write_record(claim, replace(self._latest_run(), is_complete=True))
+            is_recorded = await self._write(claim, self._put_record(replace(self._latest_run(), is_complete=True)))
         finally:
             if self._claim is claim:
                 await self._release_claim()
         if not is_recorded:
             raise self._lost_error()
 
-    async def _end_block(self, *, failed: bool) -> None:
-        """Complete the run at the end of a `with` block, or leave it for another attempt if the block `failed`."""
-        if self._claim is not None:
-            await (self._release_claim() if failed else self.release())
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        self._shutdown = ShutdownWatch()
+        self._shutdown.start()
+        return self
 
-    # --- the stored record -------------------------------------------------------------------
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._shutdown.stop()
+        await super().__aexit__(exc_type, error, traceback)
 
-    async def _read_record(self) -> _RunRecord:
-        """Return the latest run. The first use of a schedule counts as a completed run."""
+    async def _exit_block(self, error: BaseException | None) -> None:
+        """Complete the run at the end of a `with` block, or leave it for another attempt if the block raised."""
+        claim = self._claim
+        if claim is None:
+            return
+        if error is None:
+            await self.release()
+            return
+        try:
+            if self.held:
+                await self._record_error(claim, error)
+        finally:
+            if self._claim is claim:
+                await self._release_claim()
+
+    async def _record_error(self, claim: Claim, error: BaseException) -> None:
+        """Record how the attempt ended. If that fails, the next holder of the lock records it as a crash."""
+        etcd, unfinished = self._context.etcd, self._context.unfinished
+        request = TxnRequest(compare=[_is_held(claim)], success=self._put_state(self._after_error(error)))
+        # During a shutdown, another task may close the client before this one has sent the request.
+        unfinished[claim.key] = partial(etcd.txn, request)
+        try:
+            with suppress(QuorateError, TimeoutError):
+                async with asyncio.timeout(RELEASE_TIMEOUT_S):
+                    await self._write(claim, *request.success)
+        finally:
+            unfinished.pop(claim.key, None)
+
+    def _after_error(self, error: BaseException) -> CronState:
+        assert self._state is not None
+        state = replace(self._state, status_ms=self._now_ms())
+        interrupted = replace(state, status=Status.INTERRUPTED)
+        is_cancelled_by_signal = isinstance(error, asyncio.CancelledError) and self._shutdown.has_signal
+        if (is_cancelled_by_signal or isinstance(error, KeyboardInterrupt)) and self._needs_retry(interrupted):
+            return interrupted
+        return self._after_failure(state, f"it raised {type(error).__name__}", error)
+
+    # --- the stored state --------------------------------------------------------------------
+
+    async def _read_state(self, since_ms: int) -> tuple[CronState, bool]:
+        """Return the state as this client needs it, and whether the cluster already stores exactly that."""
         etcd = self._context.etcd
-        while not (items := (await etcd.read(etcd.range, RangeRequest(key=self._key))).kvs):
+        reads = [RequestOp(request_range=RangeRequest(key=key)) for key in (self._key, self._state_key)]
+        while True:
+            response = await etcd.read(etcd.txn, TxnRequest(success=reads))
+            records, states = (each.response_range.kvs for each in response.responses)
+            if records:
+                break
             is_missing = Compare(key=self._key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=0)
-            first_use = _RunRecord(0, self._now_ms(), attempt=0, is_complete=True)
-            await etcd.txn(TxnRequest(compare=[is_missing], success=[self._put_op(first_use)]))
-        return _RunRecord(**json.loads(items[0].value))
+            first_use = CronState.at_first_use(self._schedule, self._now_ms())
+            await etcd.txn(TxnRequest(compare=[is_missing], success=self._put_state(first_use)))
+        run, now_ms = RunRecord(**json.loads(records[0].value)), self._now_ms()
+        known = CronState.decode(states[0].value) if states else None
+        state = state_for_record(run, known, self._schedule, now_ms).with_expression(self._schedule, since_ms, now_ms)
+        return state, known is not None and replace(known, run=run) == state
 
-    async def _write_record(self, claim: Claim, record: _RunRecord) -> bool:
-        """Write the record if the claim still holds the lock, and return whether the cluster confirmed that."""
-        is_held = Compare(key=claim.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=claim.token)
+    async def _write(self, claim: Claim, *puts: RequestOp) -> bool:
+        """Write if the claim still holds the lock, and return whether the cluster confirmed that."""
         with suppress(SessionEnded):
-            return (await claim.session.exactly_once.commit([self._put_op(record)], [is_held])).succeeded
+            return (await claim.session.exactly_once.commit(puts, [_is_held(claim)])).succeeded
         return False
 
-    def _put_op(self, record: _RunRecord) -> RequestOp:
-        return RequestOp(request_put=PutRequest(key=self._key, value=json.dumps(asdict(record)).encode()))
+    def _put_record(self, run: RunRecord) -> RequestOp:
+        return RequestOp(request_put=PutRequest(key=self._key, value=json.dumps(asdict(run)).encode()))
+
+    def _put_state(self, state: CronState) -> list[RequestOp]:
+        put = PutRequest(key=self._state_key, value=state.encode())
+        return [self._put_record(state.run), RequestOp(request_put=put)]
 
 
 class Cron(BaseLock[AsyncCron]):

@@ -43,6 +43,7 @@ ACTIVITIES: Final[tuple[Activity, ...]] = (
     *(counters.increment_counter, counters.hit_limiter) * 2,
     counters.transfer,
     schedules.take_scheduled_run,
+    schedules.change_schedule_or_clock,
     barriers.close_and_open_barrier,
     barriers.wait_at_barrier,
     barriers.use_double_barrier,
