@@ -250,6 +250,12 @@ MUTANTS: Final = (
         check="stored state",
     ),
     _mutant(
+        "caught_method_keeps_its_changes",
+        "A method that fails leaves no changes: they are committed if its caller catches the exception",
+        Change("quorate.objects.model.undo", "plan.failures.append((number, function, error))", "pass"),
+        check="caught errors",
+    ),
+    _mutant(
         "cancelled_task_runs_in_batch",
         "Cancelled tasks do not run: a task runs although an earlier call in its batch cancelled or rescheduled it",
         Change(

@@ -2,5 +2,6 @@
 
 The public API is in `object` (read it first), `transaction` and `deferred_calls`. The other modules turn user code into
 something that a worker can serve: `loader` imports the file, `reflection` inspects its classes, `openapi` and `schema`
-describe them, and `errors` converts exceptions into responses. `json_values` handles the JSON.
+describe them, and `errors` converts exceptions into responses. `json_values` handles the JSON. `undo` discards the
+changes of a method whose exception is caught, with `savepoint` and `failure_analysis`.
 """

@@ -6,7 +6,7 @@ import inspect
 import sys
 from collections.abc import Sequence
 from datetime import datetime
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any, Final, cast, dataclass_transform
 
 from quorate._stored_names import stored_as
@@ -26,8 +26,13 @@ from quorate.objects.model.base import (
 from quorate.objects.model.deferred_calls import TaskBuilder
 from quorate.objects.model.read_only import check_writable
 from quorate.objects.model.reflection import check_synchronous, object_type_of
+from quorate.objects.model.undo import is_undoable, undoable
 
 _BUILT_IN_NAMES: Final = ("key", "revision", "caller", "later", "__upgrade__")
+_CHANGING_OPERATORS: Final = frozenset(
+    f"__{name}__" for name in ("call", "setitem", "delitem", "iadd", "isub", "imul", "ior", "iand", "ixor")
+)
+"""The special methods that are undone like any other method. The remaining ones are not meant to change a state."""
 _NO_UNIQUE_INDEXES: Final = "an index cannot be unique; to make a value unique, use it as the key of an object"
 
 
@@ -41,8 +46,9 @@ class Object(KeyedBase):
     Otherwise, create it with `Transaction.create`. The encoded state is limited to 1 MiB.
 
     Methods are ordinary synchronous Python with annotated parameters. They run on the leader, one at a time for each
-    object, and the resulting state is replicated. If a method raises an exception, its changes are discarded. Raise a
-    subclass of `quorate.ObjectError` to report an error to the caller.
+    object, and the resulting state is replicated. If a method raises an exception, its changes are discarded, even if
+    another method or a transaction catches it. Raise a subclass of `quorate.ObjectError` to report an error to the
+    caller.
 
     A call takes effect once, but the method may run several times, for example after a leader change. It should
     therefore have no external side effects. Schedule those with `later`. Clients cannot call a method whose name begins
@@ -282,34 +288,78 @@ class _InheritedMethod:
     from `class C(Sub, B)`.
     """
 
-    def __init__(self, owner: Any, method: FunctionType) -> None:
+    def __init__(self, owner: Any, name: str, method: Any, original: object) -> None:
         self._owner = owner
+        self._name = name
         self._method = method
+        self._original = getattr(original, "__func__", original)
 
     def __get__(self, instance: object, cls: type | None = None) -> Any:
-        if cls is self._owner:
-            return self._method.__get__(instance, cls)
-        return getattr(super(self._owner, cls if instance is None else instance), self._method.__name__)
+        if cls is not self._owner:
+            found = getattr(super(self._owner, cls if instance is None else instance), self._name)
+            if type(found) is not MethodType or found.__func__ is not self._original or is_undoable(self._original):
+                return found
+        return self._method.__get__(instance, cls)
+
+
+class _InheritedProperty(property):
+    """Makes the setter of a plain mixin's property undoable. Like `_InheritedMethod`, it hides no override."""
+
+    @classmethod
+    def create(cls, owner: Any, name: str, original: property) -> _InheritedProperty:
+        def find(instance: object) -> Any:
+            bases = type(instance).__mro__
+            return next(vars(base)[name] for base in bases[bases.index(owner) + 1 :] if name in vars(base))
+
+        inherited = cls(
+            lambda instance: getattr(super(owner, instance), name),
+            undoable(lambda instance, value: find(instance).__set__(instance, value)),
+            undoable(lambda instance: find(instance).__delete__(instance)),
+        )
+        inherited.__doc__ = original.__doc__
+        return inherited
 
 
 def _mark_methods(cls: type[ObjectBase]) -> None:
-    """Record the class and the name through which each method is accessed. A call is addressed by them."""
+    """Make each method undoable, and record the class and the name by which a call addresses it.
+
+    Only the class that is being defined receives attributes. Its bases and mixins stay as they are.
+    """
     definitions = {
         name: (base, value)
         for base in reversed(cls.__mro__)
         for name, value in vars(base).items()
-        if type(value) is not _InheritedMethod
+        if type(value) not in (_InheritedMethod, _InheritedProperty)
     }
-    for name, (base, method) in definitions.items():
-        if name.startswith("__") or type(method) is not FunctionType or base is public_base(cls):
+    for name, (base, original) in definitions.items():
+        if base in public_base(cls).__mro__ or (name.startswith("__") and name not in _CHANGING_OPERATORS):
             continue
-        if name.startswith("_") and name != method.__name__:
-            continue  # a mangled name or an alias, which is only a helper
-        if base is not cls or hasattr(method, OWNER_ATTR) or name != method.__name__:
+        method = _undoable_attribute(original)
+        # A private name that is mangled or an alias is only a helper.
+        if type(method) is FunctionType and not name.startswith("__") and (name[0] != "_" or name == method.__name__):
             method = _copy_function(method)
             method.__name__ = name
-            setattr(cls, name, method if base is cls else _InheritedMethod(cls, method))
-        setattr(method, OWNER_ATTR, cls)
+            setattr(method, OWNER_ATTR, cls)
+        if method is original:
+            continue
+        if base is cls:
+            setattr(cls, name, method)
+        elif isinstance(method, property):
+            setattr(cls, name, _InheritedProperty.create(cls, name, method))
+        else:
+            setattr(cls, name, _InheritedMethod(cls, name, method, original))
+
+
+def _undoable_attribute(attribute: Any) -> Any:
+    """Return the undoable version of a method or property, or the attribute itself if it needs no other."""
+    if type(attribute) in (staticmethod, classmethod):
+        function = undoable(attribute.__func__)
+        return attribute if function is attribute.__func__ else type(attribute)(function)
+    if type(attribute) is property:
+        setter, deleter = undoable(attribute.fset), undoable(attribute.fdel)
+        is_same = setter is attribute.fset and deleter is attribute.fdel
+        return attribute if is_same else property(attribute.fget, setter, deleter, attribute.__doc__)
+    return undoable(attribute)
 
 
 def _check_migration_hook(cls: type[ObjectBase]) -> None:

@@ -24,9 +24,11 @@ from quorate.objects.model.base import (
 )
 from quorate.objects.model.deferred_calls import TaskBuilder, validate_key
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import NewerSchema, ObjectType, StateFormats, object_type_of
+from quorate.objects.model.reflection import NewerSchema, ObjectType, StateFormats, TooLarge, object_type_of
+from quorate.objects.model.savepoint import Restorable
 from quorate.objects.protocol.messages import ObjectName, ObjectState, ObjectWrite
 from quorate.values.declared_types import UNDECLARED
+from quorate.values.type_codecs import SerializationError
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -82,7 +84,7 @@ def transaction(
 
 
 @stored_as("Transaction")
-class Transaction:
+class Transaction(Restorable):
     """Gives a transaction function access to objects, and records its changes for an atomic commit.
 
     Quorate creates an instance for each attempt and passes it to the function decorated with `@quorate.transaction`.
@@ -322,6 +324,11 @@ class Transaction:
                 writes.append(ObjectWrite(tracked.name, data, tracked.was_deleted))
         return tuple(writes)
 
+    def _describe_changes(self) -> list[object]:
+        """Return a value that differs after any change, but not after a read. The worker calls this, not user code."""
+        changes = [tracked.describe_changes() for tracked in self._tracked.values()]
+        return [*filter(None, changes), [task.spec for task in self._pending_tasks]]
+
     def _has_read(self, name: ObjectName) -> bool:
         """Return whether the transaction has accessed the object. The worker calls this, not user code."""
         return name in self._tracked
@@ -369,7 +376,7 @@ def check_created(result: object) -> None:
             values += [part for _, part, _ in UNDECLARED.parts(value)]
 
 
-class _TrackedObject:
+class _TrackedObject(Restorable):
     """An object that a transaction has accessed, with the original state that is needed to detect changes."""
 
     def __init__(
@@ -402,6 +409,18 @@ class _TrackedObject:
 
     def encode(self, instance: Object, stored: bytes | None = None) -> bytes:
         return self.object_type.encode_state(instance, stored, self._formats)
+
+    def describe_changes(self) -> tuple[object, ...]:
+        """Return the object's uncommitted state and tasks, or an empty tuple if it has only been read."""
+        data: object = None
+        tasks = [] if self.instance is None else [task.spec for task in self.instance._quorate_tasks]
+        if self.instance is not None:
+            try:
+                data = self.encode(self.instance, self.baseline_state)
+            except (SerializationError, TooLarge, NewerSchema):  # A state must be valid only at the commit.
+                data = repr(vars(self.instance))
+        is_unchanged = data == (self.default_state or self.baseline_state) and not tasks and not self.was_deleted
+        return () if is_unchanged else (self.name, data, tasks)
 
     def check_changes(self) -> None:
         """Raise `SerializationError` if a new value violates a constraint."""

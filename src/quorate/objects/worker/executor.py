@@ -8,6 +8,7 @@ Recently used instances are cached, so the node need not send an object's state 
 the instance is decoded again from its last good state, which discards the call's changes. Merges change an
 eventually consistent object at any time, so every batch carries its state, and the cache only saves decoding the
 unchanged chunks of a large one. A failed call to such an object is undone with the journal of its `EntryStore`.
+A request that has caught the exception of a method may have to run again, as `model.undo` explains.
 
 Reference counts reveal whether a method kept a reference to its object. On an untested interpreter, the executor
 assumes that every method did, and gives each call a fresh instance.
@@ -21,7 +22,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import getcontext, setcontext
 from functools import partial
@@ -74,6 +75,7 @@ from quorate.objects.model.reflection import (
 )
 from quorate.objects.model.schema import parse_schema
 from quorate.objects.model.transaction import Transaction, check_created
+from quorate.objects.model.undo import FIRST_CALLS, UNDO_PLAN, UndoPlan
 from quorate.objects.protocol.eventual import (
     FIRST_PROVISIONAL_DOT,
     NO_ENTRIES,
@@ -128,6 +130,7 @@ MAX_CACHED_BYTES: Final = 8 << 20
 MEMORY_PER_CACHED_BYTE: Final = 128
 """With this much of the worker's memory limit for each encoded byte, the cache uses less than half of the limit."""
 
+_NO_CALLS: Final[frozenset[Hashable]] = frozenset()
 _BASE32_DIGITS: Final = "0123456789abcdefghjkmnpqrstvwxyz"
 
 
@@ -151,6 +154,10 @@ class WorkerEnvironment:
     """Smaller under a low memory limit, because a `MemoryError` outside of user code ends the worker."""
     await_transaction: Callable[[Awaitable[Any]], Awaitable[Any]] = lambda function_call: function_call
     """`unawaited.await_completely`, except in the simulator, whose nodes share the hooks of one process."""
+
+
+class _FailureNotUndone(Exception):
+    """Discards a run of user code that has continued after a failed method. Callers never see this exception."""
 
 
 class _CachedObject:
@@ -220,6 +227,10 @@ class UserCodeExecutor:
         self._running: dict[int, asyncio.Task[None]] = {}
         self._pending_reads: dict[tuple[int, ObjectName], list[asyncio.Future[ObjectState]]] = {}
         """Each asyncio task that waits for a read has its own future, so that it can be cancelled alone."""
+        self._failing_calls: dict[RemoteFunction, frozenset[Hashable]] = {}
+        """For each method or transaction, those of its `FIRST_CALLS` whose failures it has caught."""
+        self._work_id = self._call_index = 0
+        """The position of the running method call."""
         self.had_memory_error = False
         """Whether user code has raised `MemoryError`. It may still hold the memory that it allocated."""
 
@@ -289,6 +300,7 @@ class UserCodeExecutor:
     async def _run_activity(self, request: RunActivity, respond: Respond) -> None:
         IS_METHOD_WORKER.clear()
         TASK_LABEL.set(request.task_label)
+        UNDO_PLAN.set(None)  # A node in the same process may have inherited one.
         attempt = self._prepare_activity(request)
         if isinstance(attempt, Problem):
             respond(ActivityResult(request.work_id, problem=attempt, is_final=True))
@@ -312,6 +324,7 @@ class UserCodeExecutor:
     # --- method calls ----------------------------------------------------------------------------------
 
     def _execute_batch(self, batch: CallBatch) -> BatchResult:
+        self._work_id = batch.work_id
         object_type = self._code.object_types.get(batch.target.type_name)
         if object_type is None:
             return _fail_batch(
@@ -352,6 +365,7 @@ class UserCodeExecutor:
         replaced_tasks: set[str] = set()
         for index, call in enumerate(batch.calls):
             self._environment.on_progress(batch.work_id, index)  # restarts the time limit for each call
+            self._call_index = index
             if index:
                 setcontext(self._code.decimal_context.copy())
             if not isinstance(call, Call):
@@ -433,6 +447,7 @@ class UserCodeExecutor:
         cached: _CachedObject,
         call: Call,
         revision: int | PendingRevision,
+        plan: UndoPlan | None = None,
     ) -> CallResult | None:
         """Run one call.  Return None, and leave the state unchanged, if the call read a pending revision."""
         decoded = self._decode_call(object_type, call)
@@ -441,11 +456,16 @@ class UserCodeExecutor:
         method, args, kwargs = decoded
         cached.instance._quorate_revision = revision
         cached.is_pristine = False
+        plan = plan or UndoPlan(self._failing_calls.get(method, _NO_CALLS))
+        plan.root = cached.instance
         thread_count = threading.active_count()
         reference_count = sys.getrefcount(cached.instance) if self._can_count_references else None
-        previous_caller = CALLER.set(call.caller or None)
+        previous_caller, previous_plan = CALLER.set(call.caller or None), UNDO_PLAN.set(plan)
         try:
-            value = method.encode_result(method.run(cached.instance, *args, **kwargs), call.has_callback)
+            run: Any = method.run  # Only nested calls need the wrapper of `undoable`.
+            value = method.encode_result(run.__wrapped__(cached.instance, *args, **kwargs), call.has_callback)
+            if plan.failures:
+                raise _FailureNotUndone
             state = object_type.encode_state(cached.instance, cached.state, cached.formats)
             if object_type.constraints.fields and state != cached.state:
                 object_type.check_changes(cached.instance, cached.state, cached.formats)
@@ -457,6 +477,10 @@ class UserCodeExecutor:
             if isinstance(revision, PendingRevision) and revision.was_read:
                 cached.decode_again(object_type)
                 return None
+            if next_plan := self._plan_next_run(method, plan, error):
+                self._environment.on_progress(self._work_id, self._call_index)
+                cached.decode_again(object_type)
+                return self._run_call(object_type, target, cached, call, revision, next_plan)
             label = f"{object_type.cls.__name__}.{call.method}"
             can_free_memory = isinstance(error, MemoryError) and bool(self._cache)
             if not can_free_memory:
@@ -469,6 +493,7 @@ class UserCodeExecutor:
                 return self._run_call(object_type, target, cached, call, revision)
             return CallResult(problem=problem_from_exception(error, label))
         finally:
+            UNDO_PLAN.reset(previous_plan)
             CALLER.reset(previous_caller)
         has_changed = state != cached.state
         cached.state = state
@@ -482,6 +507,14 @@ class UserCodeExecutor:
             cached.decode_again(object_type)
         return CallResult(value, None, has_changed, tasks)
 
+    def _plan_next_run(self, function: RemoteFunction, plan: UndoPlan, error: BaseException) -> UndoPlan | None:
+        """Prepare to run a request again if it has continued after a failure that was not undone."""
+        next_plan = plan.next_plan(error)
+        if next_plan is not None:
+            self._failing_calls[function] = next_plan.protected & FIRST_CALLS
+            setcontext(self._code.decimal_context.copy())
+        return next_plan
+
     def _execute_eventual_batch(self, object_type: EventualType, batch: CallBatch) -> BatchResult:
         """Run calls on the entries that the batch carries, and return their net changes."""
         environment = self._environment
@@ -493,6 +526,7 @@ class UserCodeExecutor:
         results: list[CallResult] = []
         for index, call in enumerate(batch.calls):
             environment.on_progress(batch.work_id, index)
+            self._call_index = index
             if index:
                 setcontext(self._code.decimal_context.copy())
             reference_count = sys.getrefcount(store) if self._can_count_references else None
@@ -533,7 +567,12 @@ class UserCodeExecutor:
         return store
 
     def _run_eventual_call(
-        self, object_type: EventualType, key: str, store: EntryStore, call: WorkerOperation
+        self,
+        object_type: EventualType,
+        key: str,
+        store: EntryStore,
+        call: WorkerOperation,
+        plan: UndoPlan | None = None,
     ) -> CallResult:
         """Run one call on a new instance, and leave its changes in the store's journal."""
         instance = object_type.bind(object.__new__(object_type.cls), key, store)
@@ -543,10 +582,19 @@ class UserCodeExecutor:
         if isinstance(decoded, Problem):
             return CallResult(problem=decoded)
         method, args, kwargs = decoded
-        previous_caller = CALLER.set(call.caller or None)
+        plan = plan or UndoPlan(self._failing_calls.get(method, _NO_CALLS))
+        plan.root = instance
+        previous_caller, previous_plan = CALLER.set(call.caller or None), UNDO_PLAN.set(plan)
         try:
-            return CallResult(method.encode_result(method.run(instance, *args, **kwargs)))
+            value = method.encode_result(method.run(instance, *args, **kwargs))
+            if plan.failures:
+                raise _FailureNotUndone
+            return CallResult(value)
         except BaseException as error:  # user code may raise anything, including SystemExit
+            if next_plan := self._plan_next_run(method, plan, error):
+                self._environment.on_progress(self._work_id, self._call_index)
+                store.roll_back()
+                return self._run_eventual_call(object_type, key, store, call, next_plan)
             if isinstance(error, MemoryError) and self._cache:  # as in `_run_call`
                 traceback.clear_frames(error.__traceback__)
                 self._cache, self._cache_bytes = {}, 0
@@ -556,6 +604,7 @@ class UserCodeExecutor:
             self._report_error(error, f"{label} of {key!r}")
             return CallResult(problem=problem_from_exception(error, label))
         finally:
+            UNDO_PLAN.reset(previous_plan)
             CALLER.reset(previous_caller)
 
     def _read_fields(self, object_type: ObjectType[Any], instance: Object | EventualObject) -> CallResult:
@@ -646,7 +695,14 @@ class UserCodeExecutor:
 
     # --- transactions ------------------------------------------------------------------------
 
-    async def _run_transaction(self, request: RunTransaction, respond: Respond) -> None:
+    async def _run_transaction(
+        self,
+        request: RunTransaction,
+        respond: Respond,
+        plan: UndoPlan | None = None,
+        fetched: dict[ObjectName, ObjectState] | None = None,
+    ) -> None:
+        """Run a transaction. If it runs again with a new `plan`, it reuses the states that it has `fetched`."""
         TASK_LABEL.set(request.task_label)
         arguments = (
             self._read_task("", request.transaction, request.schema, request.arguments)
@@ -672,18 +728,23 @@ class UserCodeExecutor:
                 TransactionResult(request.work_id, problem=self._argument_problem(error, request.transaction, function))
             )
             return
-        prefetched = {state.target: state for state in request.prefetched}
+        prefetched, fetched = {state.target: state for state in request.prefetched}, fetched or {}
         CALLER.set(request.caller or None)  # Each transaction is an asyncio task with its own context.
         LOCAL_INSTANCES.set([])
         pending_revision = PendingRevision()
         transaction = Transaction(
-            partial(self._read_object, request.work_id, prefetched),
+            partial(self._read_object, request.work_id, prefetched, fetched),
             partial(self._new_key, request.key_slot),
             pending_revision,
             self._served_formats,
         )
+        plan = plan or UndoPlan(self._failing_calls.get(function, _NO_CALLS))
+        plan.root = transaction
+        UNDO_PLAN.set(plan)
         try:
             returned = await self._environment.await_transaction(function.run(transaction, *args, **kwargs))
+            if plan.failures:
+                raise _FailureNotUndone
             transaction._check_awaited()
             check_created(returned)
             value = function.encode_result(returned, request.has_callback)
@@ -699,6 +760,9 @@ class UserCodeExecutor:
             ):
                 raise  # the node cancelled this work
             if not pending_revision.was_read and transaction._newer_schema is None:
+                if next_plan := self._plan_next_run(function, plan, error):
+                    self._environment.on_progress(request.work_id, 0)
+                    return await self._run_transaction(request, respond, next_plan, fetched)
                 self._report_error(error, request.transaction)
             result = TransactionResult(request.work_id, problem=problem_from_exception(error, request.transaction))
         if (newer_schema := transaction._newer_schema) is not None:
@@ -714,10 +778,17 @@ class UserCodeExecutor:
         respond(msgspec.structs.replace(result, unused_prefetches=unused) if unused else result)
 
     async def _read_object(
-        self, work_id: int, prefetched: dict[ObjectName, ObjectState], target: ObjectName
+        self,
+        work_id: int,
+        prefetched: dict[ObjectName, ObjectState],
+        fetched: dict[ObjectName, ObjectState],
+        target: ObjectName,
     ) -> ObjectState:
         if target in prefetched:
             return prefetched[target]
+        if target in fetched:
+            await asyncio.sleep(0)  # The other asyncio tasks continue first, as in the previous run.
+            return fetched[target]
         read_key = (work_id, target)
         waiters = self._pending_reads.setdefault(read_key, [])
         future: asyncio.Future[ObjectState] = asyncio.get_running_loop().create_future()
@@ -725,7 +796,7 @@ class UserCodeExecutor:
         if len(waiters) == 1:
             self._send_to_node(ReadObject(work_id, target))
         try:
-            return await future
+            return fetched.setdefault(target, await future)
         finally:
             waiters.remove(future)
             if not waiters and self._pending_reads.get(read_key) is waiters:

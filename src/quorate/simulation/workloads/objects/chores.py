@@ -5,13 +5,15 @@ tasks, and retry or cancel some. After the faults, the remaining dead letters ar
 
 - a chore that was scheduled and never cancelled has run ("dead letters");
 - no chore has run twice ("exactly once");
-- a chore whose cancellation was confirmed has not run ("cancelled tasks").
+- a chore whose cancellation was confirmed has not run ("cancelled tasks");
+- a method whose exception was caught has left neither its log entry nor its task ("caught errors").
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -23,6 +25,7 @@ from quorate.simulation.workloads.objects.worker_process import current_process
 
 CHORE_KEYS: Final = ("u", "v", "w")
 FAILURE_PROBABILITY: Final = 0.6
+UNDONE_PREFIX: Final = "undone-"
 
 
 class ChoreLog(Object):
@@ -32,6 +35,8 @@ class ChoreLog(Object):
 
     def assign(self, chore: str, to: str, kind: int) -> None:
         """Schedule a chore as a call or, if `kind` is odd, as a transaction."""
+        with suppress(ObjectError):
+            self._change_and_fail(chore)
         if kind % 2:
             self.later().run(do_chore, to, chore)
         else:
@@ -42,10 +47,18 @@ class ChoreLog(Object):
         if current_process().random.random() < FAILURE_PROBABILITY:
             raise ObjectError("the chore has failed")
 
+    def _change_and_fail(self, chore: str) -> None:
+        self.log.append(UNDONE_PREFIX + chore)
+        self.later().call(ChoreLog.do, self.key, UNDONE_PREFIX + chore)
+        raise ObjectError("the caller catches this")
+
 
 @transaction
 async def do_chore(t: Transaction, key: str, chore: str) -> None:
-    (await t.get(ChoreLog, key)).do(chore)
+    chore_log = await t.get(ChoreLog, key)
+    with suppress(ObjectError):
+        chore_log._change_and_fail(chore)
+    chore_log.do(chore)
 
 
 @transaction
@@ -73,6 +86,9 @@ class ChoreHistory:
         self, done: Sequence[str], is_excused: Callable[[str], bool] = lambda chore: False
     ) -> Iterator[tuple[str, str]]:
         """Yield (check, description) for each violation, given the chores that have run once none is left."""
+        for chore in done:
+            if chore.startswith(UNDONE_PREFIX):
+                yield "caught errors", f"{chore} was committed, although its method raised an exception"
         for chore, count in Counter(chore for chore in done if not is_excused(chore)).items():
             if count > 1:
                 yield "exactly once", f"chore {chore} ran {count} times"
