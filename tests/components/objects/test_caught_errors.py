@@ -6,7 +6,7 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 import pydantic
@@ -200,7 +200,7 @@ class Shelf(quorate.Object):
         self.items[item] = 1
 
     def _is_free(self, item: str) -> bool:
-        return self.items.get(item) is None
+        return item.strip() not in self.items
 
     def loop(self, item: str) -> None:
         for name in ("new", item):
@@ -476,6 +476,28 @@ def test_unretrieved_exception_commits_nothing(client: quorate.Objects, how: str
 def test_retrieved_exception_may_be_ignored(client: quorate.Objects) -> None:
     client.run(forget_future, "retrieved")
     assert client.get(Account, "retrieved").notes == ["committed"]
+
+
+def test_subclass_may_replace_the_setter_of_a_mixin() -> None:
+    def set_debt(wallet: _Wallet, value: int) -> None:
+        wallet.balance = -2 * value
+
+    inherited: Any = _Wallet.debt
+    wallet = type("Loan", (_Wallet,), {"debt": inherited.setter(set_debt)})()
+    wallet.debt = 4
+    assert wallet.debt == 8
+
+
+def test_method_in_a_table_of_the_class_body_can_be_scheduled() -> None:
+    class Parcel(quorate.Object):
+        def send(self) -> None:
+            self.later().call(self.STEPS[0], self.key)
+
+        STEPS: ClassVar = [send]
+
+    parcel = Parcel(key="7")
+    parcel.send()
+    assert [task.method for task in scheduled_tasks(parcel)] == [Parcel.send]
 
 
 @dataclass

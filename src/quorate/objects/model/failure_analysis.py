@@ -26,7 +26,7 @@ _READING_INSTRUCTIONS: Final = re.compile(
 """`PUSH_NULL` is absent, because it belongs to the call of a variable, which may be any function."""
 _READING_FUNCTIONS: Final = (abs, all, any, bool, float, int, isinstance, len, max, min, now, range, repr, str, sum)
 _READING_METHODS: Final = frozenset(
-    {"count", "endswith", "get", "index", "items", "keys", "lower", "startswith", "strip", "upper", "values"}
+    {"endswith", "get", "items", "keys", "lower", "startswith", "strip", "upper", "values"}
 )
 _MAX_DEPTH: Final = 4
 
@@ -75,7 +75,7 @@ def _only_reads(function: FunctionType, cls: type | None, end: int, depth: int) 
                 is_call = bool(pending.pop())
         elif is_call and loaded_self:
             callee, receiver = _original_method(cls, instruction.argval), cls
-        elif is_call and instruction.argval in _READING_METHODS:
+        elif is_call and instruction.argval in _READING_METHODS and not _original_method(cls, instruction.argval):
             is_call = False
         if is_call and not _is_reading_function(callee, receiver, depth):
             return False

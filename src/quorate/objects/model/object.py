@@ -305,6 +305,9 @@ class _InheritedMethod:
 class _InheritedProperty(property):
     """Makes the setter of a plain mixin's property undoable. Like `_InheritedMethod`, it hides no override."""
 
+    owner: type | None = None
+    """It is None in the copy that a subclass makes with `@Base.name.setter`, which is a definition of its own."""
+
     @classmethod
     def create(cls, owner: Any, name: str, original: property) -> _InheritedProperty:
         def find(instance: object) -> Any:
@@ -316,7 +319,7 @@ class _InheritedProperty(property):
             undoable(lambda instance, value: find(instance).__set__(instance, value)),
             undoable(lambda instance: find(instance).__delete__(instance)),
         )
-        inherited.__doc__ = original.__doc__
+        inherited.owner, inherited.__doc__ = owner, original.__doc__
         return inherited
 
 
@@ -329,7 +332,7 @@ def _mark_methods(cls: type[ObjectBase]) -> None:
         name: (base, value)
         for base in reversed(cls.__mro__)
         for name, value in vars(base).items()
-        if type(value) not in (_InheritedMethod, _InheritedProperty)
+        if type(value) is not _InheritedMethod and not (type(value) is _InheritedProperty and value.owner)
     }
     for name, (base, original) in definitions.items():
         if base in public_base(cls).__mro__ or (name.startswith("__") and name not in _CHANGING_OPERATORS):
@@ -340,6 +343,8 @@ def _mark_methods(cls: type[ObjectBase]) -> None:
             method = _copy_function(method)
             method.__name__ = name
             setattr(method, OWNER_ATTR, cls)
+            if base is cls and name == original.__name__:  # A table in the class body may refer to it.
+                vars(original).setdefault(OWNER_ATTR, cls)
         if method is original:
             continue
         if base is cls:
@@ -355,7 +360,7 @@ def _undoable_attribute(attribute: Any) -> Any:
     if type(attribute) in (staticmethod, classmethod):
         function = undoable(attribute.__func__)
         return attribute if function is attribute.__func__ else type(attribute)(function)
-    if type(attribute) is property:
+    if type(attribute) in (property, _InheritedProperty) and not attribute.__isabstractmethod__:
         setter, deleter = undoable(attribute.fset), undoable(attribute.fdel)
         is_same = setter is attribute.fset and deleter is attribute.fdel
         return attribute if is_same else property(attribute.fget, setter, deleter, attribute.__doc__)

@@ -229,7 +229,8 @@ class _ExceptionHandler:
     attempts: dict[int, _Attempt] = field(default_factory=dict)
 
     def __call__(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        if context["message"].endswith("Future exception was never retrieved"):
+        is_unretrieved = context.get("message", "").endswith("Future exception was never retrieved")
+        if is_unretrieved and not isinstance(context["exception"], asyncio.CancelledError):  # from `gather().cancel()`
             # The event loop frees the future of a discarded `gather` outside of the transaction's context.
             owners = [
                 attempt
