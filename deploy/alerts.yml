@@ -15,6 +15,18 @@ groups:
           summary: "No node of cluster {{ $labels.cluster }} can be scraped"
           description: "The nodes may be down. If they are running, check the network and the client certificate of Prometheus."
           runbook: docs/operations/troubleshoot.md#a-node-is-down
+      # A target that service discovery has dropped has no `up` series, so no other alert can fire. The first part names
+      # a cluster that has vanished, even beside others. The second part needs no history.
+      - alert: QuorateTargetsMissing
+        expr: |
+          (max by (cluster) (last_over_time(up{job="quorate"}[1d])) unless on (cluster) up{job="quorate"})
+            or absent(last_over_time(up{job="quorate"}[1d]))
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus has no targets for {{ with $labels.cluster }}cluster {{ . }}{{ else }}the job quorate{{ end }}"
+          description: "The nodes may have been deleted, or service discovery does not find them. No other alert can fire."
+          runbook: docs/operations/troubleshoot.md#prometheus-has-no-targets
       - alert: QuorateNoLeader
         expr: max by (cluster, service) (quorate_has_leader{shard=""}) == 0
         for: 30s

@@ -5,6 +5,32 @@ rule_files: [../../../deploy/alerts.yml]
 evaluation_interval: 10s
 
 tests:
+  - name: The targets of one cluster vanish after 2 minutes, and those of the other after 10
+    interval: 1m
+    input_series:
+      - {series: 'up{job="quorate", cluster="shop", instance="db0"}', values: "1x1 stale"}
+      - {series: 'up{job="quorate", cluster="lab", instance="old"}', values: "1x1 stale"}
+      - {series: 'up{job="quorate", cluster="lab", instance="new"}', values: "1x9 stale"}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 1m, exp_samples: []}
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{labels: '{alertname="QuorateTargetsMissing", cluster="shop"}', value: 1}]
+      - expr: count by (cluster) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{cluster="shop"}', value: 1}, {labels: '{cluster="lab"}', value: 1}]
+
+  - name: Prometheus remembers no target
+    alert_rule_test:
+      - alertname: QuorateTargetsMissing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: Prometheus has no targets for the job quorate
+              description: "The nodes may have been deleted, or service discovery does not find them. No other alert can fire."
+              runbook: docs/operations/troubleshoot.md#prometheus-has-no-targets
+
   - name: Two replicas report a dead letter, which is cancelled after 200 s
     interval: 10s
     input_series:
@@ -121,6 +147,7 @@ tests:
   - name: Each node has another problem with its TLS files, and Prometheus loses db0 when its certificate expires
     interval: 1m
     input_series:
+      - &scraped {series: 'up{job="quorate", cluster="other"}', values: "1x1000"}
       - {series: 'quorate_certificate_expiry_timestamp_seconds{instance="db0"}', values: "300x4 stale"}
       - {series: 'quorate_ca_expiry_timestamp_seconds{instance="db1", kind="issuer"}', values: "300x20"}
       - {series: 'quorate_ca_expiry_timestamp_seconds{instance="db2", kind="first_trusted"}', values: "300x20"}
@@ -145,6 +172,7 @@ tests:
   - name: A node with a hung disk has disconnected, which is no partition
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'quorate_members{cluster="shop", instance="db0", role="voter"}', values: "3x9"}
       - {series: 'quorate_members_connected{cluster="shop", instance="db0"}', values: "2x9"}
       - {series: 'quorate_disk_hung{cluster="shop", instance="db1"}', values: "1x9"}
@@ -156,6 +184,7 @@ tests:
   - name: Three clusters lose all volumes; one waits, one forms again without data, and one is restored
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'quorate_state{cluster="waiting", instance="db0", state="member"}', values: "1x4 0x9"}
       - {series: 'quorate_cluster_info{cluster="waiting", id="a", recovered="false"}', values: "1x4 stale"}
       - {series: 'quorate_cluster_info{cluster="empty", id="b", recovered="true"}', values: "1x4 stale"}
@@ -224,6 +253,7 @@ tests:
   - name: Consul fills its quota and is then cleaned up, etcd is nearly full, and ZooKeeper has room
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'quorate_quota_limit_bytes{cluster="shop", instance="db0", service="consul"}', values: "100x20"}
       - {series: 'quorate_quota_limit_bytes{cluster="shop", instance="db0", service="etcd"}', values: "100x20"}
       - {series: 'quorate_quota_limit_bytes{cluster="shop", instance="db0", service="zookeeper"}', values: "100x20"}
@@ -244,6 +274,7 @@ tests:
   - name: Shard 1 has no leader, shard 2 has no running replica, and shard 0 has an overdue transaction
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'quorate_shard_known{cluster="shop", instance="db0", service="objects", shard="0"}', values: "1x9"}
       - {series: 'quorate_shard_known{cluster="shop", instance="db0", service="objects", shard="1"}', values: "1x9"}
       - {series: 'quorate_shard_known{cluster="shop", instance="db0", service="objects", shard="2"}', values: "1x9"}
@@ -266,6 +297,7 @@ tests:
   - name: Node db0 cannot replicate its eventually consistent writes, db1 cannot hand off, and db2 is only busy
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'quorate_eventual_replication_lag_seconds{cluster="shop", instance="db0"}', values: "0+60x20"}
       - {series: 'quorate_eventual_replication_lag_seconds{cluster="shop", instance="db2"}', values: "0.2x20"}
       - {series: 'quorate_eventual_divergent_slots{cluster="shop", instance="db1"}', values: "0x20"}
@@ -282,6 +314,7 @@ tests:
   - name: Backups of "new" never succeed, "moved" fails on two leaders in turn, and "fine" fails once and loses a node
     interval: 1m
     input_series:
+      - *scraped
       - {series: 'quorate_backup_interval_seconds{cluster="new", instance="db0"}', values: "60x30"}
       - {series: 'quorate_backup_last_success_timestamp_seconds{cluster="new", instance="db0"}', values: "0x30"}
       - {series: 'quorate_backup_interval_seconds{cluster="moved", instance="db0"}', values: "60x14 stale"}
@@ -306,6 +339,7 @@ tests:
   - name: A tenth of the etcd requests fail and are slow, while half of the Consul requests are invalid or blocking
     interval: 10s
     input_series:
+      - *scraped
       - {series: 'quorate_request_duration_seconds_count{cluster="shop", service="etcd"}', values: "0+100x99"}
       - {series: 'quorate_request_errors_total{cluster="shop", service="etcd", fault="server"}', values: "0+10x99"}
       - {series: 'quorate_request_duration_seconds_bucket{cluster="shop", service="etcd", long_running="false", le="1.0"}', values: "0+90x99"}
