@@ -245,7 +245,7 @@ def values_schema() -> Schema:
             keep=settings["backup.keep"],
             existingClaim=OPTIONAL_NAME,
             s3=section(
-                url=text("|s3://[A-Za-z0-9._-]+(/*|/[^/].*)"), endpoint=text("|https?://[^@]+"), secret=OPTIONAL_NAME
+                url=text("|s3://[A-Za-z0-9._-]+(/[^/]+)*/*"), endpoint=text("|https?://[^@]+"), secret=OPTIONAL_NAME
             ),
         ),
         maintenance=section(enabled=BOOLEAN, node=integer(0, MAX_CORE_NODES - 1)),

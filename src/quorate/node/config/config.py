@@ -744,8 +744,9 @@ class _NodeConfigReader(SettingsReader):
             return replace(config, destination=str(self.read_path("backup.destination", destination, "directory")))
         elif not URL_PATTERN.fullmatch(destination):
             self.report_invalid("backup.destination", destination, "must be a directory or s3://BUCKET/PREFIX")
-        elif re.match(r"s3://[^/]+//+[^/]", destination):  # s3fs writes such keys, but cannot list them.
-            self.report_invalid("backup.destination", destination, "must not have two slashes after the bucket")
+        elif "//" in destination.removeprefix("s3://").rstrip("/"):
+            # s3fs cannot list a key that starts with a slash, and SeaweedFS lists no prefix that repeats one.
+            self.report_invalid("backup.destination", destination, "must not have two slashes in a row after s3://")
         return config
 
     def _read_members(self) -> dict[int, Address]:

@@ -25,7 +25,8 @@ def test_only_a_directory_is_made_absolute(destination: str, expected: str) -> N
     [
         ({"keep": 3}, "backup.destination is not set"),
         ({"destination": "gs://a"}, "must be a directory or s3://"),
-        ({"destination": "s3://a//b"}, "must not have two slashes after the bucket"),
+        ({"destination": "s3://a//b"}, "must not have two slashes"),
+        ({"destination": "s3://a/b//c"}, "must not have two slashes"),
         ({"destination": "s3://"}, "must be a directory or s3://"),
         ({"destination": "a", "keep": 0}, "backup.keep = 0"),
         ({"destination": "s3://a", "s3_endpoint": "host:9000"}, "must start with https://"),
