@@ -27,12 +27,14 @@ from quorate.client.etcd.client import EtcdClient
 from quorate.client.shared.config import ClientSettings
 
 if TYPE_CHECKING:
-    from opentelemetry.metrics import Histogram
+    from opentelemetry.metrics import Histogram, Meter
     from opentelemetry.trace import SpanKind
 
 M = TypeVar("M", bound=Message)
 FIRST_CONNECT_TIMEOUT_S: Final = 3.0
 """A client that has never reached a server reports an error after this time."""
+_CALL_BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+_WAIT_BOUNDS_S: Final = (*_CALL_BOUNDS_S, 30.0, 60.0, 300.0, 900.0, 3600.0)
 
 
 class TelemetryObserver:
@@ -57,9 +59,11 @@ class OpenTelemetryObserver(TelemetryObserver):
         self._tracer = trace.get_tracer("quorate")
         self._client_kind, self._internal_kind = trace.SpanKind.CLIENT, trace.SpanKind.INTERNAL
         meter = metrics.get_meter("quorate")
-        self._call_duration = meter.create_histogram("rpc.client.call.duration", "s", "Duration of calls to the server")
-        self._acquire_duration = meter.create_histogram(
-            "quorate.acquire.duration", "s", "Time spent waiting for locks, permits and leaderships"
+        self._call_duration = _create_histogram(
+            meter, "rpc.client.call.duration", "Duration of calls to the server", _CALL_BOUNDS_S
+        )
+        self._acquire_duration = _create_histogram(
+            meter, "quorate.acquire.duration", "Time spent waiting for locks, permits and leaderships", _WAIT_BOUNDS_S
         )
         self._losses = meter.create_counter("quorate.lost", "1", "Locks, permits and leaderships that were lost")
 
@@ -90,6 +94,14 @@ class OpenTelemetryObserver(TelemetryObserver):
             raise
         finally:
             histogram.record(loop.time() - started_s, attributes)
+
+
+def _create_histogram(meter: Meter, name: str, description: str, bounds_s: tuple[float, ...]) -> Histogram:
+    """Return a histogram in seconds. OpenTelemetry's default buckets suit milliseconds: the first ones are 0 and 5."""
+    try:
+        return meter.create_histogram(name, "s", description, explicit_bucket_boundaries_advisory=bounds_s)
+    except TypeError:  # Another library may have imported a version before 1.30, which must not break the client.
+        return meter.create_histogram(name, "s", description)
 
 
 class ObservedClient(EtcdClient):

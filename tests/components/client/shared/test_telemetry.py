@@ -46,6 +46,9 @@ points = {
 }
 assert set(points["quorate.acquire.duration"]) == {None, "NotAcquired"}, points
 assert "rpc.client.call.duration" in points
+[scope] = [each for each in reader.get_metrics_data().resource_metrics[0].scope_metrics if each.scope.name == "quorate"]
+bounds = {metric.name: metric.data.data_points[0].explicit_bounds for metric in scope.metrics if metric.unit == "s"}
+assert len(bounds) == 2 and all({0.001, 0.01, 0.1, 1, 10} <= {*each} for each in bounds.values()), bounds
 """
 
 
