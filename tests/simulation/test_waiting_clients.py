@@ -13,7 +13,8 @@ import pytest
 from quorate.client.async_client import AsyncClient
 from quorate.client.etcd import watch as etcd_watch
 from quorate.client.kv.watch import AsyncWatch
-from quorate.errors import Compacted, LockLost, Refused
+from quorate.client.shared.exactly_once import SessionEnded
+from quorate.errors import Compacted, LockLost, Refused, Unavailable
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.service import create_service
@@ -194,6 +195,15 @@ def test_loss_through_a_pause_names_the_stall(world: World, caplog: pytest.LogCa
         assert reported_stall_s(message) == pytest.approx(5, abs=0.2) and "could not be renewed" not in message
 
 
+def test_job_that_is_lost_through_a_pause_names_the_stall(world: World) -> None:
+    queue = world.client.queue("name", ttl=3)
+    world.run(queue.put("job"))
+    job = world.run(queue._next_job(timeout=0))
+    world.pause_client(5)
+    with pytest.raises(LockLost, match="this process stalled"):
+        world.run(job.done())
+
+
 def test_loss_through_a_blocked_loop_names_the_stall_before_any_timer_has_run(world: World) -> None:
     async def compute_under_lock() -> None:
         async with world.client.lock("name", ttl=3):
@@ -225,3 +235,20 @@ def test_loss_through_an_outage_is_not_blamed_on_a_stall(
     with pytest.raises(LockLost, match="could not be renewed for 3 s; tried") as raised:
         world.run(lock.release())
     assert "stalled" not in str(raised.value) + caplog.text
+
+
+def test_write_that_needs_a_second_session_obeys_the_timeout(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    context = world.client._context
+    session = world.run(context.sessions.get_shared(10))
+
+    async def end_session_before_an_outage(*_: object) -> None:
+        await asyncio.sleep(6)
+        await session.close()
+        context.etcd.suspend()
+        raise SessionEnded("the session has ended")
+
+    world.sleep(0.1)
+    monkeypatch.setattr(session.exactly_once, "commit", end_session_before_an_outage)
+    write = world.simulation.start(world.machine, context.commit([]))
+    world.sleep(context.settings.timeout_s + 0.1)
+    assert isinstance(write.exception(), Unavailable)

@@ -313,7 +313,8 @@ class AsyncJob:
 
     def _lost_error(self) -> LockLost:
         """Return the exception that reports the loss of this job."""
-        return LockLost(f"job {self.id} of queue {self._policy.name!r} was lost: another client may process it now")
+        message = f"job {self.id} of queue {self._policy.name!r} was lost: another client may process it now"
+        return LockLost(self._session.explain(message))
 
     # --- completion ------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
 from quorate.client.concurrency.task_group import BackgroundTasks
+from quorate.client.etcd.errors import Unavailable
 from quorate.client.shared.config import ClientSettings
 from quorate.client.shared.exactly_once import CommitResult, SessionEnded
 from quorate.client.shared.session import SessionPool
@@ -64,13 +65,21 @@ class ClientContext:
         """
         operations = ([*changes], [*conditions], [*on_failure])
         deadline_s = asyncio.get_running_loop().time() + self.settings.timeout_s
+        session = await self.sessions.get_shared(SESSION_TTL_S)
         while True:
-            session = await self.sessions.get_shared(SESSION_TTL_S)
             try:
                 return await session.exactly_once.commit(*operations, deadline_s)
             except SessionEnded as error:
                 if isinstance(error.__cause__, OutcomeUnknown):
                     raise error.__cause__ from None
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    session = await self.sessions.get_shared(SESSION_TTL_S)
+            except TimeoutError:
+                raise Unavailable(
+                    f"the session ended, and no new one was granted within {self.settings.timeout_s:g} s; "
+                    f"{self.etcd.failover.describe()}"
+                ) from None
 
     def get_shared(self, factory: Callable[[ClientContext, *Ks], S], *key: *Ks) -> S:
         """Return the cached result of `factory(context, *key)`, so that all users of one key can batch their work.
