@@ -559,3 +559,20 @@ def test_get_obeys_its_timeout_and_the_priorities_of_many_due_jobs(cluster: Clus
         started_s = cluster.simulation.now_s
         assert cluster.run(queue._next_job(timeout=1)).value == expected
         assert cluster.simulation.now_s - started_s < 1.25
+
+
+@pytest.mark.integration
+def test_distant_worker_gets_jobs_beside_faster_ones(cluster: Cluster) -> None:
+    near, far = (cluster.client(host).queue("name") for host in (cluster.leader, cluster.follower))
+    cluster.run(near.put_many(range(3000)))
+    cluster.network.link(cluster.leader, cluster.follower).delay_s = (0.03, 0.03)
+
+    async def work() -> None:
+        while True:
+            await asyncio.gather(*[near.get(timeout=0) for _ in range(16)])
+            await asyncio.sleep(0.01)
+
+    working = cluster.start(work())
+    cluster.run(far._next_job(timeout=0))
+    assert cluster.run(near.counts()).waiting > 0
+    working.cancel()

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, TypeAlias
 from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError, NotExecuted
 from quorate.client.kv.expiry import ExpiryLeases, commit_expiring, expiry_leases
 from quorate.client.recipes.job import (
+    MAX_JOB_BYTES,
     AsyncJob,
     JobRecord,
     QueuePolicy,
@@ -50,6 +51,8 @@ MAX_GROUP_KEYS: Final = 100
 """The maximum number of keys that one atomic group of new jobs writes. A job's ID has two digits for its position."""
 TAKE_BATCH_SIZE: Final = 16
 MAX_CANDIDATES: Final = 16
+MAX_STRIDE: Final = 16
+MAX_PEEK_BYTES: Final = MAX_CANDIDATES * MAX_JOB_BYTES
 POLL_INTERVAL_S: Final = 1.0
 """How often a queue is checked for jobs whose workers have died."""
 MIN_MOVING_S: Final = 0.2
@@ -177,6 +180,10 @@ class JobConsumer:
         )
         self._candidate_count = 1
         """How many jobs each take may choose from. It grows with the contention from other consumers."""
+        self._stride = 1
+        """The distance between the later candidates. It grows if other consumers take even `MAX_CANDIDATES` jobs
+        between a take's read and its write, because the take would otherwise lose every time.
+        """
         self._next_due_ms = 0
         """When the earliest delayed job is due, in Unix milliseconds, or 0 if there is none."""
         self._worker_count = 1
@@ -233,9 +240,15 @@ class JobConsumer:
 
         A result is `None` if its caller must try again, because it got no job although some may still be waiting.
         """
-        jobs, waiting_count, revision = await self._peek(count + self._candidate_count - 1)
+        adjacent = min(self._candidate_count - 1, MAX_CANDIDATES // 2)
+        spread = (self._candidate_count - 1 - adjacent) * self._stride
+        jobs, waiting_count, revision = await self._peek(count + adjacent + spread)
+        has_room = 2 * sum(len(job.value) for job in jobs) <= MAX_PEEK_BYTES
+        jobs = _limit_to_txn_size([*jobs[: count + adjacent], *jobs[count + adjacent :: self._stride]])
         taken = await self._claim_jobs(jobs, count) if jobs else []
         if jobs and not taken:
+            if self._candidate_count == MAX_CANDIDATES and has_room:
+                self._stride = min(self._stride * 2, MAX_STRIDE)
             self._candidate_count = min(self._candidate_count * 2, MAX_CANDIDATES)
             return []
         if taken:
@@ -244,6 +257,8 @@ class JobConsumer:
             skipped = [*map(job_id_of, jobs)].index(job_id_of(taken[0]._item))
             wanted = min(skipped + 2, MAX_CANDIDATES) if skipped else 1
             self._candidate_count = max(self._candidate_count - 1, wanted)
+            if skipped <= adjacent or not has_room:
+                self._stride = max(self._stride // 2, 1)
         no_job = None if 0 < len(taken) < waiting_count else revision
         return [*taken, *[no_job] * (count - len(taken))]
 
@@ -265,7 +280,7 @@ class JobConsumer:
             if not (may_be_due and delayed_jobs and self._next_due_ms <= self._policy.now_ms()):
                 break
             await self._move_due()
-        return _limit_to_txn_size(jobs), response.responses[0].response_range.count, response.header.revision
+        return [*jobs], response.responses[0].response_range.count, response.header.revision
 
     async def _move_due(self) -> None:
         """Move all due jobs to the waiting state, because the last of them may have the highest priority.
