@@ -220,7 +220,7 @@ def read_json_lines(lines: Iterable[bytes], inspect: OperationValidator | None =
             continue
         hint = "; write one object per line, without an enclosing array" if text.lstrip()[:1] == b"[" else ""
         try:
-            fields: object = msgspec.json.decode(text)
+            fields: object = msgspec.json.decode(text.removeprefix(b"\xef\xbb\xbf"))  # A byte order mark.
         except RecursionError as error:
             raise HistoryError(line_number, f"nested more than {MAX_NESTING_DEPTH} levels deep") from error
         except ValueError as error:

@@ -46,7 +46,7 @@ def read_jepsen(text: str, independent: bool = False, inspect: OperationValidato
     """
     builder = HistoryBuilder(inspect)
     has_client_events = False
-    for event_index, form in enumerate(read_forms(text)):
+    for event_index, form in enumerate(read_forms(text.removeprefix("\ufeff"))):
         if not isinstance(form.value, Mapping):
             raise HistoryError(form.line, f"an event must be a map, not {format_value(form.value)}")
         event = _parse_event(form.line, event_index, form.value, independent)

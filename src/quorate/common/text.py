@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from contextlib import suppress
 from typing import Final
 
 INDENT: Final = "    "
@@ -45,9 +46,10 @@ def get_logger(name: str) -> logging.Logger:
 
 
 def _escape_log_record(record: logging.LogRecord) -> bool:
-    message = record.getMessage()
-    if (escaped := escape_controls(message)) != message:
-        record.msg, record.args = escaped, ()
+    with suppress(Exception):  # An argument may have a broken `__str__`. The handler reports that without raising.
+        message = record.getMessage()
+        if (escaped := escape_controls(message)) != message:
+            record.msg, record.args = escaped, ()
     if record.exc_info:
         record.exc_text = INDENT + escape_record(logging.Formatter().formatException(record.exc_info))
     return True

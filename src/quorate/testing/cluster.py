@@ -19,6 +19,7 @@ from quorate.common.duration import convert_settings
 from quorate.common.forks import temporary_directory
 from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.common.runtime.loop_thread import LoopThread
+from quorate.common.user_files import absolute_path
 from quorate.errors import CannotStart
 from quorate.net.port_reservation import loopback_ports
 from quorate.node.config.config import NodeConfig, make_config, render_config
@@ -65,7 +66,7 @@ class Cluster:
             settings: Configuration values for all nodes by dotted name, such as
                 `{"zookeeper.max_session_timeout_ms": 90_000}`.
         """
-        self._code = None if objects is None else Path(objects).absolute()
+        self._code = None if objects is None else absolute_path(objects)
         self._services = ("etcd", "zookeeper", "consul", *(() if objects is None else ("objects",)))
         self._listeners = ("peer", "admin", *listeners_of(self._services))
         self._settings = convert_settings(settings or {})

@@ -16,6 +16,7 @@ from quorate.net.port_reservation import loopback_ports
 from quorate.node.security.audit_log import AuditRecord, _append
 from tests.support.cli.runner import cli_argv, invoke_cli, spawn_in_terminal
 from tests.support.e2e.cluster import READY_TIMEOUT_S, background, eventually
+from tests.support.paths import ROOT
 
 CODES = "\x1b]0;title\x07\x1b[31m\x9b2J\x7f\r\x85\u2028\u202e"
 ESCAPED = r"\x1b]0;title\x07\x1b[31m\u009b2J\u007f\r\u0085\u2028\u202e"
@@ -118,3 +119,9 @@ def test_client_library_escapes_its_records_for_any_handler(caplog: pytest.LogCa
     get_logger("quorate.client").warning("cannot read %s", HOSTILE, exc_info=ValueError(HOSTILE))
     assert not has_control_codes(caplog.text)
     assert not [line for line in caplog.text.splitlines() if line.startswith(FORGED)]
+
+
+def test_every_logger_of_the_client_escapes_its_records() -> None:
+    package = ROOT / "src/quorate"
+    files = [package / "celery.py", *(package / "client").rglob("*.py")]
+    assert [file.name for file in files if "getLogger(" in file.read_text()] == []

@@ -13,7 +13,6 @@ The client takes time only from the event loop and randomness only from its call
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
@@ -44,6 +43,7 @@ from quorate.client.etcd.member import Member
 from quorate.client.etcd.server_traits import ServerTraits, read_traits
 from quorate.client.etcd.watch import REQUIRE_LEADER, Watch, WatchStream
 from quorate.common.backoff import RetryDelays
+from quorate.common.text import get_logger
 from quorate.net.failover import AbandonedError, Failover, Health
 from quorate.net.grpc.client.channel import Channel, ClientStream
 from quorate.net.grpc.status import GrpcError, NotSentError
@@ -83,7 +83,7 @@ if TYPE_CHECKING:
 M = TypeVar("M", bound=Message)
 Q = TypeVar("Q")
 R = TypeVar("R")
-LOG: Final = logging.getLogger("quorate.client.etcd")
+LOG: Final = get_logger("quorate.client.etcd")
 
 LOGIN_TIMEOUT_S: Final = 2.0
 STABLE_CONNECTION_S: Final = 1.0

@@ -9,7 +9,7 @@ problems in a file are reported together, so that they can be fixed in one pass:
       limits.max_conections: no such setting; did you mean limits.max_connections?
 
 Relative paths are resolved against the directory of the configuration file, so a node finds the same data regardless of
-its working directory.
+its working directory. A leading `~` is the home directory.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ from quorate.common.runtime.log_config import LogConfig
 from quorate.common.runtime.memory import MIN_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.common.security.ip_addresses import addresses_conflict, is_loopback
 from quorate.common.security.outbound_policy import NETWORK_RULE, parse_destination
+from quorate.common.text import split_list
+from quorate.common.user_files import read_text
 from quorate.node.config.address import (
     NO_ADDRESS,
     WILDCARD_HOSTS,
@@ -486,12 +488,12 @@ def load_config(path: Path, overrides: Mapping[str, SettingValue] | None = None)
         ```
     """
     try:
-        settings = tomllib.loads(path.read_text(encoding="utf-8"))
+        settings = tomllib.loads(read_text(path))
     except FileNotFoundError:
         raise ConfigError(str(path), ["file not found"]) from None
     except OSError as error:
         raise ConfigError(str(path), [f"cannot be read: {error.strerror}"]) from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except tomllib.TOMLDecodeError as error:
         raise ConfigError(str(path), [f"is not valid TOML: {error}"]) from error
     return make_config(settings, overrides, source=str(path), directory=path.parent)
 
@@ -540,15 +542,15 @@ def _parse_override(dotted_key: str, text: str) -> object:
     if dotted_key == "node" and (pod := re.fullmatch(r"[a-z0-9][a-z0-9.-]*-([0-9]{1,9})", text)):
         return int(pod[1])
     if dotted_key == "members":
-        entries = [entry.strip().partition("=") for entry in text.split(",")]
-        members = {node: address for node, equals, address in entries if equals}
-        return members if len(members) == len(entries) else text
+        entries = [entry.partition("=") for entry in split_list(text)]
+        members = {node.strip(): address.strip() for node, equals, address in entries if equals}
+        return members if 0 < len(members) == len(entries) else text
     section, *names = dotted_key.split(".")
     if section == "listen":
         with suppress(tomllib.TOMLDecodeError):  # An IPv6 address starts with a bracket too, but is not valid TOML.
             if text.startswith("["):
                 return tomllib.loads(f"value = {text}")["value"]
-        return [item.strip() for item in text.split(",")] if "," in text else text
+        return split_list(text) if "," in text else text.strip()
     declared: Any = SERVICES[section].config_type if section in SERVICES else get_type_hints(NodeConfig).get(section)
     for name in names:
         declared = get_type_hints(declared).get(name) if is_dataclass(declared) else None
@@ -558,7 +560,7 @@ def _parse_override(dotted_key: str, text: str) -> object:
     if int in types and re.fullmatch(r"-?[0-9]{1,30}(_[0-9]{3}){0,9}", text):
         return int(text)
     if get_origin(declared) is tuple and not text.startswith("["):
-        return text.split(",") if text else []
+        return split_list(text)
     if get_origin(types[0]) in (tuple, Mapping):
         with suppress(tomllib.TOMLDecodeError):
             return tomllib.loads(f"value = {text}")["value"]
@@ -796,7 +798,7 @@ class _NodeConfigReader(SettingsReader):
     def _read_services(self) -> tuple[str, ...] | None:
         value = self.tree.get("services", [*DEFAULT_SERVICES])
         if isinstance(value, str):
-            value = value.split(",")
+            value = split_list(value)
         try:
             services = parse_services(value)
         except ValueError as error:
@@ -818,7 +820,7 @@ class _NodeConfigReader(SettingsReader):
         try:
             if self._is_data_node():
                 others = tuple(f"{name}=" for name in SERVICES if name not in services)
-                value = ",".join(part for part in value.split(",") if not part.strip().startswith(others))
+                value = ",".join(part for part in split_list(value) if not part.startswith(others))
                 if not value:
                     return None
             protocols = parse_protocols(value, services)
@@ -884,7 +886,10 @@ class _NodeConfigReader(SettingsReader):
             config = self.read_fields(name, spec.config_type)
             if config is None:
                 continue
-            configs[name] = config.resolve_paths(self.directory)
+            try:
+                configs[name] = config.resolve_paths(self.directory)
+            except OSError as error:
+                self.problems.append(f"{name}: {error.filename}: {error.strerror}")
             for problem in config.problems():
                 self.report_invalid(*problem)
             missing = config.missing_settings()

@@ -41,7 +41,7 @@ def test_a_reachable_address_is_advertised_by_default() -> None:
 @pytest.mark.parametrize(
     ("key", "value"),
     [
-        *(("listen.etcd", value) for value in ((), [1], "h:1,", "h:1,h:1", "0.0.0.0:1,10.0.0.1:1")),
+        *(("listen.etcd", value) for value in ((), [1], "h:1,h", "h:1,h:1", "0.0.0.0:1,10.0.0.1:1")),
         *(("listen.etcd", value) for value in ("localhost:1,127.0.0.1:1", "h:1,127.0.0.1:4181")),
         *(("advertise.etcd", value) for value in ("h", "0.0.0.0:1", "http://h/path", "http://a@h", ["h:1"])),
         ("advertise.zookeeper", "http://h:1"),

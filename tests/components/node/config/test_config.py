@@ -254,7 +254,7 @@ def test_two_hosts_may_use_the_same_port() -> None:
 
 @pytest.mark.parametrize(
     ("content", "expected"),
-    [(None, "file not found"), (b"node = ", "is not valid TOML"), (b"\xff\xfe", "is not valid TOML")],
+    [(None, "file not found"), (b"node = ", "is not valid TOML"), (b"\xff\xfe", "is not valid UTF-8")],
 )
 def test_missing_or_malformed_file_is_rejected(tmp_path: Path, content: bytes | None, expected: str) -> None:
     file = tmp_path / "node.toml"

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from quorate.common.user_files import read_bytes
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.net.wire.zookeeper.protocol import Op
 from quorate.services.zookeeper.backup.data_tree import DIGEST_VERSION, DataTree, format_path
@@ -125,7 +126,7 @@ def _list_files(directory: Path, kind: str) -> list[tuple[int, Path]]:
 
 def _read_epoch(file: Path) -> int:
     """Return the number in an epoch file, or 0 for a standalone server, which has none."""
-    text = file.read_bytes().strip() if file.exists() else b"0"
+    text = read_bytes(file).strip() if file.exists() else b"0"
     if not text.isdigit() or len(text) > 9:
         raise DataDirError(f"{file} is corrupt: expected an epoch, found {text[:20]!r}")
     return int(text)
