@@ -495,9 +495,12 @@ def test_method_in_a_table_of_the_class_body_can_be_scheduled() -> None:
 
         STEPS: ClassVar = [send]
 
-    parcel = Parcel(key="7")
+    class Express(Parcel):
+        pass
+
+    parcel = Express(key="7")
     parcel.send()
-    assert [task.method for task in scheduled_tasks(parcel)] == [Parcel.send]
+    assert [task.method for task in scheduled_tasks(parcel)] == [Express.send]
 
 
 @dataclass

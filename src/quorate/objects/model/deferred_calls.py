@@ -409,9 +409,9 @@ def _own_method(cls: type, method: Callable[..., Any]) -> Callable[..., Any] | N
     """Return the version in `cls` of a method that was accessed through it, a base class or a mixin, or else None."""
     name = getattr(method, "__name__", "")
     own = getattr(cls, name, None)
-    return (
-        own if hasattr(own, OWNER_ATTR) and any(getattr(base, name, None) is method for base in cls.__mro__) else None
-    )
+    versions = [getattr(base, name, None) for base in cls.__mro__]
+    is_own = any(method is each or method is getattr(each, "__wrapped__", None) for each in versions)
+    return own if is_own and hasattr(own, OWNER_ATTR) else None
 
 
 def _check_due_time(delay_s: object, at: object) -> None:
