@@ -11,6 +11,8 @@ import builtins
 import dis
 import re
 from collections import defaultdict
+from datetime import timedelta
+from decimal import Decimal
 from functools import lru_cache
 from types import FunctionType, ModuleType
 from typing import Any, Final, get_origin
@@ -24,7 +26,10 @@ _READING_INSTRUCTIONS: Final = re.compile(
     r"|CONVERT_VALUE|TO_BOOL|KW_NAMES|EXTENDED_ARG|NOT_TAKEN|LIST_EXTEND).*|CALL|CALL_KW|PRECALL|RESUME|NOP|COPY|SWAP"
 )
 """`PUSH_NULL` is absent, because it belongs to the call of a variable, which may be any function."""
-_READING_FUNCTIONS: Final = (abs, all, any, bool, float, int, isinstance, len, max, min, now, range, repr, str, sum)
+_READING_FUNCTIONS: Final = (
+    *(abs, all, any, enumerate, isinstance, len, max, min, now, range, repr, round, sorted, sum, zip),
+    *(bool, Decimal, dict, float, frozenset, int, list, set, str, timedelta, tuple),
+)
 _READING_METHODS: Final = frozenset(
     {"endswith", "get", "items", "keys", "lower", "startswith", "strip", "upper", "values"}
 )

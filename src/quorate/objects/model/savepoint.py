@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
-from functools import partial
+from functools import lru_cache, partial
 from operator import is_
 from types import NoneType
 from typing import Any, Final
@@ -55,35 +55,37 @@ class Savepoint:
             values = [*value.values()]
             self._restorers.append(partial(_restore_dict, value, [*value], values))
             return values
-        if isinstance(value, list | deque | set | bytearray):
+        if isinstance(value, (list, deque, set, bytearray)):
             items = [*value]
             self._restorers.append(partial(_restore_items, value, items))
             return items
-        if isinstance(value, tuple | frozenset):
+        if isinstance(value, (tuple, frozenset)):
             return value
+        cls: type = type(value)
+        if names := _attribute_names(cls):
+            attributes = {name: getattr(value, name, _MISSING) for name in names}
+            self._restorers.append(partial(_restore_attributes, value, attributes))
+            return attributes.values()
         if isinstance(value, CRDT):
             return [value._store]
         if isinstance(value, EntryStore):
             self._restorers.append(partial(_restore_store, value, {**value.entries}, {**value.journal}))
-            return ()
-        if isinstance(value, ObjectBase):
-            return [vars(value), *self._record_attributes(value, ["_quorate_tasks"])]
-        if isinstance(value, Restorable):
-            return [vars(value)]
-        if isinstance(value, msgspec.Struct):
-            return self._record_attributes(value, value.__struct_fields__)
-        if is_model(type(value)):  # An assignment that is validated replaces `__dict__`.
-            return self._record_attributes(value, ["__dict__", "__pydantic_fields_set__", "__pydantic_extra__"])
-        if dataclasses.is_dataclass(type(value)):
-            if not hasattr(value, "__slots__"):
-                return self._record_attributes(value, ["__dict__"])
-            return self._record_attributes(value, ["__dict__", *(field.name for field in dataclasses.fields(value))])
         return ()
 
-    def _record_attributes(self, record: object, names: Iterable[str]) -> Collection[object]:
-        attributes = {name: getattr(record, name, _MISSING) for name in names}
-        self._restorers.append(partial(_restore_attributes, record, attributes))
-        return attributes.values()
+
+@lru_cache(maxsize=1024)
+def _attribute_names(cls: type) -> tuple[str, ...]:
+    """Return the attributes that hold the contents of an object or a record. Other classes have none."""
+    if issubclass(cls, ObjectBase | Restorable):
+        return "__dict__", "_quorate_tasks"
+    if issubclass(cls, msgspec.Struct):
+        return cls.__struct_fields__
+    if is_model(cls):  # An assignment that is validated replaces `__dict__`.
+        return "__dict__", "__pydantic_fields_set__", "__pydantic_extra__"
+    if dataclasses.is_dataclass(cls):
+        slots = [field.name for field in dataclasses.fields(cls)] if hasattr(cls, "__slots__") else []
+        return "__dict__", *slots
+    return ()
 
 
 def _is_same(current: Collection[object], saved: Collection[object]) -> bool:
