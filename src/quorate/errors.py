@@ -216,7 +216,10 @@ class VersionMismatch(QuorateError):
 
 @stored_as("VersionRefused")
 class VersionRefused(VersionMismatch, Refused):
-    """The call or transaction was not executed, because its result would contain a class of another `version`.
+    """The call or transaction was not executed, because this program and the cluster declare a class differently.
+
+    Either the call would lose the value of a field that only one side has, or its result would contain a class of
+    another `version`.
 
     A retry, also with the same idempotency key, can succeed once this program and the cluster have the same version.
     """

@@ -24,6 +24,12 @@ MUTANTS: Final = (
         check="values",
     ),
     _mutant(
+        "old_client_resets_added_field",
+        "An old client never resets a field: the worker commits a call that replaces a value with the default",
+        Change("quorate.objects.worker.omitted_fields", "in passed_on or path in lost", "in passed_on"),
+        check="old clients",
+    ),
+    _mutant(
         "old_code_runs_changed_function",
         "The schemas decide where a request runs: a node hands it on only after its own code has failed",
         Change("quorate.services.objects.schemas.code_routes", "if len({*found.values()}) > 1", "if not found"),

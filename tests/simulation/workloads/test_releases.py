@@ -20,7 +20,7 @@ from quorate.simulation.workloads.releases.shop import CLOSED
 def test_every_kind_of_deployment_keeps_its_guarantees() -> None:
     result = run(Plan(seed=1, service="releases", clients=3, operations_per_s=15, duration_s=48.0))
     assert result.violation is None
-    assert not [name for name in DEPLOYMENT_COVERAGE if not result.coverage[name]]
+    assert not [name for name in (*DEPLOYMENT_COVERAGE, "resets refused") if not result.coverage[name]]
 
 
 @pytest.mark.integration

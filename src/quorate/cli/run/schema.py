@@ -45,7 +45,8 @@ Examples:
 Exit codes:
   0    the cluster would accept the code
   1    the code is incompatible with the stored data, cannot be loaded, or fails to migrate an object;
-       old clients could reset a field, or could fail and --fail-on-broken-clients is given
+       old clients send back a record that has gained a field, or could fail and
+       --fail-on-broken-clients is given
   69   the cluster could not be asked
 """
 ORDER_ADVICE = MappingProxyType(
@@ -70,7 +71,7 @@ def schema() -> None:
 @click.option("--migrate", is_flag=True, help="Also load every stored object with the code, and name those that fail.")
 @click.option("--fail-on-broken-clients", is_flag=True, help="Exit with 1 if requests of old clients could fail.")
 @click.option(
-    "--allow-field-reset", is_flag=True, help="Accept that old clients reset a field that a record has gained."
+    "--allow-field-reset", is_flag=True, help="Accept that old clients send back a record that has gained a field."
 )
 @json_option
 @endpoint_option
@@ -111,7 +112,7 @@ def check(
     if not result.compatible or (report is not None and report.failed):
         sys.exit(EXIT_FAILURE)
     if result.clients.reset_fields and not allow_field_reset:
-        failure = "old clients could reset a field; pass --allow-field-reset if it stays unused until they are gone"
+        failure = "old clients do not know a field; pass --allow-field-reset if it stays unused until they are gone"
     elif result.clients.old_clients and fail_on_broken_clients:
         failure = f"{file} breaks old clients"
     else:
@@ -123,7 +124,7 @@ def _print_client_report(report: ClientReport) -> None:
     if not report.old_clients and not report.reset_fields:
         echo("old clients keep working")
     for heading, problems in (
-        ("warning: old clients can lose data:", report.reset_fields),
+        ("warning: old clients send back a record that has gained a field:", report.reset_fields),
         ("warning: old clients can fail once a node has this code:", report.old_clients),
         ("new clients can fail until the nodes have this code:", report.new_clients),
     ):

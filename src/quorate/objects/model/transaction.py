@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, cast
 
@@ -328,6 +328,14 @@ class Transaction(Restorable):
         """Return a value that differs after any change, but not after a read. The worker calls this, not user code."""
         changes = [tracked.describe_changes() for tracked in self._tracked.values()]
         return [*filter(None, changes), [task.spec for task in self._pending_tasks]]
+
+    def _stored_and_current(self) -> Iterator[tuple[Object, Object | None]]:
+        """Yield each stored object as it was read and as it is now. The worker calls this, not user code."""
+        for tracked in self._tracked.values():
+            if tracked.stored_state is not None:
+                object_type = tracked.object_type
+                stored = object_type.decode_state(tracked.name.key, 0, tracked.stored_state, self._formats(object_type))
+                yield stored, tracked.instance
 
     def _has_read(self, name: ObjectName) -> bool:
         """Return whether the transaction has accessed the object. The worker calls this, not user code."""

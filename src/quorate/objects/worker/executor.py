@@ -56,6 +56,7 @@ from quorate.objects.model.base import (
 from quorate.objects.model.deferred_calls import check_task_arguments
 from quorate.objects.model.errors import (
     SEE_LOG,
+    FieldReset,
     invalid_arguments,
     problem_from_exception,
     unknown_target,
@@ -115,6 +116,7 @@ from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, functio
 from quorate.objects.protocol.slots import extend_to_slot
 from quorate.objects.worker.activities import ActivityAttempt, send_outbound
 from quorate.objects.worker.history import SchemaHistory
+from quorate.objects.worker.omitted_fields import OmittedFields
 from quorate.objects.worker.outbound import OutboundResponse
 from quorate.objects.worker.repair.records import run_repair
 from quorate.objects.worker.threads import ActivityThreads
@@ -453,7 +455,7 @@ class UserCodeExecutor:
         decoded = self._decode_call(object_type, call)
         if isinstance(decoded, Problem):
             return CallResult(problem=decoded)
-        method, args, kwargs = decoded
+        method, args, kwargs, omitted = decoded
         cached.instance._quorate_revision = revision
         cached.is_pristine = False
         plan = plan or UndoPlan(self._failing_calls.get(method, _NO_CALLS))
@@ -463,13 +465,19 @@ class UserCodeExecutor:
         previous_caller, previous_plan = CALLER.set(call.caller or None), UNDO_PLAN.set(plan)
         try:
             run: Any = method.run  # Only nested calls need the wrapper of `undoable`.
-            value = method.encode_result(run.__wrapped__(cached.instance, *args, **kwargs), call.has_callback)
+            if omitted is not None:
+                omitted.before(cached.instance)
+            value = method.encode_result(
+                run.__wrapped__(cached.instance, *args, **kwargs), call.has_callback, call.versions
+            )
             if plan.failures:
                 raise _FailureNotUndone
             state = object_type.encode_state(cached.instance, cached.state, cached.formats)
             if object_type.constraints.fields and state != cached.state:
                 object_type.check_changes(cached.instance, cached.state, cached.formats)
             pending = take_pending_tasks(cached.instance)
+            if omitted is not None:
+                omitted.after(cached.instance, pending)
             tasks = self._finish_tasks(pending) if pending else ()
             if isinstance(revision, PendingRevision) and revision.was_read:
                 raise RevisionNotAssigned  # the method caught the original exception
@@ -581,14 +589,18 @@ class UserCodeExecutor:
         decoded = self._decode_call(object_type, call)
         if isinstance(decoded, Problem):
             return CallResult(problem=decoded)
-        method, args, kwargs = decoded
+        method, args, kwargs, omitted = decoded
         plan = plan or UndoPlan(self._failing_calls.get(method, _NO_CALLS))
         plan.root = instance
         previous_caller, previous_plan = CALLER.set(call.caller or None), UNDO_PLAN.set(plan)
         try:
-            value = method.encode_result(method.run(instance, *args, **kwargs))
+            if omitted is not None:
+                omitted.before(instance)
+            value = method.encode_result(method.run(instance, *args, **kwargs), False, call.versions)
             if plan.failures:
                 raise _FailureNotUndone
+            if omitted is not None:
+                omitted.after(instance)
             return CallResult(value)
         except BaseException as error:  # user code may raise anything, including SystemExit
             if next_plan := self._plan_next_run(method, plan, error):
@@ -620,8 +632,8 @@ class UserCodeExecutor:
 
     def _decode_call(
         self, object_type: ObjectType[Any], call: Call
-    ) -> tuple[RemoteFunction, Sequence[Any], Mapping[str, Any]] | Problem:
-        """Return the call's method with its positional and keyword arguments, or the reason why it cannot run."""
+    ) -> tuple[RemoteFunction, Sequence[Any], Mapping[str, Any], OmittedFields | None] | Problem:
+        """Return the call's method, its arguments and the fields that they omit, or the reason why it cannot run."""
         arguments = call.arguments
         if call.schema:
             arguments_or_problem = self._read_task(object_type.name, call.method, call.schema, arguments)
@@ -639,9 +651,13 @@ class UserCodeExecutor:
             return refusal
         try:
             args, kwargs = method.decode_arguments(arguments, call.schema != NO_SCHEMA)
+            omitted = None
+            if method.takes_records and not call.schema:
+                checker = self._history.argument_checker(object_type.name, call.method, method)
+                omitted = checker.find_omitted(arguments, args, kwargs, call.versions)
         except BaseException as error:
             return self._argument_problem(error, f"{object_type.cls.__name__}.{call.method}", method)
-        return method, args, kwargs
+        return method, args, kwargs, omitted
 
     def _read_task(self, type_name: str, function: str, schema: int, arguments: bytes) -> bytes | Problem:
         """Return the arguments with which to run a task, or the reason why this code cannot run it."""
@@ -723,6 +739,10 @@ class UserCodeExecutor:
             return
         try:
             args, kwargs = function.decode_arguments(arguments, request.schema != NO_SCHEMA)
+            omitted = None
+            if function.takes_records and not request.schema:
+                checker = self._history.argument_checker("", request.transaction, function)
+                omitted = checker.find_omitted(arguments, args, kwargs, request.versions)
         except BaseException as error:
             respond(
                 TransactionResult(request.work_id, problem=self._argument_problem(error, request.transaction, function))
@@ -747,9 +767,14 @@ class UserCodeExecutor:
                 raise _FailureNotUndone
             transaction._check_awaited()
             check_created(returned)
-            value = function.encode_result(returned, request.has_callback)
+            value = function.encode_result(returned, request.has_callback, request.versions)
             writes = transaction._collect_writes()
-            tasks = self._finish_tasks(transaction._collect_tasks(writes))
+            pending = transaction._collect_tasks(writes)
+            if omitted is not None:
+                for stored, instance in transaction._stored_and_current():
+                    omitted.before(stored)
+                    omitted.after(instance, pending)
+            tasks = self._finish_tasks(pending)
             result = TransactionResult(request.work_id, value, None, writes, tasks)
         except GeneratorExit:
             raise  # the coroutine is being garbage collected, so there is no event loop to respond on
@@ -808,7 +833,7 @@ class UserCodeExecutor:
             self.had_memory_error = True
             # Free the frames' local variables, because logging needs memory.
             traceback.clear_frames(error.__traceback__)
-        if not isinstance(error, ObjectError | NewerSchema):
+        if not isinstance(error, ObjectError | NewerSchema | FieldReset):
             _log.error("%s failed%s", label, f" in {task}" if (task := TASK_LABEL.get()) else "", exc_info=error)
 
     def _new_key(self, slot: int | None) -> str:

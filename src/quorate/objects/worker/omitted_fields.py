@@ -122,8 +122,8 @@ class ArgumentChecker:
                 if record.cls not in differences:
                     continue
                 unknown, foreign = differences[record.cls]
-                keys = json_keys(record)
-                missing = [name for name, key in keys.items() if key in unknown and not _is_sent(members, name, key)]
+                keys, sent = json_keys(record), _sent_keys(record, members)
+                missing = [name for name, key in keys.items() if key in unknown and name not in sent]
                 _check_ignored(record, members, foreign, bool(missing))
                 for name in missing:
                     default = fields.get(name, _ABSENT)
@@ -161,8 +161,12 @@ def _keys_of(record: Record) -> _Keys:
     return frozenset(field.key for field in record.fields.values())
 
 
-def _is_sent(members: Any, name: str, key: str | int) -> bool:
-    return has_key(members, key) or has_key(members, name)  # A model may accept a name in place of its alias.
+def _sent_keys(record: DeclaredType, members: Any) -> dict[str, str | int]:
+    """Return the key under which each field was sent. A model may accept a field's name in place of its alias."""
+    config = config_of(record.cls)
+    accepts_names = config.get("validate_by_name", config.get("populate_by_name"))
+    by_name = {name: name for name in record.fields if accepts_names and has_key(members, name)}
+    return {**by_name, **{name: key for name, key in json_keys(record).items() if has_key(members, key)}}
 
 
 def _walk(declared: DeclaredType, value: Any, plain: Any) -> Iterator[tuple[DeclaredType, Mapping[str, Any], Any]]:
@@ -175,10 +179,9 @@ def _walk(declared: DeclaredType, value: Any, plain: Any) -> Iterator[tuple[Decl
     elif declared.fields:
         fields = value if isinstance(value, dict) else {name: getattr(value, name, _ABSENT) for name in declared.fields}
         yield declared, fields, plain
-        for name, key in json_keys(declared).items():
-            if _is_sent(plain, name, key):
-                members: Any = plain
-                yield from _walk(declared.fields[name], fields.get(name), members[key if has_key(plain, key) else name])
+        members: Any = plain
+        for name, key in _sent_keys(declared, plain).items():
+            yield from _walk(declared.fields[name], fields.get(name), members[key])
     elif declared.args:
         items: Collection[Any] = plain.values() if isinstance(plain, dict) else plain
         for (_, part, part_type), item in zip(declared.parts(value), items, strict=False):
@@ -190,9 +193,8 @@ def _check_ignored(record: DeclaredType, members: Any, foreign: _Keys | None, ha
     config = config_of(record.cls)
     may_be_renamed = has_missing and config.get("extra") in ("ignore", "allow")
     if isinstance(members, dict) and (may_be_renamed or (foreign is None and config.get("extra") == "ignore")):
-        for key in sorted(members.keys() - {*json_keys(record).values(), DEFAULTED_MEMBER}):
-            is_name = key in record.fields and config.get("validate_by_name", config.get("populate_by_name"))
-            if not is_name and (foreign is None or key in foreign):
+        for key in sorted(members.keys() - {*_sent_keys(record, members).values(), DEFAULTED_MEMBER}):
+            if foreign is None or key in foreign:
                 raise FieldReset(
                     f"`{key[:100]}` would be lost, because {record.cls.__name__} has no such field on the nodes; "
                     "deploy the same code to the clients and the nodes"

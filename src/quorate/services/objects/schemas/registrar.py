@@ -272,7 +272,7 @@ class SchemaRegistrar:
             if self.number:
                 _log.info("the object code runs as schema %d (release %s)", self.number, code.release)
                 for problem in reset_fields(self._schemas[: self.number - 1][-1:], code.schema):
-                    _log.warning("old clients can lose data: %s", problem)
+                    _log.warning("old clients do not know a field: %s", problem)
             self._worker.resume(code.catalogue)
         can_act = registry.retirement is None and registry is self._host.schema_registry()
         if can_act and self._action is not ReleaseAction.NONE:

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.errors import InvalidCommand, OutcomeUnknown, Refused
+from quorate.errors import InvalidCommand, OutcomeUnknown, Refused, VersionRefused
 from quorate.net.http1.client import ClientResponse
 from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.objects.transport import HttpRequest, Proxy, SimulatedObjects, connect, until_done
@@ -19,8 +19,14 @@ from quorate.simulation.workloads.releases import shop
 from quorate.simulation.workloads.releases.guarantees import Guarantees
 from quorate.simulation.workloads.releases.shop import Receipt, changes_of, closing_change, describe
 
-CLIENT_COVERAGE: Final = ("added fields sent", "secrets written", "requests forbidden", "tasks checked")
-CALLS: Final = ("pay", "pay", "checkout", "review", "place", "remind", "set_pin", "set_pin")
+CLIENT_COVERAGE: Final = (
+    "added fields sent",
+    "secrets written",
+    "requests forbidden",
+    "tasks checked",
+    "resets refused",
+)
+CALLS: Final = ("pay", "pay", "checkout", "review", "place", "remind", "set_pin", "set_pin", "save_draft")
 BUILT_IN_REQUESTS: Final = ("read", "read", "list", "tasks", "delete")
 TIMEOUT_S: Final = 2.0
 TASK_TIMEOUT_S: Final = 40.0
@@ -50,6 +56,7 @@ class _Order(msgspec.Struct):
     receipts: list[Receipt]
     followed_up: list[Receipt]
     payments: list[dict[str, int | str]]
+    draft: dict[str, int | str] | None
 
 
 class _SecretScanner(Proxy):
@@ -75,6 +82,7 @@ class ShopClients:
         self._guarantees: Final = guarantees
         self._pause_s: Final = pause_s
         self._call_count = 0
+        self._draft_count = 0
         self._calls_by_order: Final[dict[str, list[_Call]]] = {}
         self._closed_accounts: Final[dict[str, str]] = {}
         """The closing change of the last secret in each account."""
@@ -102,7 +110,10 @@ class ShopClients:
     async def _send(self, world: ClientWorld, objects: SimulatedObjects, name: str) -> None:
         started_s = world.now_s()
         with suppress(InvalidCommand, Refused, OutcomeUnknown):
-            await (self._use_account if name in BUILT_IN_REQUESTS else self._call)(world, objects, name)
+            if name == "save_draft":
+                await self._overwrite_draft(world, objects)
+            else:
+                await (self._use_account if name in BUILT_IN_REQUESTS else self._call)(world, objects, name)
             self._guarantees.succeeded_s[name] = started_s
             world.progress()
 
@@ -140,6 +151,27 @@ class ShopClients:
         if name == "set_pin" and (closing := closing_change(call.receipt.release)):
             self._closed_accounts[key] = closing
             world.coverage["secrets written"] += 1
+
+    async def _overwrite_draft(self, world: ClientWorld, objects: SimulatedObjects) -> None:
+        """Store a draft, and replace it as a client of the first release. That is refused only if it loses a value."""
+        self._draft_count += 1
+        key, order = f"draft-{self._draft_count}", shop.load_shop(()).object_types["order"].cls
+        fields = changes_of(self._guarantees.stable, shop.MODEL_FIELD)
+        added = {name: key for name in fields if world.random.random() < 0.6}
+        path, payment = f"/order/{key}/save_draft", {"cents": 2}
+        await objects.post(path, key, {"payment": {"cents": 1, **added}})
+        try:
+            if world.random.random() < 0.5:
+                await objects.post(path, key, {"payment": payment})
+            else:
+                await objects.call(order.save_draft, key, payment)
+        except VersionRefused as error:
+            if not added:
+                world.fail("old clients", f"a call that could not reset a field of {key} was refused: {error}")
+            world.coverage["resets refused"] += 1
+        draft = msgspec.json.decode((await objects.get_response(order, key)).body, type=_Order).draft or {}
+        if not added.items() <= draft.items():
+            world.fail("old clients", f"{key} had {added}, but has {draft} after a call of an old client")
 
     def _promised_changes(self, call: _Call) -> dict[str, str]:
         """Return the changes that the code which runs a call must have, each with the name of its check."""

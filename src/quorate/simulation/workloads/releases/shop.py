@@ -70,6 +70,7 @@ class Order(quorate.Object):
     receipts: list[Receipt] = []
     followed_up: list[Receipt] = []
     payments: list[Payment] = []
+    draft: Payment | None = None
 
     # A release that changes the access rules gets a method too. An earlier schema would need `confirm-access`.
     vars().update(map(empty_method, changes(FRAUD_CHECK, REMOVED_METHOD, OPENED, CLOSED)))
@@ -90,6 +91,9 @@ class Order(quorate.Object):
             self.payments.append(payment)
             self.later(0.2).call(Order._settle, self.key, id, payment)
         return self.receipts[-1]
+
+    def save_draft(self, payment: Payment) -> None:
+        self.draft = payment
 
     def _settle(self, id: str, payment: Payment) -> None:
         self.followed_up.append(receipt_of(id, payment))

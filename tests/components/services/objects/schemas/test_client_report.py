@@ -132,7 +132,7 @@ CASES = {
     ],
     "Add or change the alias": [
         state("R", "R(«a|A»=1)", types="class R(pydantic.BaseModel«|, alias_generator=str.upper»): a: int"),
-        state("R", "R(«b|c»=1)", types=MODEL + " a: int = pydantic.Field(0, alias='«b|c»')", check="[0].a == 1"),
+        state("R", "R(«b|c»=1)", types=MODEL + " a: int = pydantic.Field(0, alias='«b|c»')", options=VERSION),
     ],
     "Add a field without": [
         state("R", GAINED, UPGRADE, types=DATACLASS + " a: int«|; b: int»", options=VERSION),
@@ -194,9 +194,10 @@ def outcome(client: UserCode, node: UserCode) -> str:
     with quorate.Server(objects=served) as server, quorate.Objects(server.objects) as objects:
         assert node.object_types["box"].cls.use(objects) is not False
         try:
-            return "Reset" if client.object_types["box"].cls.use(objects) is False else "Work"
-        except (quorate.VersionMismatch, quorate.InvalidCommand, AssertionError):
-            return "Fail"
+            assert client.object_types["box"].cls.use(objects) is not False
+        except (quorate.VersionMismatch, quorate.InvalidCommand) as error:
+            return "Refused" if "would be reset" in str(error) else "Fail"
+        return "Work"
 
 
 def test_every_row_has_examples() -> None:
@@ -223,7 +224,7 @@ def test_table_agrees_with_clients_and_command(start: str, index: int, monkeypat
     monkeypatch.setattr(command, "load_schema", lambda file: new.schema)
     default, strict = check("--json"), check("--allow-field-reset", "--fail-on-broken-clients")
     assert json.loads(default.stdout)["clients"]["order"] == ORDERS[first]
-    assert (default.exit_code, strict.exit_code) == (effect == "Reset", effect == "Fail")
+    assert (default.exit_code, strict.exit_code) == (effect == "Refused", effect == "Fail")
     assert ("old clients keep working" in strict.stdout) == (effect == "Work")
 
 
