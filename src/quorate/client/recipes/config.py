@@ -28,8 +28,8 @@ from __future__ import annotations
 import asyncio
 import json
 from abc import abstractmethod
-from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import ExitStack, suppress
 from copy import copy
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -39,17 +39,21 @@ from weakref import WeakValueDictionary
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.concurrency.task_group import require_sync_callback
 from quorate.client.etcd.errors import EtcdClientError, Unavailable
-from quorate.client.recipes.wait_queue import recipe_prefix
+from quorate.client.recipes.lock_base import AsyncBaseLock
+from quorate.client.recipes.wait_queue import recipe_key, recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.json_values import MAX_DEPTH, copy_containers, decode_json
 from quorate.client.shared.prefix_cache import watch_prefix
 from quorate.client.shared.values import decode_key, prefix_range_end, to_json_value
 from quorate.common.text import get_logger
-from quorate.errors import Conflict, QuorateError
+from quorate.errors import QuorateError
 from quorate.net.wire.etcd.etcd_pb2 import Compare, KeyValue, PutRequest, RangeRequest, RequestOp
 
 LOG: Final = get_logger("quorate.client.config")
 RETRY_DELAY_S: Final = 0.5
+TURN_TTL_S: Final = 3.0
+"""A client that crashes while it waits for its turn delays the other updates for this long."""
+T = TypeVar("T")
 ConfigSettings: TypeAlias = Mapping[str, Any]
 """The settings of a live configuration, by name."""
 OnChange = TypeVar("OnChange", bound=Callable[[ConfigSettings], object])
@@ -397,8 +401,7 @@ class AsyncConfig(_SettingsMapping):
         Raises:
             TypeError: A value is not JSON-serializable.
             ValueError: A value contains NaN or an infinity, or is nested more than 100 levels deep.
-            Conflict: Other clients kept changing the settings for the client's whole timeout. Nothing was written.
-            Refused: The settings were not changed.
+            Refused: The settings were not changed, for example because the client's timeout expired before its turn.
             OutcomeUnknown: No response arrived in time, so the settings may have been changed.
         """
         encoded = {name: _encode_setting(name, value) for name, value in {**changes, **more}.items()}
@@ -419,44 +422,64 @@ class AsyncConfig(_SettingsMapping):
             async with asyncio.timeout(self._context.settings.timeout_s):
                 await watcher.wait_for_revision(next(iter(encoded)), revision)
 
-    async def _commit_if_valid(self, puts: list[RequestOp], values: dict[str, Any], lock: asyncio.Lock) -> int:
-        """Commit `puts` if the stored settings are valid with the new `values`, and return the revision."""
+    async def _commit_if_valid(self, puts: list[RequestOp], values: dict[str, Any], local_lock: asyncio.Lock) -> int:
+        """Commit `puts` if the stored settings are valid with the new `values`, and return the revision.
+
+        After a conflict, the update waits in a FIFO line, which new updates cannot pass. The line provides only
+        fairness: the comparison of revisions keeps the settings valid even if an update loses its place.
+        """
         etcd, timeout_s, loop = self._context.etcd, self._context.settings.timeout_s, asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
-        read_all = RangeRequest(key=self._prefix, range_end=prefix_range_end(self._prefix))
-        async with AsyncExitStack() as stack:
+        settings_end, line_prefix = prefix_range_end(self._prefix), recipe_key("config", self._name) + b"%line/"
+        conditions = [
+            Compare(key=line_prefix, range_end=prefix_range_end(line_prefix), target=Compare.CREATE, create_revision=0)
+        ]
+
+        async def before_deadline(step: Awaitable[T]) -> T:
             try:
                 async with asyncio.timeout_at(deadline_s):
-                    await stack.enter_async_context(lock)
-                    response = await etcd.read(etcd.range, read_all)
+                    return await step
             except TimeoutError:
+                is_connected = etcd.failover.current is not None and not etcd.failover.current.problem
+                cause = "too many clients are changing it, or the cluster is slow"
                 raise Unavailable(
-                    f"cannot update config {self._name!r} within {timeout_s:g} s; {etcd.failover.describe()}"
+                    f"config {self._name!r} was not updated within {timeout_s:g} s: "
+                    f"{cause if is_connected else etcd.failover.describe()}"
                 ) from None
-            items, revision = response.kvs, response.header.revision
+
+        with ExitStack() as stack:
+            await before_deadline(local_lock.acquire())
+            stack.callback(local_lock.release)
             while True:
-                stored = {decode_key(item.key.removeprefix(self._prefix)): _decode_setting(item) for item in items}
-                try:
-                    self._checked_snapshot(self._decoded_values(stored) | values)
-                except ValueError as error:
-                    if isinstance(cause := error.__cause__, Exception):
-                        raise cause from cause.__cause__
-                    raise
+                read = await before_deadline(
+                    etcd.read(etcd.range, RangeRequest(key=self._prefix, range_end=settings_end))
+                )
+                self._validate_update(read.kvs, values)
                 # This misses a deletion. Nothing validates one, so it could as well have come after this update.
                 is_unchanged = Compare(
-                    key=read_all.key,
-                    range_end=read_all.range_end,
+                    key=self._prefix,
+                    range_end=settings_end,
                     target=Compare.MOD,
                     result=Compare.LESS,
-                    mod_revision=revision + 1,
+                    mod_revision=read.header.revision + 1,
                 )
-                commit = await self._context.commit(puts, [is_unchanged], [RequestOp(request_range=read_all)])
-                if commit.succeeded:
+                if (commit := await self._context.commit(puts, [is_unchanged, *conditions])).succeeded:
                     return commit.revision
-                if loop.time() >= deadline_s:
-                    raise Conflict(f"config {self._name!r} was not updated: it kept changing for {timeout_s:g} s")
-                # Retrying at once with the state in the response puts this update ahead of new ones, which read first.
-                items, revision = commit.responses[0].response_range.kvs, commit.revision
+                if conditions:  # This update has not had its turn yet.
+                    line = AsyncBaseLock(self._context, f"turn of config {self._name!r}", line_prefix, TURN_TTL_S, None)
+                    await before_deadline(line.acquire())
+                    stack.callback(line._make_releaser())
+                    conditions = []
+
+    def _validate_update(self, items: Iterable[KeyValue], values: dict[str, Any]) -> None:
+        """Validate the stored `items` with the new `values`, and raise the validator's own exception."""
+        stored = {decode_key(item.key.removeprefix(self._prefix)): _decode_setting(item) for item in items}
+        try:
+            self._checked_snapshot(self._decoded_values(stored) | values)
+        except ValueError as error:
+            if isinstance(cause := error.__cause__, Exception):
+                raise cause from cause.__cause__
+            raise
 
 
 class Config(SyncWrapper[AsyncConfig], _SettingsMapping):

@@ -29,7 +29,7 @@ CLOCK_TOLERANCE_MS: Final = 5_000
 """A stored time that is no further in the future is simply waited for."""
 WRONG_CLOCK_MS: Final = 6 * 3_600_000
 """A clock that is this far before all known runs assumes that they were early. Any other clock waits for them."""
-KEPT_INTERVALS: Final = 4
+KEPT_INTERVALS: Final = 16
 """The state keeps this many of the longest intervals, and this many of the latest."""
 KEPT_EXPRESSIONS: Final = 8
 

@@ -210,9 +210,25 @@ def test_update_that_always_conflicts_ends_after_the_timeout(address: str) -> No
             if "mine" in settings:
                 other.put("quorate/config/busy/theirs", 1)
 
-        with pytest.raises(quorate.Conflict, match="was not updated"):
+        with pytest.raises(quorate.Unavailable, match="was not updated"):
             client.config("busy", validate=interfere).update(mine=1)
         assert other.get("quorate/config/busy/mine") is None
+
+
+def test_new_update_does_not_pass_one_that_waits_for_its_turn(address: str) -> None:
+    async def main() -> None:
+        async with quorate.AsyncClient(address) as client, client.lease(60) as lease, asyncio.timeout(TIMEOUT_S):
+            await client.put("quorate/config/turns%line/older", "", lease=lease)
+            config = await client.config("turns", validate=lambda settings: None)
+            async with client.watch("quorate/config/turns%line/", prefix=True) as line:
+                update = asyncio.create_task(config.update(step=1))
+                await anext(line)
+                assert await client.get("quorate/config/turns/step") is None
+                await client.delete("quorate/config/turns%line/older")
+                await update
+                assert config == {"step": 1} and [(await anext(line)).entry for _ in range(2)] == [None, None]
+
+    asyncio.run(main())
 
 
 @pytest.mark.integration
