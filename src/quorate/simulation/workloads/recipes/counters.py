@@ -63,10 +63,11 @@ async def check_counter(history: CounterHistory, world: ClientWorld, client: Asy
     minimum, maximum = len(history.totals), len(history.totals) + history.unknown_outcomes
     if not minimum <= value <= maximum:
         world.fail("counter", f"the counter is {value}, expected between {minimum} and {maximum}")
-    await _check_fairness(world)
+    await client.counter("contended").add()  # This finds a node that accepts writes.
+    await _check_fairness(world, client._context.etcd.member)
 
 
-async def _check_fairness(world: ClientWorld) -> None:
+async def _check_fairness(world: ClientWorld, server: str) -> None:
     """Check that clients which add to one counter without a pause take turns."""
     counts = [0] * CONTENDERS
 
@@ -80,9 +81,7 @@ async def _check_fairness(world: ClientWorld) -> None:
     async with AsyncExitStack() as stack:
         # All use one node, because a client whose node is much slower may miss its turns.
         clients = [
-            await stack.enter_async_context(
-                AsyncClient(world.servers[:1], random=world.random, timeout=CONTENTION_TIMEOUT_S)
-            )
+            await stack.enter_async_context(AsyncClient(server, random=world.random, timeout=CONTENTION_TIMEOUT_S))
             for _ in counts
         ]
         for client in clients:
