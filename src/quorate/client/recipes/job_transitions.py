@@ -186,6 +186,8 @@ class JobConsumer:
         """
         self._next_due_ms = 0
         """When the earliest delayed job is due, in Unix milliseconds, or 0 if there is none."""
+        self._searched_until = self._searched_min_id = b""
+        """The last search left no delayed job before this key whose ID is less than this one."""
         self._worker_count = 1
         self._last_recovery_s = 0.0
         self._move_until_s: list[float] = []
@@ -279,13 +281,14 @@ class JobConsumer:
             )
             if not (may_be_due and delayed_jobs and self._next_due_ms <= self._policy.now_ms()):
                 break
-            await self._move_due()
+            await self._move_due(jobs)
         return [*jobs], response.responses[0].response_range.count, response.header.revision
 
-    async def _move_due(self) -> None:
+    async def _move_due(self, candidates: Sequence[KeyValue]) -> None:
         """Move all due jobs to the waiting state, because the last of them may have the highest priority.
 
-        If a caller's time runs out first, move only the most urgent of the remaining ones.
+        If a caller's time runs out first, move only the most urgent of the remaining ones. The previous search for them
+        is continued if it shows that the waiting `candidates` are more urgent than the jobs that it left.
         """
         key, range_end = self._delayed_prefix, self._delayed_prefix + b"%015d/" % (self._policy.now_ms() + 1)
         etcd, limit = self._context.etcd, TAKE_BATCH_SIZE
@@ -305,6 +308,10 @@ class JobConsumer:
                 # Another consumer is moving the same jobs. Sending them too would only slow it down.
                 limit = 1
                 await backoff.sleep()
+        if candidates and job_id_of(candidates[-1]) <= self._searched_min_id:
+            key = max(key, self._searched_until)
+        else:
+            self._searched_min_id = b"\xff"
         await self._move_most_urgent(key, range_end)
 
     async def _move_most_urgent(self, key: bytes, range_end: bytes) -> None:
@@ -315,9 +322,12 @@ class JobConsumer:
             page = await etcd.range(RangeRequest(key=key, range_end=range_end, limit=SEARCH_PAGE_SIZE, keys_only=True))
             self.last_move_s = loop.time()
             urgent = nsmallest(TAKE_BATCH_SIZE, [*urgent, *page.kvs], key=job_id_of)
+            key = page.kvs[-1].key + b"\0" if page.more else range_end
             if not page.more or loop.time() >= until_s:
                 break
-            key = page.kvs[-1].key + b"\0"
+        self._searched_until = key
+        if len(urgent) == TAKE_BATCH_SIZE:
+            self._searched_min_id = min(self._searched_min_id, job_id_of(urgent[-1]))
         reads = [RequestOp(request_range=RangeRequest(key=job.key)) for job in urgent]
         response = await etcd.txn(TxnRequest(success=reads))
         jobs = [job for read in response.responses for job in read.response_range.kvs]

@@ -119,9 +119,14 @@ class CasLoop:
                 call.future.set_exception(error)
 
     async def _run(self) -> None:
-        conflicts, has_turn = 0, False
+        failover, conflicts, has_turn = self.context.etcd.failover, 0, False
         try:
             while self._calls:
+                if conflicts and failover.current and failover.current.problem and not failover.is_closed:
+                    # A write would tie the calls to its outcome, although no member can serve it.
+                    failover.start_search()
+                    await failover.wait_for_change(next(iter(self._calls)).deadline_s)
+                    continue
                 # Later calls must not fail with these, because their own timeout has not passed.
                 calls = [*islice(self._calls, UPDATE_BATCH_SIZE)]
                 try:
