@@ -122,6 +122,7 @@ def assert_alerts(cluster: Cluster, expected: tuple[str, ...]) -> None:
             values = f"{float(text) - (time.time() if name.endswith('timestamp_seconds') else 0):.0f}+0x15"
             series.append({"series": f'{name}{{cluster="c", instance="{node.node}"}}', "values": values})
     assert series
+    series.append({"series": 'up{job="quorate", cluster="c"}', "values": "1+0x15"})
     samples = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in expected]
     query = {"expr": 'count by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "15m", "exp_samples": samples}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [query]}
