@@ -14,8 +14,12 @@ _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud8
 
 
 def split_list(text: str) -> list[str]:
-    """Return the items of a comma-separated list, without the spaces around them and without empty items."""
-    return [item for part in text.split(",") if (item := part.strip())]
+    """Return the items of a comma-separated list, without the spaces around them. It may end with a comma.
+
+    Any other empty item is kept for the caller to reject, because it may be a variable that a template did not fill in.
+    """
+    items = [part.strip() for part in text.split(",")]
+    return items if items[-1] else items[:-1]
 
 
 def escape_controls(text: str, keep: str = "") -> str:

@@ -34,7 +34,8 @@ Command = Callable[..., None]
 
 
 def _parse_endpoints(context: click.Context, option: click.Parameter, value: Sequence[str]) -> list[Address]:
-    endpoints = split_list(",".join(value))  # Click has split the variable at whitespace.
+    # Click has split the variable at whitespace, so a comma may be an item of its own.
+    endpoints = [endpoint for item in value if item != "," for endpoint in split_list(item)]
     if not endpoints:
         raise click.BadParameter(f"the option or {ENDPOINTS_ENV_VAR} contains no address")
     try:

@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 
-def echo(text: str = "", *, err: bool = False, nl: bool = True) -> None:
+def echo(message: object = "", *, err: bool = False, nl: bool = True) -> None:
     """Print like `click.echo`, but escape the control characters, because any message may repeat a client's text.
 
     Only the lines that were passed to `allow_styles` keep their escape sequences.
     """
     styled = _styled_lines()
-    lines = (line if line.strip() in styled else escape_controls(line, keep="\t") for line in text.split("\n"))
+    lines = (line if line.strip() in styled else escape_controls(line, keep="\t") for line in str(message).split("\n"))
     click.echo("\n".join(lines), err=err, nl=nl)
 
 

@@ -491,7 +491,7 @@ def drain(node: int, cancel: bool, no_wait: bool, timeout_s: float, endpoints: E
 
 
 def _parse_nodes(context: click.Context, parameter: click.Parameter, values: Sequence[str]) -> list[int]:
-    parts = split_list(",".join(values)) or values
+    parts = [part for value in values for part in split_list(value) or [value]]
     if invalid := [part for part in parts if not (part.isascii() and part.isdecimal() and len(part) < 10)]:
         raise click.BadParameter(f"expected node IDs such as 1 2, not {invalid[0]!r}")
     return sorted({*map(int, parts)})

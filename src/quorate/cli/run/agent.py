@@ -93,7 +93,7 @@ def agent(
     from quorate.cli.run.agent_process import run_agent
     from quorate.services.consul.client_agent.config import AgentConfigError, load_config
 
-    servers = split_list(",".join(join))
+    servers = [server for each in join for server in split_list(each) if server]
     options = (*settings.items(), ("ports", (("http", http_port), ("dns", dns_port))))
     load = partial(load_config, [*config_dir, *config_file], servers, (("node_name", socket.gethostname()),), options)
     try:

@@ -162,7 +162,7 @@ def up(
 
 def _parse_services(text: str) -> tuple[str, ...]:
     try:
-        services = parse_services(split_list(text))
+        services = parse_services(split_list(text) or [text])
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
     for name in services:

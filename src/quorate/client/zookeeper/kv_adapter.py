@@ -72,7 +72,9 @@ def parse_address(address: str) -> tuple[list[str], str, str | None]:
         raise ValueError("write a slash in the password as %2F, or give a port if the chroot contains @")
     userinfo, _, hosts = hosts.rpartition("@")
     user, _, password = userinfo.partition(":")
-    endpoints = [host if ":" in host.rpartition("]")[2] else f"{host}:{DEFAULT_PORT}" for host in split_list(hosts)]
+    endpoints = [
+        host if ":" in host.rpartition("]")[2] else f"{host}:{DEFAULT_PORT}" for host in split_list(hosts) if host
+    ]
     return (
         endpoints or [*LOCAL_CLUSTER],
         f"/{chroot.strip('/')}" if slash and chroot.strip("/") else "",

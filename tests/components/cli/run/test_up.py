@@ -248,7 +248,7 @@ def test_next_steps_are_three_commands_for_an_enabled_service(
     assert "kill" not in format_next_steps(configs, None, tmp_path)
 
 
-@pytest.mark.parametrize("services", ["", "redis", "etcd,"])
+@pytest.mark.parametrize("services", ["", "redis", "etcd,,consul"])
 def test_unknown_services_are_rejected(services: str) -> None:
     result = up("--services", services)
     assert result.exit_code == 2
