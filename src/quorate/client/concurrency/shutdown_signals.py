@@ -10,24 +10,32 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Final
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
-@dataclass(frozen=True, slots=True, repr=False)
 class _ForwardingHandler:
-    """Notifies the open watches of a signal, and then calls the program's handler."""
+    """Notifies its watches of a signal, and then calls the program's handler."""
 
-    handler: Callable[[int, FrameType | None], Any]
+    def __init__(self, number: int, handler: Callable[[int, FrameType | None], Any]) -> None:
+        self._number = number
+        self._handler = handler
+        self.watches: set[ShutdownWatch] = set()
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        for watch in _WATCHES:
+        for watch in self.watches:
             watch.has_signal = True
-        _restore_handlers()  # `asyncio.run` removes its own handler only if it finds that installed.
-        self.handler(number, frame)
+        for each in _SIGNALS:  # `asyncio.run` removes its own handler only if it finds that installed.
+            if isinstance(installed := signal.getsignal(each), _ForwardingHandler):
+                installed.uninstall()
+        self._handler(number, frame)
+
+    def uninstall(self) -> None:
+        """Restore the program's handler, unless the program has installed another one since."""
+        if signal.getsignal(self._number) is self:
+            signal.signal(self._number, self._handler)
 
 
 class ShutdownWatch:
@@ -38,25 +46,23 @@ class ShutdownWatch:
 
     def __init__(self) -> None:
         self.has_signal = False
+        self._handlers: list[_ForwardingHandler] = []
 
     def start(self) -> None:
-        if threading.current_thread() is threading.main_thread():
-            _WATCHES.add(self)
-            for number in _SIGNALS:
-                if callable(handler := signal.getsignal(number)) and not isinstance(handler, _ForwardingHandler):
-                    signal.signal(number, _ForwardingHandler(handler))
+        if threading.current_thread() is not threading.main_thread():
+            return
+        for number in _SIGNALS:
+            if callable(handler := signal.getsignal(number)):
+                if not isinstance(handler, _ForwardingHandler):
+                    signal.signal(number, handler := _ForwardingHandler(number, handler))
+                handler.watches.add(self)
+                self._handlers.append(handler)
 
     def stop(self) -> None:
-        """Stop recording. The last watch restores the program's handlers, unless it has installed others since."""
-        _WATCHES.discard(self)
-        if not _WATCHES and threading.current_thread() is threading.main_thread():
-            _restore_handlers()
-
-
-def _restore_handlers() -> None:
-    for number in _SIGNALS:
-        if isinstance(handler := signal.getsignal(number), _ForwardingHandler):
-            signal.signal(number, handler.handler)
-
-
-_WATCHES: Final[set[ShutdownWatch]] = set()
+        """Stop recording. The last watch restores the program's handlers."""
+        while self._handlers:
+            handler = self._handlers.pop()
+            handler.watches.discard(self)
+            # The garbage collector can close an abandoned coroutine in any thread.
+            if not handler.watches and threading.current_thread() is threading.main_thread():
+                handler.uninstall()
