@@ -34,7 +34,8 @@ class _ForwardingHandler:
 
     def uninstall(self) -> None:
         """Restore the program's handler, unless the program has installed another one since."""
-        if signal.getsignal(self._number) is self:
+        installed: object = signal.getsignal(self._number)
+        if installed is self:
             signal.signal(self._number, self._handler)
 
 
