@@ -108,6 +108,7 @@ ALLOWED_MUTABLE_STATE = {
     ("quorate.net.resolver", "_LOOKUPS"),
     ("quorate.objects.debugging", "LOCAL_SERVERS"),
     ("quorate.objects.debugging", "_EXCEPTIONS"),
+    ("quorate.objects.model.json_values.known_fields", "_dropped"),
 }
 """Allowed process-wide state, as (module, name) pairs. The docstring of each variable gives the reason."""
 

@@ -720,11 +720,7 @@ class UserCodeExecutor:
     ) -> None:
         """Run a transaction. If it runs again with a new `plan`, it reuses the states that it has `fetched`."""
         TASK_LABEL.set(request.task_label)
-        arguments = (
-            self._read_task("", request.transaction, request.schema, request.arguments)
-            if request.schema
-            else request.arguments
-        )
+        arguments = self._read_task("", request.transaction, request.schema, request.arguments)
         if isinstance(arguments, Problem):
             respond(TransactionResult(request.work_id, problem=arguments))
             return
@@ -744,9 +740,8 @@ class UserCodeExecutor:
                 checker = self._history.argument_checker("", request.transaction, function)
                 omitted = checker.find_omitted(arguments, args, kwargs, request.versions)
         except BaseException as error:
-            respond(
-                TransactionResult(request.work_id, problem=self._argument_problem(error, request.transaction, function))
-            )
+            problem = self._argument_problem(error, request.transaction, function)
+            respond(TransactionResult(request.work_id, problem=problem))
             return
         prefetched, fetched = {state.target: state for state in request.prefetched}, fetched or {}
         CALLER.set(request.caller or None)  # Each transaction is an asyncio task with its own context.
@@ -768,14 +763,7 @@ class UserCodeExecutor:
             transaction._check_awaited()
             check_created(returned)
             value = function.encode_result(returned, request.has_callback, request.versions)
-            writes = transaction._collect_writes()
-            pending = transaction._collect_tasks(writes)
-            if omitted is not None:
-                for stored, instance in transaction._stored_and_current():
-                    omitted.before(stored)
-                    omitted.after(instance, pending)
-            tasks = self._finish_tasks(pending)
-            result = TransactionResult(request.work_id, value, None, writes, tasks)
+            result = self._finish_transaction(request.work_id, transaction, value, omitted)
         except GeneratorExit:
             raise  # the coroutine is being garbage collected, so there is no event loop to respond on
         except BaseException as error:  # user code may raise anything
@@ -801,6 +789,18 @@ class UserCodeExecutor:
         if transaction._unreadable is not None:  # That object counts as read, because a repair changes the result.
             result, unused = msgspec.structs.replace(result, unreadable=transaction._unreadable), ()
         respond(msgspec.structs.replace(result, unused_prefetches=unused) if unused else result)
+
+    def _finish_transaction(
+        self, work_id: int, transaction: Transaction, value: bytes, omitted: OmittedFields | None
+    ) -> TransactionResult:
+        """Collect the writes and tasks of a transaction that has returned. Raises if they cannot be committed."""
+        writes = transaction._collect_writes()
+        pending = transaction._collect_tasks(writes)
+        if omitted is not None:
+            for stored, instance in transaction._stored_and_current():
+                omitted.before(stored)
+                omitted.after(instance, pending)
+        return TransactionResult(work_id, value, None, writes, self._finish_tasks(pending))
 
     async def _read_object(
         self,
