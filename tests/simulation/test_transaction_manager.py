@@ -174,3 +174,15 @@ def test_owner_commits_and_exits_during_a_read_of_its_decision(shop: Shop, monke
     shop.recover()
     owner.result()
     assert shop.stock.rows == shop.payments.rows == {"order"}
+
+
+def test_age_is_zero_if_the_clock_is_behind_the_owners(shop: Shop) -> None:
+    async def ages() -> list[float]:
+        await shop.order()
+        client = AsyncClient(shop.nodes.client_addresses(), random=Random(9), wall_clock=lambda: 0)
+        manager = await shop.create_manager(
+            await shop.resources.enter_async_context(client), ModelParticipant(shop.payments)
+        )
+        return [each.age for each in await manager.in_doubt()]
+
+    assert shop.run(ages()) == [0]

@@ -8,6 +8,7 @@ from contextlib import suppress
 from itertools import product
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from quorate.client.zookeeper.client import SessionState, ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss, ServerError
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock
+from quorate.net.failover import OUTCOME_WAIT_S
 from quorate.net.grpc.api import ServerOptions, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code, GrpcError
@@ -99,6 +101,8 @@ class Proxy:
     def __init__(self) -> None:
         self.tasks: list[asyncio.Task[None]] = []
         self._writers: list[asyncio.StreamWriter] = []
+        self.stalls_s: dict[asyncio.Task[None] | None, float] = {}
+        """How long some of the `tasks` hold back the next data that they read."""
 
     async def start(self, server: str) -> None:
         self.server = server
@@ -113,7 +117,7 @@ class Proxy:
     async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError):
             while data := await reader.read(1_000):
-                await asyncio.sleep(len(data) / 10_000)
+                await asyncio.sleep(len(data) / 10_000 + self.stalls_s.pop(asyncio.current_task(), 0))
                 writer.write(data)
 
 
@@ -324,6 +328,20 @@ def test_etcd_lock_does_not_count_an_unacknowledged_keep_alive_as_a_renewal() ->
     world.run(scenario())
 
 
+def test_new_lease_lasts_nearly_its_ttl_and_is_renewed_after_a_third() -> None:
+    world = World(1)
+
+    async def scenario() -> None:
+        async with world.client().lock("a", ttl=30) as lock:
+            remaining_s = []
+            for _ in range(5):
+                remaining_s.append(lock.remaining)
+                await asyncio.sleep(4.5)
+        assert remaining_s == pytest.approx([28.5, 24, 19.5, 25, 20.5], abs=0.1)
+
+    world.run(scenario())
+
+
 async def expect_handover_after_deadline(world: World, holder: AsyncZnodeLock) -> None:
     """Silence the holder and its node, and check that the holder knows of its loss before another client acquires."""
     world.isolate(1)
@@ -356,6 +374,19 @@ def test_znode_lock_is_renewed_while_its_client_is_busy() -> None:
             for _ in range(5):
                 await asyncio.sleep(1)
                 assert await holder.holders() and holder.remaining > 2
+
+    world.run(scenario())
+
+
+def test_idle_zookeeper_client_sleeps_between_its_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(1, zookeeper=True)
+
+    async def scenario() -> None:
+        async with ZooKeeperClient(world.addresses, InOrder(0), 6_000):
+            loop = asyncio.get_running_loop()
+            monkeypatch.setattr(loop, "call_later", timers := Mock(wraps=loop.call_later))
+            await asyncio.sleep(6)
+            assert 3 <= timers.call_count < 50
 
     world.run(scenario())
 
@@ -473,6 +504,34 @@ def test_dead_connection_to_the_only_address_is_replaced() -> None:
     world.run(scenario())
 
 
+def test_write_on_briefly_stalled_connection_keeps_its_outcome() -> None:
+    """The node responds on new connections meanwhile, as it does after a firewall has dropped the old one."""
+    world, proxy = World(1), Proxy()
+
+    async def scenario() -> None:
+        await proxy.start(world.addresses[0])
+        client = world.client([proxy.address])
+        revision = await client.put("a", 1)
+        proxy.stalls_s[proxy.tasks[1]] = OUTCOME_WAIT_S - 0.1
+        assert await client.put("a", 2) == revision + 1
+
+    world.run(scenario())
+
+
+def test_member_without_a_leader_is_not_reported_as_closed_after_the_client_has_left_it() -> None:
+    world = World()
+
+    async def scenario() -> None:
+        client = world.client()
+        await client.get("a")
+        world.isolate(1, is_silent=False)
+        await client.get("a")
+        await asyncio.sleep(5)
+        assert f"{world.addresses[0]} (no leader)" in client._context.etcd.failover.describe()
+
+    world.run(scenario())
+
+
 def test_node_that_passes_probes_but_serves_nothing_is_left() -> None:
     world = World(1)
 
@@ -514,16 +573,19 @@ def test_isolated_node_behind_load_balancer_is_left() -> None:
     world.run(scenario())
 
 
-def test_etcd_client_gets_past_a_hung_address_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("hung_count", [1, 2])
+def test_etcd_client_gets_past_the_hung_addresses_of_a_name(monkeypatch: pytest.MonkeyPatch, hung_count: int) -> None:
     world = World(1)
+    hung_ports = range(9000, 9000 + hung_count)
 
     def connect_by_name(connect: Callable[..., Any], address: object, tls: object, order: AddressOrder) -> Any:
-        host, port = order([f"{CLIENT}:9000", *world.addresses])[0].split(":")
+        host, port = order([*(f"{CLIENT}:{each}" for each in hung_ports), *world.addresses])[0].split(":")
         return connect(host, int(port))
 
     async def scenario() -> None:
-        await asyncio.get_running_loop().create_server(asyncio.Protocol, CLIENT, 9000)
-        client = world.client(["db.example:1"])
+        for port in hung_ports:
+            await asyncio.get_running_loop().create_server(asyncio.Protocol, CLIENT, port)
+        client = world.client(["db.example:1"], timeout=30)
         assert await client.get("a") is None
 
     monkeypatch.setattr("quorate.net.grpc.client.channel.connect_by_name", connect_by_name)
@@ -645,5 +707,22 @@ def test_zookeeper_session_leaves_a_full_server_without_losing_a_read(monkeypatc
                 await write_in_vain()
             assert client._connections == 3
             await client.delete("/a")
+
+    world.run(scenario())
+
+
+def test_zookeeper_session_leaves_a_full_server_as_soon_as_its_reads_have_ended(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = World(zookeeper=True)
+
+    async def scenario() -> None:
+        async with ZooKeeperClient(world.addresses, InOrder(0)) as client:
+            world.fill(1, monkeypatch)
+            with pytest.raises(ServerError, match="may lack disk space"):
+                await client.create("/a")
+            async with asyncio.timeout(0.8):
+                while client.server == world.addresses[0]:
+                    await client.get("/")
 
     world.run(scenario())

@@ -48,6 +48,9 @@ class ScriptedNodes:
 
     def __init__(self, timeout_s: float = 10, distant_s: float = 0.08, responds: bool = True) -> None:
         self.stalled, self.leaderless, self.called = "", "", ""
+        self.refusing = ""
+        """These nodes pass their probes, but refuse every call at once."""
+        self.timeouts_s: list[float] = []
         nodes, round_trips_s = self, {"a": 0.001, "b": 0.002, "c": distant_s}
 
         class ScriptedClient(HttpClient):
@@ -61,6 +64,9 @@ class ScriptedNodes:
                 if path.startswith("/-/"):
                     return await self.probe(path, {})
                 nodes.called += self.host[0]
+                nodes.timeouts_s.append(float(headers["quorate-timeout"]))
+                if self.host[0] in nodes.refusing:
+                    return REFUSAL
                 if self.host[0] not in nodes.stalled:
                     return await self.probe(path, headers)
                 await asyncio.sleep(float(headers["quorate-timeout"]) if responds else 2 * timeout_s)
@@ -118,6 +124,19 @@ def test_client_leaves_a_full_or_leaderless_node_for_one_that_is_not_demoted(pro
         for _ in range(4):
             assert "a" not in await nodes.read(1)
             await asyncio.sleep(0.5)
+        await nodes.sender.close()
+
+    on_simulated_loop(scenario)
+
+
+def test_eventual_request_leaves_time_for_the_other_nodes_and_stays_with_the_one_that_served_it() -> None:
+    async def scenario() -> None:
+        nodes = ScriptedNodes(timeout_s=40)
+        nodes.refusing = "ab"
+        for _ in range(3):
+            await nodes.sender.request_eventual("GET", "/likes/x", "x", "quorum", b"")
+        assert nodes.called == "abccc"
+        assert nodes.timeouts_s[:3] == pytest.approx([20, 20, 40], rel=0.2)
         await nodes.sender.close()
 
     on_simulated_loop(scenario)

@@ -219,6 +219,30 @@ def test_only_part_of_a_burst_is_batched(
     run(server, scenario)
 
 
+def test_request_that_nothing_joins_is_not_sent_as_a_batch(server: quorate.Server, network: Network) -> None:
+    async def scenario(bank: quorate.AsyncObjects) -> None:
+        # The first request of a burst leaves at once, unless the previous burst had a batch.
+        for size, batch_count in (1, 0), (2, 0), (5, 1), (1, 1), (1, 1):
+            await asyncio.gather(*[bank.get(Account, "a") for _ in range(size)])
+            assert network.batch_count == batch_count
+
+    run(server, scenario)
+
+
+def test_batching_pauses_after_a_refusal(
+    server: quorate.Server, network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.client.objects.batcher.REFUSAL_PAUSE_S", 3600)
+    network.failure = ClientResponse(403, {}, b"")
+
+    async def scenario(bank: quorate.AsyncObjects) -> None:
+        for _ in range(3):
+            await asyncio.gather(*[bank.get(Account, "a") for _ in range(5)])
+            assert network.batch_count == 1
+
+    run(server, scenario)
+
+
 def test_retries_cannot_leave_the_test_server(server: quorate.Server) -> None:
     """It must not advertise the default port, on which a development server may be listening."""
     assert dict(server._make_config().advertised_addresses(["objects"])) == {"objects": server.objects.split("//")[1]}

@@ -76,3 +76,13 @@ def test_invalid_ttl_is_rejected(ttl: Any) -> None:
 def test_ttl_and_lease_exclude_each_other(address: str) -> None:
     with quorate.Client(address) as client, client.lease(5) as lease, pytest.raises(ValueError, match="not both"):
         client.put("key", 1, ttl=5, lease=lease)
+
+
+def test_shared_lease_extends_a_ttl_by_at_most_five_percent(address: str) -> None:
+    async def scenario() -> None:
+        async with quorate.AsyncClient(address) as client:
+            for ttl in 19, 399, 1000:
+                await client.put("ttl/extended", 1, ttl=ttl)
+                assert ttl <= await granted_ttl(client, "ttl/extended") <= 1.05 * ttl
+
+    asyncio.run(scenario())

@@ -11,6 +11,7 @@ from typing import cast
 import pytest
 
 from quorate.client.etcd.client import EtcdClient
+from quorate.errors import OutcomeUnknown
 from quorate.net.grpc.api import Call, ServerOptions, UnaryMethod
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.server.server import GrpcServer
@@ -167,5 +168,30 @@ def test_draining_server_finishes_calls_while_new_calls_fail_over() -> None:
             await stop_task
         for server in servers:
             await server.stop()
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
+
+
+def test_close_ends_a_call_on_a_draining_connection_that_has_been_replaced() -> None:
+    async def main() -> None:
+        pending_calls: asyncio.Queue[Call] = asyncio.Queue()
+        methods = {"/etcdserverpb.KV/Put": UnaryMethod(lambda call, _: pending_calls.put_nowait(call))}
+        old, new = (GrpcServer(methods, ServerOptions(drain_timeout_s=2 * TIMEOUT_S)) for _ in range(2))
+        await old.start("127.0.0.1", 0)
+        port = old.listener.port
+        async with EtcdClient([f"127.0.0.1:{port}"], Random(4), timeout_s=2 * TIMEOUT_S) as client:
+            first = asyncio.ensure_future(client.put(PutRequest(key=b"k")))
+            await pending_calls.get()
+            stop_task = asyncio.ensure_future(old.stop())
+            while client.is_connected:  # noqa: ASYNC110 (there is no event to wait for)
+                await asyncio.sleep(0)
+            await new.start("127.0.0.1", port)
+            second = asyncio.ensure_future(client.put(PutRequest(key=b"k")))
+            (await pending_calls.get()).reply(PutResponse().SerializeToString())
+            await second
+            assert not first.done()
+        with pytest.raises(OutcomeUnknown):
+            await first
+        await asyncio.gather(stop_task, new.stop())
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))

@@ -219,3 +219,8 @@ def test_instances_are_shared_with_the_earlier_client(
         expected = {"old": {"zone": "a"}, "new": {"zone": "b"}}
         assert {each.address: each.details for each in client.service("both").instances()} == expected
         assert old.run("{each.address: each.details for each in client.service('both').instances()}") == expected
+
+
+def test_instances_with_the_same_address_have_different_ids(address: str) -> None:
+    with quorate.Client(address) as client:
+        assert len({client.register("many", address="10.0.0.7:80").id for _ in range(1000)}) == 1000

@@ -10,12 +10,15 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import quorate
 from quorate.client.etcd.client import EtcdClient
-from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest
+from quorate.client.etcd.errors import NotExecuted
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest, LeaseRevokeRequest
 from tests.support.cli.runner import cli_argv
 from tests.support.client.recipe_helpers import TIMEOUT_S, revoke_session
 
@@ -119,6 +122,26 @@ def test_force_release_removes_only_the_named_holder(address: str) -> None:
                 await first.release()
             assert not await operator_lock.force_release(token)
             assert second.held and unrelated.held
+
+    asyncio.run(main())
+
+
+def test_force_release_of_a_holder_whose_lease_ends_meanwhile_returns_false(address: str) -> None:
+    async def main() -> None:
+        async with quorate.AsyncClient(address) as client, client.lease(ttl=60) as lease:
+            etcd, lock = client._context.etcd, client.lock("foreign")
+            token = await client.put(f"quorate/locks/foreign/{lease.id:x}", "as etcdctl lock does", lease=lease)
+            revoke = etcd.lease_revoke
+            denial = NotExecuted("denied", EtcdError.PERMISSION_DENIED)
+            with patch.object(etcd, "lease_revoke", side_effect=denial), pytest.raises(quorate.Refused, match="denied"):
+                await lock.force_release(token)
+
+            async def revoke_too_late(request: LeaseRevokeRequest) -> object:
+                await revoke(request)
+                return await revoke(request)
+
+            with patch.object(etcd, "lease_revoke", revoke_too_late):
+                assert not await lock.force_release(token)
 
     asyncio.run(main())
 

@@ -11,6 +11,7 @@ import quorate
 
 PROGRAM = """
 import sys
+import time
 from opentelemetry import metrics, trace
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
@@ -26,6 +27,7 @@ metrics.set_meter_provider(MeterProvider([reader]))
 
 import quorate
 
+started_s = time.monotonic()
 with quorate.Client(sys.argv[1]) as client:
     with trace.get_tracer("app").start_as_current_span("print"), client.lock("printer"):
         client.put("page", 1)
@@ -49,6 +51,9 @@ assert "rpc.client.call.duration" in points
 [scope] = [each for each in reader.get_metrics_data().resource_metrics[0].scope_metrics if each.scope.name == "quorate"]
 bounds = {metric.name: metric.data.data_points[0].explicit_bounds for metric in scope.metrics if metric.unit == "s"}
 assert len(bounds) == 2 and all({0.001, 0.01, 0.1, 1, 10} <= {*each} for each in bounds.values()), bounds
+durations = [(each.min, each.max) for m in scope.metrics if m.unit == "s" for each in m.data.data_points]
+assert all(0 <= least <= most <= time.monotonic() - started_s for least, most in durations), durations
+assert any(most % 1 for _, most in durations), durations
 """
 
 

@@ -196,6 +196,22 @@ def test_session_watches_and_ephemerals_survive_reconnect() -> None:
     on_simulated_loop(scenario)
 
 
+def test_recursive_watch_reports_descendants_but_no_lists_of_children() -> None:
+    async def scenario() -> None:
+        async with FakeEnsemble(1) as cluster, make_client(cluster) as client:
+            events: list[WatchEvent] = []
+            await client.create("/a")
+            await client.add_watch("/a", events.append, recursive=True)
+            await client.get_children("/a", lambda event: None)
+            for path in "/a/b", "/ab":
+                await client.create(path)
+                await client.set(path, b"1")
+            await client.sync()
+            assert events == [WatchEvent(EventType.CREATED, "/a/b"), WatchEvent(EventType.DATA_CHANGED, "/a/b")]
+
+    on_simulated_loop(scenario)
+
+
 def test_watches_that_exceed_one_request_survive_reconnect() -> None:
     async def scenario() -> None:
         async with FakeEnsemble(1) as cluster, make_client(cluster) as client:

@@ -167,3 +167,20 @@ def test_error_does_not_show_a_password_with_a_slash() -> None:
     with pytest.raises(ValueError, match="%2F") as raised:
         ZooKeeperKVClient("zookeeper://ann:hunter/2@localhost:2181", "test")
     assert "hunter" not in str(raised.value)
+
+
+def test_watch_reports_no_deletion_for_a_changed_value(quorate_server: Server) -> None:
+    async def scenario() -> None:
+        async with ZooKeeperKVClient(f"zookeeper://{quorate_server.zookeeper}", "tester") as client:
+            await client.put("/a", "0")
+            changes = client.watch("/a")
+            first = asyncio.ensure_future(next_value(changes, "/a"))
+            while not first.done():
+                await client.put("/a", "1")
+            await client.put("/a", "2")
+            value = first.result()
+            while value == b"1":
+                value = await next_value(changes, "/a")
+            assert value == b"2"
+
+    asyncio.run(asyncio.wait_for(scenario(), scaled(20)))

@@ -14,6 +14,7 @@ import pytest
 
 import quorate
 from quorate import crdt
+from quorate.client.objects.queries import encode_query
 from quorate.objects.model.loader import UserCode
 from quorate.services.objects.http.list_query import ListQuery
 from tests.support.objects.http_api import RawHttpClient
@@ -189,3 +190,14 @@ def test_server_accepts_every_condition_in_the_openapi_document(url: str) -> Non
         value = "2026-01-01T00:00:00Z" if schema["type"] == "string" else json.dumps(schema["type"] == "boolean" or 1)
         value = {"json-array": "[null]", "quorate-cursor": ""}.get(schema.get("format"), value)
         assert http.request("GET", f"/order?{name}={value}")[0] == 200, name
+
+
+def test_longest_conditions_fit_into_a_request_with_a_cursor(url: str) -> None:
+    customers = ["ann", *(letter * 1000 for letter in "abcdefghi"), ""]
+    padding = "x" * (10_000 - len(encode_query({"customer": {"in": customers}})))
+    where, longer = ({"customer": {"in": [*customers[:-1], last]}} for last in (padding, padding + "x"))
+    with quorate.Objects(url) as shop:
+        cursor = shop.page(Order, where=where, limit=1).cursor
+        assert [order.key for order in shop.page(Order, where=where, cursor=cursor)] == ["2"]
+        with pytest.raises(quorate.InvalidCommand, match="10001 characters in a URL, but the limit is 10000"):
+            shop.count(Order, where=longer)
