@@ -186,3 +186,17 @@ def test_age_is_zero_if_the_clock_is_behind_the_owners(shop: Shop) -> None:
         return [each.age for each in await manager.in_doubt()]
 
     assert shop.run(ages()) == [0]
+
+
+@pytest.mark.parametrize("is_enlisted", [False, True])
+def test_block_that_outlasts_its_timeout_aborts(shop: Shop, is_enlisted: bool) -> None:
+    async def order_slowly() -> None:
+        async with shop.survivor.begin(timeout=1) as tx:
+            if is_enlisted:
+                await tx["stock"]
+            await asyncio.sleep(1.1)
+            (await tx["stock"]).append("order")
+
+    with pytest.raises(TransactionAborted, match="exceeded its timeout of 1 s"):
+        shop.run(order_slowly())
+    assert not shop.stock.rows

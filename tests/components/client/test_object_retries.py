@@ -107,6 +107,31 @@ def test_outcome_is_unknown_unless_the_error_is_recorded(
             bank.run(refund, "unknown", 5, idempotency_key="delivered-before")
 
 
+def test_version_mismatch_of_the_first_attempt_is_a_refusal(
+    server: quorate.Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = intercept(monkeypatch, rejection(409, "version_mismatch"))
+    with quorate.Objects(server.objects) as bank, pytest.raises(quorate.VersionMismatch) as raised:
+        bank.call(Account.add, "mismatch", 1)
+    assert isinstance(raised.value, quorate.Refused) and len(ids) == 1
+
+
+def test_own_error_may_have_the_name_of_a_built_in_one() -> None:
+    class ObjectNotFound(quorate.ObjectError):
+        pass
+
+    class Shelf(quorate.Object):
+        def take(self) -> None:
+            raise ObjectNotFound
+
+    with (
+        quorate.Server(objects=[Shelf]) as server,
+        quorate.Objects(server.objects) as shop,
+        pytest.raises(ObjectNotFound),
+    ):
+        shop.call(Shelf.take, "a")
+
+
 def test_primary_changes_while_no_attempt_was_executed(server: quorate.Server, monkeypatch: pytest.MonkeyPatch) -> None:
     ids = intercept(monkeypatch, rejection(503, "unavailable", shard=1))
     with quorate.Objects(server.objects) as bank:

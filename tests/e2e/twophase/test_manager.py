@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import URL, Engine, create_engine, event, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 import quorate
 from quorate.client.twophase.decision_log import DecisionLog
@@ -141,6 +141,17 @@ def test_core_and_orm_changes_commit_and_leave_nothing_behind(shop: Shop, manage
     assert shop.query("payments", "SELECT @@wait_timeout = @@global.wait_timeout") == [1]
     with pytest.raises(RuntimeError, match="has ended"):
         tx["stock"]
+
+
+def test_session_that_chooses_its_own_engine_aborts(shop: Shop, manager: TransactionManager) -> None:
+    class RoutingSession(Session):
+        def get_bind(self, *arguments: Any, **options: Any) -> Any:
+            return shop.engines["stock"]
+
+    with pytest.raises(RuntimeError, match="chooses another engine"), manager.begin() as tx:
+        tx["payments"].execute(INSERT)
+        tx.session("stock", sessionmaker(class_=RoutingSession)).execute(INSERT)
+    assert shop.items() == [[], []]
 
 
 def test_cleanup_does_not_wait_for_the_marker_of_an_unfinished_branch(shop: Shop) -> None:

@@ -190,7 +190,7 @@ def test_close_ends_a_call_on_a_draining_connection_that_has_been_replaced() -> 
             (await pending_calls.get()).reply(PutResponse().SerializeToString())
             await second
             assert not first.done()
-        with pytest.raises(OutcomeUnknown):
+        with pytest.raises(OutcomeUnknown, match="the client closed the connection"):
             await first
         await asyncio.gather(stop_task, new.stop())
 
