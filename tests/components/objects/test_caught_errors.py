@@ -6,7 +6,9 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Any, ClassVar
+from unittest.mock import Mock
 
 import msgspec
 import pydantic
@@ -139,6 +141,19 @@ class Account(_Wallet):
         except Declined:
             self.buy(fallback)
 
+    def buy_unless_overdrawn(self, price: int) -> int:
+        try:
+            self.buy(price)
+        except Declined:
+            if self.balance < 0:
+                raise
+        return self.balance
+
+    async def _pay_slowly(self, t: quorate.Transaction, price: int) -> None:
+        self.balance -= price
+        await t.get(Account, self.key + "-other")
+        raise Declined
+
     def borrow_and_pay(self) -> None:
         self.balance += 30
         self.pay(30)  # Its change alone would restore the stored state.
@@ -253,6 +268,128 @@ class Tally(quorate.Object):
             self.take("tea")
 
 
+@dataclass
+class Meter:
+    """Counts each way in which it is read."""
+
+    reads: int = 0
+
+    def get(self) -> int:
+        self.reads += 1
+        return self.reads
+
+    @property
+    def level(self) -> int:
+        return self.get()
+
+
+@dataclass
+class Gauge:
+    reads: int = 0
+
+    def __len__(self) -> int:
+        self.reads += 1
+        return self.reads
+
+
+class Reported(quorate.ObjectError):
+    def __init__(self, meter: Meter) -> None:
+        meter.reads += 1
+
+
+class Panel(quorate.Object):
+    """Each method changes the state in a way that looks like a read."""
+
+    meters: list[Meter] = [Meter()]  # noqa: RUF012
+    groups: dict[str, dict[str, int]] = {}  # noqa: RUF012
+    serial: int = 0
+
+    @property
+    def next_serial(self) -> int:
+        self.serial += 1
+        return self.serial
+
+    def _getter(self, numbers: object) -> None:
+        require(self.next_serial < 0)
+
+    def _record_getter(self, numbers: object) -> None:
+        require(self.meters[0].level < 0)
+
+    def _record_method(self, numbers: object) -> None:
+        require(self.meters[0].get() < 0)
+
+    def _key_function(self, numbers: object) -> None:
+        require(not sorted([self.meters], key=list.pop))  # type: ignore[arg-type]
+
+    def _iterator(self, numbers: Iterator[int]) -> None:
+        require(not any(numbers))
+
+    def _constructor(self, numbers: object) -> None:
+        raise Reported(self.meters[0])
+
+    def _undeclared_defaultdict(self, numbers: object) -> None:
+        require(self.groups["fruit"]["apple"] > 0)
+
+    def attempt(self, method: str) -> None:
+        if "defaultdict" in method:
+            self.groups["fruit"] = defaultdict(int)
+        with suppress(quorate.ObjectError):
+            getattr(self, method)((self.next_serial for _ in "ab") if method == "_iterator" else None)
+
+
+class Dial(quorate.Object):
+    gauges: list[Gauge] = [Gauge()]  # noqa: RUF012
+
+    def _operator(self) -> None:
+        require(not self.gauges[0])
+
+    def attempt(self, method: str) -> None:
+        with suppress(Declined):
+            getattr(self, method)()
+
+
+class Status(StrEnum):
+    OPEN = "open"
+
+
+class Duplicate(quorate.ObjectError):
+    def __init__(self, name: str) -> None:
+        super().__init__(f"{name} exists")
+        self.name = name
+
+
+@dataclass
+class Member:
+    name: str
+    status: Status = Status.OPEN
+
+    @property
+    def is_open(self) -> bool:
+        return self.status is Status.OPEN
+
+
+class Address(pydantic.BaseModel):
+    city: str = ""
+
+
+class Club(quorate.Object):
+    """Validates first, in the ways that ordinary code does."""
+
+    members: dict[str, Member] = {"ann": Member("ann")}  # noqa: RUF012
+    address: Address = Address()
+
+    def join(self, member: Member) -> None:
+        member = Member(member.name.strip())
+        if self.address.city or any(each.is_open and each == member for each in self.members.values()):
+            raise Duplicate(member.name)
+        self.members[member.name] = member
+
+    def attempt(self, method: str, count: int) -> None:
+        for _ in range(count):
+            with suppress(Duplicate):
+                getattr(self, method)(Member("ann"))
+
+
 class Cart(quorate.EventualObject):
     items: crdt.Set[str]
     views: crdt.Counter
@@ -305,6 +442,9 @@ async def catch_task(t: quorate.Transaction, key: str, catcher: str, how: str) -
     (await t.get(Account, key)).notes.append("committed")
     if catcher == "gather":
         await asyncio.gather(fail(t, key, how), t.create(Account, key + "-sibling"), return_exceptions=True)
+    elif catcher == "async method":
+        with suppress(Declined):
+            await (await t.get(Account, key))._pay_slowly(t, 0 if how == "validate" else 30)
     elif catcher == "group":
         try:
             async with asyncio.TaskGroup() as group:
@@ -342,7 +482,9 @@ async def forget_future(t: quorate.Transaction, how: str) -> None:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[quorate.Server]:
-    with quorate.Server(objects=[Account, Cart, Shelf, Tally, close_account, catch_task, forget_future]) as server:
+    with quorate.Server(
+        objects=[Account, Cart, Club, Dial, Panel, Shelf, Tally, close_account, catch_task, forget_future]
+    ) as server:
         yield server
 
 
@@ -410,9 +552,11 @@ def savepoints(monkeypatch: pytest.MonkeyPatch) -> list[Savepoint]:
     return taken
 
 
-@pytest.mark.parametrize("method", ["add", "add_checked"])
-def test_validation_needs_no_savepoint(client: quorate.Objects, savepoints: list[Savepoint], method: str) -> None:
-    client.call(Shelf.attempt, method, method, 100)
+@pytest.mark.parametrize(("cls", "method"), [(Shelf, "add"), (Shelf, "add_checked"), (Club, "join")])
+def test_validation_needs_no_savepoint(
+    client: quorate.Objects, savepoints: list[Savepoint], cls: Any, method: str
+) -> None:
+    client.call(cls.attempt, method, method, 100)
     assert savepoints == []
 
 
@@ -420,6 +564,30 @@ def test_validation_needs_no_savepoint(client: quorate.Objects, savepoints: list
 def test_change_is_not_mistaken_for_validation(client: quorate.Objects, method: str) -> None:
     client.call(Shelf.attempt, method, method, 20)
     assert client.get(Shelf, method).revision == 0
+
+
+HIDDEN_CHANGES = ["getter", "record_getter", "record_method", "key_function", "iterator", "constructor"]
+
+
+@pytest.mark.parametrize(
+    ("cls", "how"), [*[(Panel, how) for how in (*HIDDEN_CHANGES, "undeclared_defaultdict")], (Dial, "operator")]
+)
+def test_hidden_change_is_undone_as_by_a_savepoint(client: quorate.Objects, cls: Any, how: str) -> None:
+    local, expected = cls(), cls(groups={"fruit": {}}) if "defaultdict" in how else cls()
+    local.attempt(f"_{how}")  # Each call of a local instance has a savepoint.
+    client.call(cls.attempt, how, f"_{how}")
+    assert vars(client.get(cls, how)) == vars(local) == vars(expected)
+
+
+def test_handler_that_may_raise_again_sees_the_earlier_state(client: quorate.Objects) -> None:
+    assert client.call(Account.buy_unless_overdrawn, "again", 30) == 10
+
+
+def test_method_of_a_local_instance_runs_once() -> None:
+    prices = Mock(pop=Mock(side_effect=[0] * 20 + [30, 4]))
+    with pytest.raises(StopIteration):
+        Account(key="ann").buy_all(prices)
+    assert prices.pop.call_count == 23
 
 
 def test_lookup_in_a_defaultdict_is_undone(client: quorate.Objects) -> None:
@@ -449,7 +617,11 @@ def test_eventual_object_keeps_nothing_of_a_caught_method(client: quorate.Object
 
 @pytest.mark.parametrize(
     ("catcher", "how"),
-    [*itertools.product(["gather", "group", "await"], ["assign", "child", "schedule", "delete"]), ("await", "hang")],
+    [
+        *itertools.product(["gather", "group", "await"], ["assign", "child", "schedule", "delete"]),
+        ("await", "hang"),
+        ("async method", "assign"),
+    ],
 )
 def test_asyncio_task_that_fails_after_a_change_commits_nothing(
     client: quorate.Objects, catcher: str, how: str

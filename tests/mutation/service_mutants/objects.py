@@ -252,7 +252,11 @@ MUTANTS: Final = (
     _mutant(
         "caught_method_keeps_its_changes",
         "A method that fails leaves no changes: they are committed if its caller catches the exception",
-        Change("quorate.objects.model.undo", "plan.failures.append((number, function, error))", "pass"),
+        Change(
+            "quorate.objects.model.undo",
+            "plan.record_failure(number, function, error, (*args, *kwargs.values()))",
+            "pass",
+        ),
         check="caught errors",
     ),
     _mutant(

@@ -1,102 +1,239 @@
-"""Recognizes from its bytecode that a method has only read its state before it raised an exception.
+"""Recognizes that a method has only read before it raised an exception.
 
 Such a failure needs no savepoint. Without this shortcut, a bulk import that skips a thousand duplicates would copy the
-state a thousand times. Any unknown instruction or function counts as a change, so on a later Python the shortcut can
-only become rarer. Property getters, operators and the constructors of exceptions are trusted to change no state.
+state a thousand times.
+
+The analysis collects all code that the method may have run. That is its own up to the failure, the globals that it
+loads, and, for the class of each reachable value, the special methods and the attributes whose names occur in that
+code. Property getters, operators and `key=` functions are thus analyzed too. Any unknown instruction, function or class
+counts as a change, so on a later Python the shortcut can only become rarer.
 """
 
 from __future__ import annotations
 
 import builtins
+import dataclasses
 import dis
+import inspect
+import logging
 import re
-from collections import defaultdict
-from datetime import timedelta
+import sys
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from enum import Enum
 from functools import lru_cache
-from types import FunctionType, ModuleType
-from typing import Any, Final, get_origin
+from types import CodeType, FunctionType, MemberDescriptorType, ModuleType
+from typing import Any, Final, NamedTuple, get_origin
+from uuid import UUID
 
-from quorate.objects.model.base import OWNER_ATTR, ObjectBase, now
+from quorate.objects.model.base import ObjectBase, now
 from quorate.objects.model.reflection import object_type_of, walk_types
+from quorate.objects.model.savepoint import SCALAR_TYPES, attribute_names, group_new_values, read_contents
 
 _READING_INSTRUCTIONS: Final = re.compile(
-    r"(LOAD_(FAST|CONST|SMALL_INT|GLOBAL|ATTR|METHOD|ASSERTION|COMMON)|STORE_FAST|BUILD_|BINARY_|UNARY_|UNPACK_|FORMAT_"
-    r"|POP_(JUMP|TOP|ITER)|JUMP_|RETURN_(VALUE|CONST)|(COMPARE|CONTAINS|IS)_OP|(GET|FOR)_ITER|END_FOR|RAISE_VARARGS"
-    r"|CONVERT_VALUE|TO_BOOL|KW_NAMES|EXTENDED_ARG|NOT_TAKEN|LIST_EXTEND).*|CALL|CALL_KW|PRECALL|RESUME|NOP|COPY|SWAP"
+    r"(LOAD_(FAST|CONST|SMALL_INT|GLOBAL|ATTR|METHOD|SUPER|ASSERTION|COMMON|DEREF|CLOSURE)|STORE_(FAST|DEREF)|BUILD_"
+    r"|BINARY_|UNARY_|UNPACK_|FORMAT_|POP_|JUMP_|RETURN_|(COMPARE|CONTAINS|IS)_OP|(GET|FOR)_ITER|END_FOR|RAISE_VARARGS"
+    r"|CONVERT_VALUE|TO_BOOL|KW_NAMES|EXTENDED_ARG|NOT_TAKEN|LIST_(EXTEND|APPEND)|SET_(ADD|UPDATE|FUNCTION)|MAP_ADD"
+    r"|MAKE_(CELL|FUNCTION)|CALL|PRECALL|PUSH_NULL|RESUME|RERAISE|YIELD_VALUE|NOP|COPY|SWAP).*"
 )
-"""`PUSH_NULL` is absent, because it belongs to the call of a variable, which may be any function."""
-_READING_FUNCTIONS: Final = (
-    *(abs, all, any, enumerate, isinstance, len, max, min, now, range, repr, round, sorted, sum, zip),
-    *(bool, Decimal, dict, float, frozenset, int, list, set, str, timedelta, tuple),
+"""A call is harmless in itself, because the function must first be loaded from a global or an attribute."""
+_READING_FUNCTIONS: Final = frozenset(
+    map(id, (abs, all, any, enumerate, isinstance, len, max, min, now, repr, reversed, round, sorted, sum, super, zip))
 )
-_READING_METHODS: Final = frozenset(
-    {"endswith", "get", "items", "keys", "lower", "startswith", "strip", "upper", "values"}
+_LEAF_TYPES: Final = SCALAR_TYPES | {
+    *(date, datetime, time, timedelta, timezone, Decimal, UUID, range, re.Pattern, logging.Logger, MemberDescriptorType)
+}
+"""The types that have no way to change a state."""
+_CONTAINER_TYPES: Final = frozenset({dict, list, set, tuple, frozenset, bytearray, deque, Counter, OrderedDict})
+"""`defaultdict` is absent, because a lookup can add a key to it."""
+_LIBRARIES: Final = ("builtins", "abc", "typing", "enum", "msgspec", "pydantic", "quorate.errors", "quorate.objects")
+"""The special methods of their base classes only read."""
+_READING_ATTRIBUTES: Final = frozenset(
+    {"count", "get", "index", "items", "keys", "values", "key", "caller", "revision", "name", "value"}
 )
-_MAX_DEPTH: Final = 4
+"""The attributes of containers and of the base classes of `_LIBRARIES` that only read."""
+_UNREACHABLE_METHODS: Final = re.compile(
+    r"__(init|post_init|(set|del)(attr|item)|i(add|sub|mul|or|and|xor)|[gs]etstate|replace|upgrade|annotate\w*)__"
+)
+"""The special methods of a value that reading instructions never call."""
 
 
-def has_only_read(function: Any, args: tuple[Any, ...], error: BaseException) -> bool:
-    """Return True only if a method has changed nothing. The caller of the method has just caught `error`."""
-    entry = error.__traceback__ and error.__traceback__.tb_next
-    if entry is None or entry.tb_frame.f_code is not function.__code__ or not args:
+class _MayChange(Exception):
+    """Ends an analysis that has found something unknown."""
+
+
+class _Names(NamedTuple):
+    globals: frozenset[str]
+    attributes: frozenset[str]
+
+
+def has_only_read(function: FunctionType, offset: int, arguments: Iterable[object]) -> bool:
+    """Return True only if the calls of a function that failed at the instruction `offset` have changed nothing."""
+    try:
+        _Analysis(function, offset, arguments).run()
+    except _MayChange:
         return False
-    if not isinstance(args[0], ObjectBase) or any(map(_changes_when_read, map(type, args))):
-        return False
-    cls: type = type(args[0])
-    return _only_reads(function, cls, entry.tb_lasti, 0)
-
-
-@lru_cache(maxsize=1024)
-def _changes_when_read(cls: type) -> bool:
-    """Return whether a class is a `defaultdict` or an object that has one, to which a lookup can add a key."""
-    hints = walk_types(object_type_of(cls).hints.values()) if issubclass(cls, ObjectBase) else [cls]
-    return any((get_origin(hint) or hint) is defaultdict for hint in hints)
-
-
-@lru_cache(maxsize=4096)
-def _only_reads(function: FunctionType, cls: type | None, end: int, depth: int) -> bool:
-    """Return whether all paths to the instruction at offset `end` only read. `cls` is the class of `self`, if any."""
-    code, instructions = function.__code__, [*dis.get_instructions(function)]
-    if code.co_exceptiontable or depth > _MAX_DEPTH:
-        return False
-    for instruction in instructions:  # A loop also runs the instructions that follow.
-        if instruction.opcode in dis.hasjrel and instruction.argval <= end:
-            end = max(end, instruction.offset)
-    pending = [instruction for instruction in reversed(instructions) if instruction.offset <= end]
-    loaded_self = False
-    while pending:
-        instruction = pending.pop()
-        name, callee, receiver = instruction.opname, None, None
-        if not _READING_INSTRUCTIONS.fullmatch(name) or (name == "BINARY_OP" and instruction.argrepr.endswith("=")):
-            return False
-        is_call = name == "LOAD_METHOD" or (name in ("LOAD_GLOBAL", "LOAD_ATTR") and "NULL" in instruction.argrepr)
-        if name == "LOAD_GLOBAL":
-            callee = function.__globals__.get(instruction.argval, vars(builtins).get(instruction.argval))
-            while pending and pending[-1].opname == "LOAD_ATTR" and "NULL" not in pending[-1].argrepr:
-                attribute = pending.pop().argval
-                callee = getattr(callee, attribute, None) if isinstance(callee, ModuleType) else None
-            if pending and pending[-1].opname == "PUSH_NULL" and callee is not None:  # Python 3.13 puts it last.
-                is_call = bool(pending.pop())
-        elif is_call and loaded_self:
-            callee, receiver = _original_method(cls, instruction.argval), cls
-        elif is_call and instruction.argval in _READING_METHODS and not _original_method(cls, instruction.argval):
-            is_call = False
-        if is_call and not _is_reading_function(callee, receiver, depth):
-            return False
-        loaded_self = cls is not None and name.startswith("LOAD_FAST") and (instruction.argval,) == code.co_varnames[:1]
     return True
 
 
-def _original_method(cls: type | None, name: str) -> object:
-    """Return the function that `undo.undoable` has wrapped for a method of the class, or None."""
-    method = getattr(cls, name, None)
-    return getattr(method, "__wrapped__", None) if hasattr(method, OWNER_ATTR) else None
+class _Analysis:
+    """Visits the reachable values and code until it finds no more, or raises `_MayChange`."""
+
+    def __init__(self, function: FunctionType, offset: int, arguments: Iterable[object]) -> None:
+        self._pending = [*arguments]
+        self._attributes: set[str] = set()
+        self._namespaces: set[type | ModuleType] = {dict, list, set}
+        """The classes and modules in which the code may look up `_attributes`."""
+        self._add_function(function, offset)
+
+    def run(self) -> None:
+        seen: dict[int, object] = {}
+        while True:
+            for namespace in self._namespaces:
+                self._pending += self._members(namespace)
+            groups, self._pending = group_new_values(self._pending, seen), []
+            if not groups:
+                return
+            for cls, values in groups:
+                self._visit(cls, values)
+
+    def _visit(self, cls: Any, values: list[Any]) -> None:
+        if cls in _LEAF_TYPES:
+            return
+        if cls is FunctionType:
+            for function in values:
+                self._add_function(function)
+        elif cls is ModuleType:
+            self._namespaces.update(values)
+        elif issubclass(cls, type):
+            for each in values:
+                self._add_constructor(each)
+        elif issubclass(cls, ObjectBase):
+            self._pending += map(vars, values)
+            # The values of a field may have been removed since the failure.
+            declared = [get_origin(hint) or hint for hint in walk_types(object_type_of(cls).hints.values())]
+            self._namespaces.update([cls], filter(_has_behavior, declared))
+        elif issubclass(cls, Enum):
+            self._namespaces.add(cls)
+            self._pending += [member.value for member in values]
+        elif cls in _CONTAINER_TYPES or attribute_names(cls) or issubclass(cls, tuple):
+            self._namespaces.add(cls)
+            for column in read_contents(cls, values):
+                self._pending += column
+        elif not _READING_FUNCTIONS.issuperset(map(id, values)):
+            raise _MayChange
+
+    def _add_function(self, function: FunctionType, offset: int = sys.maxsize, is_constructor: bool = False) -> None:
+        if id(function) in _READING_FUNCTIONS:
+            return
+        names = _loaded_names(function.__code__, offset, is_constructor)
+        if names is None or not {"__class__"}.issuperset(function.__code__.co_freevars):
+            raise _MayChange
+        self._attributes |= names.attributes
+        self._pending += [function.__globals__.get(name, vars(builtins).get(name)) for name in names.globals]
+        self._pending += [function.__defaults__, function.__kwdefaults__]
+
+    def _add_constructor(self, cls: type) -> None:
+        if cls in _LEAF_TYPES or id(cls) in _READING_FUNCTIONS:
+            return
+        if dataclasses.is_dataclass(cls):
+            factories = [field.default_factory for field in dataclasses.fields(cls)]
+            self._pending += [factory for factory in factories if factory is not dataclasses.MISSING]
+        elif cls not in _CONTAINER_TYPES and not issubclass(cls, BaseException | Enum):
+            raise _MayChange
+        self._namespaces.add(cls)
+        for base in cls.__mro__:
+            for name in ("__init__", "__post_init__", "__setattr__"):
+                if type(function := vars(base).get(name)) is FunctionType and _is_user_code(base, function):
+                    self._add_function(function, is_constructor=True)
+
+    def _members(self, namespace: type | ModuleType) -> Iterator[object]:
+        """Yield the members of a class or module that the code may use."""
+        if isinstance(namespace, ModuleType):
+            yield from [getattr(namespace, name, None) for name in self._attributes]
+            return
+        for base in namespace.__mro__:
+            if base in _LEAF_TYPES:
+                continue
+            if base in _CONTAINER_TYPES or _is_from_library(base):
+                if (self._attributes & vars(base).keys()) - _READING_ATTRIBUTES:
+                    raise _MayChange
+                continue
+            for name, member in vars(base).items():
+                if name in self._attributes or _is_called_implicitly(base, name, member):
+                    yield _code_of(member)
 
 
-def _is_reading_function(callee: Any, cls: type | None, depth: int) -> bool:
-    if any(callee is known for known in _READING_FUNCTIONS):
-        return True
-    if isinstance(callee, type):
-        return issubclass(callee, BaseException)
-    return type(callee) is FunctionType and _only_reads(callee, cls, len(callee.__code__.co_code), depth + 1)
+def _is_from_library(definition: object) -> bool:
+    module = f"{getattr(definition, '__module__', '')}."
+    return any(module.startswith(f"{library}.") for library in _LIBRARIES)
+
+
+def _has_behavior(hint: Any) -> bool:
+    cls: type = hint if isinstance(hint, type) else object
+    return bool(attribute_names(cls)) or issubclass(cls, dict | tuple | Enum)
+
+
+def _is_called_implicitly(cls: type, name: str, member: Any) -> bool:
+    if name[0] != "_" or name[-1] != "_" or _UNREACHABLE_METHODS.fullmatch(name) or not inspect.isroutine(member):
+        return False
+    if not isinstance(function := getattr(member, "__func__", member), FunctionType):
+        return cls.__module__ == "collections"  # such as `defaultdict.__missing__`
+    return _is_user_code(cls, function)
+
+
+def _is_user_code(cls: type, function: FunctionType) -> bool:
+    is_generated = dataclasses.is_dataclass(cls) and inspect.unwrap(function).__code__.co_filename == "<string>"
+    return not is_generated and not _is_from_library(function)
+
+
+def _code_of(member: Any) -> object:
+    """Return the function that runs if a member of a class is read or called, or else the member itself."""
+    if type(member).__module__ in ("quorate.objects.model.object", "enum") and not isinstance(member, type):
+        return None  # It forwards to the member of a base class, or to that of an enum.
+    if type(member) is property:
+        member = member.fget
+    elif type(member) in (staticmethod, classmethod):
+        member = member.__func__
+    is_wrapper = type(member) is FunctionType and member.__globals__.get("__package__") == __package__
+    return getattr(member, "__wrapped__", member) if is_wrapper else member  # see `undo.undoable`
+
+
+@lru_cache(maxsize=4096)
+def _loaded_names(code: CodeType, end: int, is_constructor: bool = False) -> _Names | None:
+    """Return the names that the paths to the instruction at offset `end` load, or None if one of them may write.
+
+    The constructor of an exception or a dataclass may assign to the attributes of the new instance.
+    """
+    instructions = [*dis.get_instructions(code)]
+    for instruction in instructions:  # A loop also runs the instructions that follow, and so may a handler.
+        if code.co_exceptiontable or (instruction.opcode in dis.hasjrel and instruction.argval <= end):
+            end = max(end, instruction.offset)
+    global_names: set[str] = set()
+    attributes: set[str] = set()
+    loaded_self = False
+    for instruction in instructions:
+        name, argument = instruction.opname, instruction.argval
+        if instruction.offset > end:
+            break
+        if name == "STORE_ATTR" and is_constructor and loaded_self and not instruction.is_jump_target:
+            pass
+        elif not _READING_INSTRUCTIONS.fullmatch(name) or (name == "BINARY_OP" and instruction.argrepr.endswith("=")):
+            return None
+        elif name == "LOAD_GLOBAL":
+            global_names.add(argument)
+        elif name.startswith(("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER")):
+            if not (is_constructor and argument == "__init__"):
+                attributes.add(argument)
+        elif isinstance(argument, CodeType):  # a lambda or a comprehension
+            if (nested := _loaded_names(argument, sys.maxsize)) is None:
+                return None
+            global_names |= nested.globals
+            attributes |= nested.attributes
+        variables = argument if isinstance(argument, tuple) else (argument,)
+        loaded_self = name.startswith("LOAD_FAST") and variables[-1:] == code.co_varnames[:1]
+    if any(name.startswith(("__", "format")) for name in attributes):  # Both can reach attributes by other names.
+        return None
+    return _Names(frozenset(global_names), frozenset(attributes))

@@ -7,9 +7,10 @@ and its later changes to them would be lost.
 from __future__ import annotations
 
 import dataclasses
-from collections import deque
-from collections.abc import Callable, Collection, Iterable
-from functools import lru_cache, partial
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable
+from functools import lru_cache
+from itertools import chain, islice, repeat
 from operator import is_
 from types import NoneType
 from typing import Any, Final
@@ -22,7 +23,9 @@ from quorate.objects.model.base import ObjectBase
 from quorate.values.models import is_model
 
 SCALAR_TYPES: Final = frozenset({NoneType, bool, int, float, str, bytes})
-_MISSING: Final = object()
+_CONTAINERS: Final = (dict, list, deque, set, bytearray, tuple, frozenset)
+_MISSING: Final = range(0)
+"""Stands for an attribute that is not set. No state holds a range."""
 
 
 class Restorable:
@@ -30,51 +33,92 @@ class Restorable:
 
 
 class Savepoint:
-    """A shallow copy of every container and record that is reachable from some objects or transactions."""
+    """A shallow copy of every container and record that is reachable from some objects or transactions.
+
+    It handles all values of one class and depth together, so that the loops over a large state run in C.
+    """
 
     def __init__(self, roots: Iterable[object]) -> None:
-        self._restorers: list[Callable[[], None]] = []
+        self._groups: list[tuple[type, list[Any], list[list[Any]]]] = []
+        self._stores: list[tuple[EntryStore, dict[Any, Any], dict[Any, Any]]] = []
         seen: dict[int, object] = {}
         pending = [*roots]
         while pending:
-            value = pending.pop()
-            if type(value) not in SCALAR_TYPES and id(value) not in seen:
-                seen[id(value)] = value
-                parts = self._record(value)
-                if not SCALAR_TYPES.issuperset(map(type, parts)):
-                    pending += parts
+            groups, pending = group_new_values(pending, seen), []
+            for cls, values in groups:
+                if issubclass(cls, CRDT):
+                    pending += [value._store for value in values]
+                elif issubclass(cls, EntryStore):
+                    self._stores += [(store, {**store.entries}, {**store.journal}) for store in values]
+                elif contents := read_contents(cls, values):
+                    self._groups.append((cls, values, contents))
+                    for column in contents:
+                        pending += column
+
+    def __enter__(self) -> None:
+        """Begin a block whose changes are undone if it raises an exception."""
+
+    def __exit__(self, error_type: type[BaseException] | None, *details: object) -> None:
+        if error_type is not None:
+            self.restore()
 
     def restore(self) -> None:
         """Undo all changes. A value that has not changed is not touched, because the caller may be iterating it."""
-        for restore in self._restorers:
-            restore()
+        for cls, values, contents in self._groups:
+            current = read_contents(cls, values)
+            if issubclass(cls, _CONTAINERS) and current[0] == contents[0]:
+                current[0] = contents[0]  # Equal lengths need not be identical.
+            if not all(map(_is_same, current, contents)):
+                _restore_group(cls, values, contents)
+        for store, entries, journal in self._stores:
+            if store.entries != entries:
+                store.replace(entries)
+            store.journal = journal
 
-    def _record(self, value: Any) -> Collection[object]:
-        """Record the contents of one value, and return those of its parts that may be mutable too."""
-        if isinstance(value, dict):
-            values = [*value.values()]
-            self._restorers.append(partial(_restore_dict, value, [*value], values))
-            return values
-        if isinstance(value, (list, deque, set, bytearray)):
-            items = [*value]
-            self._restorers.append(partial(_restore_items, value, items))
-            return items
-        if isinstance(value, (tuple, frozenset)):
-            return value
-        cls: type = type(value)
-        if names := _attribute_names(cls):
-            attributes = {name: getattr(value, name, _MISSING) for name in names}
-            self._restorers.append(partial(_restore_attributes, value, attributes))
-            return attributes.values()
-        if isinstance(value, CRDT):
-            return [value._store]
-        if isinstance(value, EntryStore):
-            self._restorers.append(partial(_restore_store, value, {**value.entries}, {**value.journal}))
-        return ()
+
+def group_new_values(values: list[Any], seen: dict[int, object]) -> list[tuple[type, list[Any]]]:
+    """Group values by class, without scalars and those that are in `seen`. Add the others to `seen`, by their id."""
+    if SCALAR_TYPES.issuperset(map(type, values)):
+        return []
+    groups: defaultdict[type, list[Any]] = defaultdict(list)
+    for value in values:
+        if type(value) not in SCALAR_TYPES and (identity := id(value)) not in seen:
+            seen[identity] = value
+            groups[type(value)].append(value)
+    return [*groups.items()]
+
+
+def read_contents(cls: type, values: list[Any]) -> list[list[Any]]:
+    """Return the contents of some instances of one class as columns.
+
+    For containers, these are their lengths, all their items or keys, and the values of dicts. Records have a column for
+    each of their `attribute_names`. Other classes have none.
+    """
+    if issubclass(cls, _CONTAINERS):
+        columns: list[list[Any]] = [[*map(len, values)], [*chain.from_iterable(values)]]
+        return [*columns, [*chain.from_iterable(map(cls.values, values))]] if issubclass(cls, dict) else columns
+    return [[*map(getattr, values, repeat(name), repeat(_MISSING))] for name in attribute_names(cls)]
+
+
+def _restore_group(cls: Any, values: list[Any], contents: list[list[Any]]) -> None:
+    if issubclass(cls, (dict, list, deque, set, bytearray)):
+        lengths, *columns = map(iter, contents)
+        for value, length in zip(values, lengths, strict=True):
+            items = [*islice(columns[0], length)]
+            if isinstance(value, dict):
+                _restore_dict(value, items, [*islice(columns[1], length)])
+            else:
+                _restore_items(value, items)
+    elif not issubclass(cls, (tuple, frozenset)):
+        assign = setattr if issubclass(cls, msgspec.Struct) else object.__setattr__  # which runs no validator
+        for name, column in zip(attribute_names(cls), contents, strict=True):
+            for record, value in zip(values, column, strict=True):
+                if value is not _MISSING and getattr(record, name, _MISSING) is not value:
+                    assign(record, name, value)
 
 
 @lru_cache(maxsize=1024)
-def _attribute_names(cls: type) -> tuple[str, ...]:
+def attribute_names(cls: type) -> tuple[str, ...]:
     """Return the attributes that hold the contents of an object or a record. Other classes have none."""
     if issubclass(cls, ObjectBase | Restorable):
         return "__dict__", "_quorate_tasks"
@@ -109,16 +153,3 @@ def _restore_items(container: list[Any] | deque[Any] | set[Any] | bytearray, ite
             container.update(items)
         else:
             container.extend(items)
-
-
-def _restore_attributes(record: object, attributes: dict[str, object]) -> None:
-    assign = setattr if isinstance(record, msgspec.Struct) else object.__setattr__  # which runs no validator
-    for name, value in attributes.items():
-        if value is not _MISSING and getattr(record, name, _MISSING) is not value:
-            assign(record, name, value)
-
-
-def _restore_store(store: EntryStore, entries: dict[Any, Any], journal: dict[Any, Any]) -> None:
-    if store.entries != entries:
-        store.replace(entries)
-    store.journal = journal

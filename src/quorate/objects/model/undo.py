@@ -8,10 +8,13 @@ A call that has evidently only read before it failed needs neither, see `failure
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
+import traceback
 from collections.abc import Callable, Hashable
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from types import FunctionType
 from typing import Any, Final
 
@@ -22,6 +25,16 @@ from quorate.objects.model.savepoint import SCALAR_TYPES, Savepoint
 
 FIRST_CALLS: Final = frozenset(range(-16, 17))
 """The numbers of the calls and asyncio tasks that may be protected in a first run, which bounds the cost of that."""
+
+
+@dataclass(slots=True)
+class _Failures:
+    """The unprotected calls of one function that have failed at the same instruction."""
+
+    error: BaseException | None
+    """Their exception, or None if they have several."""
+    numbers: list[int] = field(default_factory=list)
+    arguments: list[object] = field(default_factory=list)
 
 
 class UndoPlan:
@@ -36,65 +49,103 @@ class UndoPlan:
         self.root: Any = None
         """The object or the transaction, from which all states of the request are reachable."""
         self.call_count = 0
-        self.failures: list[tuple[int, Hashable, BaseException | None]] = []
-        """The number, the function and the exception of each unprotected call that has failed."""
+        self.failures: dict[tuple[Any, int | None], _Failures] = {}
+        """By function and offset of the failed instruction. An asyncio task has a name and no offset."""
 
-    def next_plan(self, error: BaseException | None) -> UndoPlan | None:
+    def record_failure(
+        self, number: int, function: Hashable, error: BaseException | None = None, arguments: tuple[object, ...] = ()
+    ) -> None:
+        """Record the failure of an unprotected call or asyncio task. The caller has just caught `error`."""
+        entry = error.__traceback__.tb_next if error is not None and error.__traceback__ else None
+        failures = self.failures.setdefault((function, entry.tb_lasti if entry else None), _Failures(error))
+        if failures.error is not error:
+            failures.error = None
+        failures.numbers.append(number)
+        failures.arguments += arguments
+
+    def has_failed_changes(self) -> bool:
+        """Forget the failures of calls that have only read, and return whether any others remain."""
+        self.failures = {
+            (function, offset): failures
+            for (function, offset), failures in self.failures.items()
+            if offset is None or not has_only_read(function, offset, failures.arguments)
+        }
+        return bool(self.failures)
+
+    def next_plan(self, error: BaseException) -> UndoPlan | None:
         """Return the plan for another run, or None if the outcome stands. `error` is what this run has raised."""
-        failures, self.failures = self.failures, []
-        if all(error is not None and raised is error for _, _, raised in failures):
+        is_uncaught = all(failures.error is error for failures in self.failures.values()) and not _was_caught(error)
+        if is_uncaught or not self.has_failed_changes():
+            self.failures = {}
             return None
-        protected = self.protected.union([number for number, _, _ in failures])
+        protected = self.protected.union(*[failures.numbers for failures in self.failures.values()])
         if self.run_number > 1:  # Other calls fail in each run, because of the earlier undos or of random values.
-            protected = protected.union([function for _, function, _ in failures])
+            protected = protected.union([function for function, _ in self.failures])
+        self.failures = {}
         return UndoPlan(protected, self.run_number + 1)
+
+
+def _was_caught(error: BaseException) -> bool:
+    """Return whether user code has raised an exception again, which may have depended on the failed call's changes."""
+    return any(
+        frame.f_lineno != line and not frame.f_globals.get("__name__", "").startswith("quorate.objects.")
+        for frame, line in traceback.walk_tb(error.__traceback__)
+    )
 
 
 UNDO_PLAN: Final[ContextVar[UndoPlan | None]] = ContextVar("quorate_undo_plan", default=None)
 """The plan of the running method call or transaction. It is None outside of them, as in a unit test."""
+_LOCAL_ROOTS: Final[ContextVar[tuple[object, ...]]] = ContextVar("quorate_local_roots", default=())
+"""The objects of the running calls that have no plan."""
 
 
 def undoable(function: Any) -> Any:
-    """Return a version of a synchronous function that leaves no changes if it fails, and anything else unchanged."""
+    """Return a version of a function that leaves no changes if it fails. A generator or other value is unchanged."""
     if (
         type(function) is not FunctionType
-        or function.__code__.co_flags & (inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR)
+        or function.__code__.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR)
         or is_undoable(function)
     ):
         return function
-    return functools.wraps(function)(_wrap(function))
+    wrap = _wrap_coroutine if function.__code__.co_flags & inspect.CO_COROUTINE else _wrap
+    return functools.wraps(function)(wrap(function))
+
+
+def _wrap_coroutine(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Run a private `async` method as an asyncio task, whose failure after a change fails the transaction."""
+
+    async def await_method(*args: Any, **kwargs: Any) -> Any:
+        coroutine = function(*args, **kwargs)
+        return await (coroutine if UNDO_PLAN.get() is None else asyncio.create_task(coroutine))
+
+    return await_method
 
 
 def _wrap(function: Callable[..., Any]) -> Callable[..., Any]:
     def call_method(*args: Any, **kwargs: Any) -> Any:
         plan = UNDO_PLAN.get()
         if plan is None:
-            return _call_locally(function, args, kwargs)
+            with _LocalCall(args, kwargs):
+                return function(*args, **kwargs)
         number = plan.call_count = plan.call_count + 1
         if plan.protected and (number in plan.protected or function in plan.protected):
-            savepoint = Savepoint(_reachable(plan.root, args, kwargs))
-            try:
+            with Savepoint(_reachable(plan.root, args, kwargs)):
                 return function(*args, **kwargs)
-            except BaseException:
-                savepoint.restore()
-                raise
         try:
-            return function(*args, **kwargs)
+            return function(*args, **kwargs) if kwargs else function(*args)  # The latter copies no dict.
         except BaseException as error:
-            if has_only_read(function, (*args, *kwargs.values()), error):
-                raise
-            plan.failures.append((number, function, error))
+            plan.record_failure(number, function, error, (*args, *kwargs.values()))
             raise
 
     return call_method
 
 
-_WRAPPER_CODE: Final = _wrap(print).__code__
+_WRAPPER_CODES: Final = (_wrap(print).__code__, _wrap_coroutine(print).__code__)
 
 
 def is_undoable(function: object) -> bool:
     # An attribute would not do, because `functools.wraps` copies it to a user's decorator.
-    return getattr(function, "__code__", None) is _WRAPPER_CODE
+    return getattr(function, "__code__", None) in _WRAPPER_CODES
 
 
 def _reachable(root: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[object]:
@@ -108,28 +159,17 @@ def _reachable(root: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> l
     return objects if len(objects) == len(values) else [*objects, root]
 
 
-def _call_locally(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Run the outermost call on an instance that no worker manages, and undo failures as a worker would."""
-    objects = [value for value in (*args, *kwargs.values()) if isinstance(value, ObjectBase)]
-    if all(map(is_read_only, objects)):
-        return function(*args, **kwargs)
-    savepoint = Savepoint(objects)
-    arguments = Savepoint([value for value in (*args, *kwargs.values()) if not isinstance(value, ObjectBase)])
-    plan: UndoPlan | None = UndoPlan(FIRST_CALLS)
-    while True:
-        assert plan is not None
-        plan.root = objects
-        previous = UNDO_PLAN.set(plan)
-        try:
-            result = function(*args, **kwargs)
-        except BaseException as error:
-            if (plan := plan.next_plan(error)) is None:
-                savepoint.restore()
-                raise
-        else:
-            if (plan := plan.next_plan(None)) is None:
-                return result
-        finally:
-            UNDO_PLAN.reset(previous)
-        savepoint.restore()
-        arguments.restore()  # The next run must find them as the first one did.
+class _LocalCall:
+    """Protects a call that no worker manages. It always gets a savepoint, because a test would notice a second run."""
+
+    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        objects = [value for value in (*args, *kwargs.values()) if isinstance(value, ObjectBase)]
+        self._roots = (*_LOCAL_ROOTS.get(), *[each for each in objects if not is_read_only(each)])
+        self._savepoint = Savepoint(_reachable(self._roots, args, kwargs) if self._roots else ())
+
+    def __enter__(self) -> None:
+        self._previous = _LOCAL_ROOTS.set(self._roots)
+
+    def __exit__(self, error_type: type[BaseException] | None, *details: object) -> None:
+        _LOCAL_ROOTS.reset(self._previous)
+        self._savepoint.__exit__(error_type)

@@ -470,7 +470,7 @@ class UserCodeExecutor:
             value = method.encode_result(
                 run.__wrapped__(cached.instance, *args, **kwargs), call.has_callback, call.versions
             )
-            if plan.failures:
+            if plan.failures and plan.has_failed_changes():
                 raise _FailureNotUndone
             state = object_type.encode_state(cached.instance, cached.state, cached.formats)
             if object_type.constraints.fields and state != cached.state:
@@ -597,7 +597,7 @@ class UserCodeExecutor:
             if omitted is not None:
                 omitted.before(instance)
             value = method.encode_result(method.run(instance, *args, **kwargs), False, call.versions)
-            if plan.failures:
+            if plan.failures and plan.has_failed_changes():
                 raise _FailureNotUndone
             if omitted is not None:
                 omitted.after(instance)
@@ -758,7 +758,7 @@ class UserCodeExecutor:
         UNDO_PLAN.set(plan)
         try:
             returned = await self._environment.await_transaction(function.run(transaction, *args, **kwargs))
-            if plan.failures:
+            if plan.failures and plan.has_failed_changes():
                 raise _FailureNotUndone
             transaction._check_awaited()
             check_created(returned)

@@ -164,7 +164,7 @@ async def _check_tasks(attempt: _Attempt) -> None:
                 "inside the task"
             )
         if task.watcher is None and name not in _ATOMIC_OPERATIONS:
-            attempt.plan.failures.append((-number, name, None))
+            attempt.plan.record_failure(-number, name)
     # asyncio reports an unretrieved exception when its future is freed, which a traceback's variables would delay.
     for task in attempt.tasks:
         if (error := _error_of(task)) is not None:
