@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, suppress
 from random import Random
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import pytest
 
@@ -188,15 +189,13 @@ def test_age_is_zero_if_the_clock_is_behind_the_owners(shop: Shop) -> None:
     assert shop.run(ages()) == [0]
 
 
-@pytest.mark.parametrize("is_enlisted", [False, True])
-def test_block_that_outlasts_its_timeout_aborts(shop: Shop, is_enlisted: bool) -> None:
+def test_each_branch_gets_the_rest_of_the_timeout(shop: Shop) -> None:
     async def order_slowly() -> None:
-        async with shop.survivor.begin(timeout=1) as tx:
-            if is_enlisted:
-                await tx["stock"]
-            await asyncio.sleep(1.1)
-            (await tx["stock"]).append("order")
+        async with shop.survivor.begin(timeout=10) as tx:
+            for name in ("stock", "payments"):
+                await asyncio.sleep(3)
+                (await tx[name]).append("order")
 
-    with pytest.raises(TransactionAborted, match="exceeded its timeout of 1 s"):
+    with patch.object(ModelParticipant, "begin", autospec=True, side_effect=ModelParticipant.begin) as begin:
         shop.run(order_slowly())
-    assert not shop.stock.rows
+    assert [call.args[-1] for call in begin.call_args_list] == pytest.approx([7, 4], abs=0.1)

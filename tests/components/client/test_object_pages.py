@@ -89,16 +89,16 @@ def test_filter_applies_to_all_pages_of_tasks(shop: quorate.Objects) -> None:
     assert [*shop.tasks(Ticket, KEYS[0])] == tasks[:60] + tasks[120:180]
 
 
-def test_export_follows_short_pages_of_both_kinds_of_class(
-    server: quorate.Server, shop: quorate.Objects, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for key in KEYS[:25]:
-        shop.call(Visits.add, key)
-    monkeypatch.setattr(listing, "MAX_PAGE_SIZE", 20)
+@pytest.mark.integration
+def test_export_has_all_pages_of_an_eventually_consistent_class(server: quorate.Server) -> None:
+    keys = [f"{number:04}" for number in range(1_001)]
 
-    async def export() -> list[tuple[str, str]]:
-        async with quorate.AsyncObjects(server.objects) as client:
-            pages = export_pages(client._sender, [])
-            return [(name, json.loads(line)["key"]) async for name, lines in pages for line in lines]
+    async def export() -> list[str]:
+        async with quorate.AsyncObjects(server.objects, timeout=scaled(60)) as client:
+            for key in keys:
+                await client.call(Visits.add, key)
+            return [
+                json.loads(line)["key"] async for _, lines in export_pages(client._sender, ["Visits"]) for line in lines
+            ]
 
-    assert asyncio.run(export()) == [("Ticket", key) for key in KEYS] + [("Visits", key) for key in KEYS[:25]]
+    assert asyncio.run(export()) == keys

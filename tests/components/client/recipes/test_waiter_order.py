@@ -195,6 +195,8 @@ def test_rounds_of_a_double_barrier_admit_the_oldest_waiters(address: str) -> No
             await line.expect(0, 1)
             await line.arrive(5)
             await line.give_up(3)
+            running = await clients[0].get("quorate/double-barriers/arrival/round")
+            assert running is not None and running.revision == line.locks[0].token, "no other round has started"
             await line.release(1)
             await line.expect(0)
             await line.release(0)
