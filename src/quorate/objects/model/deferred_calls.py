@@ -163,7 +163,10 @@ def _describe_declaration(function: Callable[..., Any]) -> tuple[ClassVersions, 
     result = DeclaredType(function_type_hints(function, function.__qualname__).get("return"))
     if any(is_model(part.cls) for part in result.walk()):
         entries.append(UNSET_FIELDS)
-    return tuple(entries), KnownFields(records) if (records := parameter_records(function)) else None
+    parameters = [*_cached_signature(function).parameters.values()][receiver_count(function) :]
+    if (records := parameter_records(function)) or any(each.default is not each.empty for each in parameters):
+        return tuple(entries), KnownFields([each.name for each in parameters], records)
+    return tuple(entries), None
 
 
 def check_task_arguments(function: Callable[..., Any], body: bytes) -> None:

@@ -194,11 +194,12 @@ class RemoteFunction:
         self._parameter_names = self.arguments_struct.__struct_fields__
         self._decoder = InputDecoder(self.arguments_struct, partial(decode_custom_type, mode="input"))
         self._parameter_types = {field[0]: DeclaredType(field[1]) for field in fields}
-        self.takes_records = any(
+        self.has_optional_parts = any(each.default is not each.empty for each in parameters) or any(
             part.fields or issubclass(part.cls, ObjectBase)
             for each in self._parameter_types.values()
             for part in each.walk()
         )
+        """Whether a caller may be able to omit a parameter, or a field of a record."""
         # A result without a type may be anything that has a JSON form, and callers receive that form.
         self._declared_result = UNDECLARED if self.return_type is Any else DeclaredType(self.return_type)
         result = DeclaredType(hints.get("return"))
@@ -311,6 +312,11 @@ class ObjectType(Generic[O]):
         self._inspect_fields()
         classes = [get_origin(hint) or hint for hint in walk_types(self.hints.values())]
         self.has_records = any(isinstance(item, type) and _has_fields(item) for item in classes)
+        self.tracks_unset = any(
+            has_subclasses(item) or not all(info.is_required() for info in item.model_fields.values())
+            for item in filter(is_model, classes)
+        )
+        """Whether the state can contain a model with unset fields. Its encoding does not say which ones they are."""
         self.field_types = {name: DeclaredType(hints[name]) for name in self.hints}
         self._check_constraints_apply()
         self.indexes = {name: self._define_index(name) for name in cls._quorate_indexes}

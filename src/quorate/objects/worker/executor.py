@@ -408,7 +408,7 @@ class UserCodeExecutor:
         if batch.state is None and batch.revision:
             if not isinstance(cached, _CachedObject) or cached.cache_tag != batch.cache_tag:
                 return None
-            if object_type.has_mutable_fields and not cached.is_unchanged(object_type):
+            if object_type.tracks_unset or (object_type.has_mutable_fields and not cached.is_unchanged(object_type)):
                 cached.decode_again(object_type)
             return cached
         formats = self._history.formats(object_type)
@@ -456,6 +456,8 @@ class UserCodeExecutor:
         if isinstance(decoded, Problem):
             return CallResult(problem=decoded)
         method, args, kwargs, omitted = decoded
+        if object_type.tracks_unset and not cached.is_pristine:
+            cached.decode_again(object_type)  # A worker without this instance would not know the unset fields.
         cached.instance._quorate_revision = revision
         cached.is_pristine = False
         plan = plan or UndoPlan(self._failing_calls.get(method, _NO_CALLS))
@@ -652,7 +654,7 @@ class UserCodeExecutor:
         try:
             args, kwargs = method.decode_arguments(arguments, call.schema != NO_SCHEMA)
             omitted = None
-            if method.takes_records and not call.schema:
+            if method.has_optional_parts and not call.schema:
                 checker = self._history.argument_checker(object_type.name, call.method, method)
                 omitted = checker.find_omitted(arguments, args, kwargs, call.versions)
         except BaseException as error:
@@ -736,7 +738,7 @@ class UserCodeExecutor:
         try:
             args, kwargs = function.decode_arguments(arguments, request.schema != NO_SCHEMA)
             omitted = None
-            if function.takes_records and not request.schema:
+            if function.has_optional_parts and not request.schema:
                 checker = self._history.argument_checker("", request.transaction, function)
                 omitted = checker.find_omitted(arguments, args, kwargs, request.versions)
         except BaseException as error:
@@ -799,7 +801,7 @@ class UserCodeExecutor:
         if omitted is not None:
             for stored, instance in transaction._stored_and_current():
                 omitted.before(stored)
-                omitted.after(instance, pending)
+                omitted.after(instance, pending, is_alone=False)
         return TransactionResult(work_id, value, None, writes, self._finish_tasks(pending))
 
     async def _read_object(

@@ -97,9 +97,19 @@ class SchemaHistory:
         """Return the checker for the clients' calls of a method, or of a transaction if `type_name` is empty."""
         if (checker := self._checkers.get(function)) is None:
             part = function_part_name(type_name, name)
-            layouts = [schema.functions[part] for schema in self._schemas.values() if part in schema.functions]
-            checker = self._checkers[function] = ArgumentChecker(function, self._own.functions[part], layouts)
+            schemas = [schema for schema in self._schemas.values() if part in schema.functions]
+            history = [(schema.functions[part], self._stored_since(schema)) for schema in schemas]
+            checker = self._checkers[function] = ArgumentChecker(function, self._own.functions[part], history)
         return checker
+
+    def _stored_since(self, schema: Schema) -> set[str]:
+        """Return the names of the stored fields that an earlier schema lacks."""
+        earlier = {name: state.layout for name, state in schema.classes.items()}
+        return {
+            field_name
+            for name, state in self._own.classes.items()
+            for _, field_name, _ in added_fields(earlier.get(name, Layout(name, {})), state.layout)
+        }
 
     def mark_task(self, spec: TaskSpec) -> TaskSpec:
         """Return a new task with the oldest schema that can represent it. Raises `NewerSchema`."""

@@ -4,11 +4,15 @@ Such a client omits the field from a record in its arguments, and the field gets
 the field is in use, so the call is refused only if it would lose a value:
 
 - The client reports that it has received another value, and has dropped it (`known_fields`).
-- The call replaces a stored value with the default, or removes it.
+- The call replaces a stored value with the default, or removes it from a record that stays.
 - An object of the call has such a value, and the call passes the record on to a task, which could replace it later.
 
 Stored values are found by the field's name, because a method may copy an argument to another class or to plain fields.
 A caller that does not describe its records, such as any HTTP client, may lack each field that a release has added.
+
+An added parameter is treated like an added field, but protects only stored fields that are at least as new. Otherwise,
+`self.count -= count` could not reach the default of `count`. An object's fields of that age are also protected under
+any other name, but only from a caller that is known to have another release: the refusal may be needless, and must end.
 """
 
 from __future__ import annotations
@@ -31,78 +35,134 @@ from quorate.objects.model.json_values.known_fields import (
     json_keys,
 )
 from quorate.objects.model.reflection import RemoteFunction, encode_output, record_type
-from quorate.objects.protocol.messages import ClassVersions
+from quorate.objects.protocol.messages import ClassVersions, activity_name
 from quorate.values.declared_types import UNDECLARED, DeclaredType, is_record
 from quorate.values.layout import Comparison, Layout, Record, has_key
 from quorate.values.models import DEFAULTED_MEMBER, config_of
 
 _Keys = frozenset[str | int]
+_Path = tuple[Any, ...]
+_RecordSummary = tuple[_Path, frozenset[str], str]
+"""A stored record's path, the names of the omitted fields whose defaults it has, and its contents."""
 _ABSENT: Final = msgspec.UNSET
 """The default of an optional key of a `TypedDict`."""
 _MAX_CALLERS: Final = 16
 
 
 class OmittedFields:
-    """The fields that one call has omitted, and that its caller may not know."""
+    """The fields and parameters that one call has omitted, and that its caller may not know."""
 
     def __init__(self) -> None:
         self._fields: dict[str, tuple[type, list[Any]]] = {}
         """The record's class and the defaults that were applied, by the name of the field."""
-        self._counts: Counter[tuple[Any, ...]] = Counter()
+        self._copies: dict[str, list[tuple[type, str, Any]]] = {}
+        """For the name of an object's field, the class, name and default of each omitted field that it may hold."""
+        self._copied: dict[str, Any] = {}
+        self._counts: Counter[_Path] = Counter()
+        self._records: Counter[_RecordSummary] = Counter()
 
     def __bool__(self) -> bool:
-        return bool(self._fields)
+        return bool(self._fields or self._copies)
 
     def add(self, cls: type, name: str, default: Any) -> bool:
-        """Return whether this field or this default is new."""
+        """Protect the stored values that have this name. Return whether this field or this default is new."""
         _, defaults = self._fields.setdefault(name, (cls, []))
         if is_new := default not in defaults:
             defaults.append(default)
         return is_new
 
+    def add_copies(self, cls: type, name: str, default: Any, stored_names: Iterable[str]) -> None:
+        """Protect these fields of objects from being changed to the default of an omitted field."""
+        for stored_name in stored_names:
+            self._copies.setdefault(stored_name, []).append((cls, name, default))
+
     def before(self, instance: ObjectBase) -> None:
         """Record the values that an object has before the call."""
+        self._copied = {name: repr(value) for name, value in vars(instance).items() if name in self._copies}
         self._counts = self._count_values(instance)
+        self._records = self._count_records(instance) if self._counts else Counter()
 
-    def after(self, instance: ObjectBase | None, tasks: Sequence[PendingTask] = ()) -> None:
-        """Raise `FieldReset` if that object has lost one of them, or if one of the call's tasks could reset one."""
+    def after(self, instance: ObjectBase | None, tasks: Sequence[PendingTask] = (), is_alone: bool = True) -> None:
+        """Raise `FieldReset` if the call has reset one of them, or if one of its tasks could.
+
+        If the object `is_alone` in the call, it may lose a whole record, unless a record with the default has arrived.
+        A transaction may have put that record into another object.
+        """
+        for stored_name, previous in self._copied.items() if instance is not None else ():
+            for cls, name, default in self._copies[stored_name]:
+                if previous != repr(vars(instance)[stored_name]) == repr(default):
+                    raise _reset_error(cls, name)
         if not self._counts:
             return
-        passed_on = {record.cls for task in tasks if task.function for record in parameter_records(task.function)}
+        writers = [task for task in tasks if task.spec.has_callbacks() or not activity_name(task.spec.url)]
+        passed_on = {record.cls for task in writers if task.function for record in parameter_records(task.function)}
         lost = self._counts - self._count_values(instance)
+        arrived = self._count_records(instance) - self._records if lost else ()
         for path in self._counts:
-            if (cls := self._fields[path[-1]][0]) in passed_on or path in lost:
+            is_reset = path in lost and (
+                not is_alone or any(path[-1] in names or place == path[1:-1] for place, names, _ in arrived)
+            )
+            if (cls := self._fields[path[-1]][0]) in passed_on or is_reset:
                 raise _reset_error(cls, path[-1])
 
-    def _count_values(self, instance: ObjectBase | None) -> Counter[tuple[Any, ...]]:
-        """Count an object's values of these fields that differ from the defaults, by their path without positions."""
-        return Counter(() if instance is None else self._find_values(vars(instance), ()))
+    def _count_values(self, instance: ObjectBase | None) -> Counter[_Path]:
+        """Count an object's values of these fields that differ from the defaults, by their path without positions.
 
-    def _find_values(self, value: Any, path: tuple[Any, ...]) -> Iterator[tuple[Any, ...]]:
-        value = value.to_plain() if isinstance(value, CRDT) else value
-        if isinstance(value, tuple) and hasattr(value, "_fields"):
-            value = dict(zip(value._fields, value, strict=True))
-        has_names = isinstance(value, Mapping) or is_record(value.__class__)
-        for key, part, _ in UNDECLARED.parts(value):
-            part_path = (*path, key) if has_names else path
-            if has_names and key in self._fields and part not in (defaults := self._fields[key][1]):
-                # The method chooses the value for an absent key, so any change may be a reset.
-                yield (repr(part), *part_path) if _ABSENT in defaults else part_path
-            if not isinstance(part, str | int | float):
-                yield from self._find_values(part, part_path)
+        The first item is the value if the default is `_ABSENT`, because the method then chooses what it stores.
+        """
+        return Counter(
+            (repr(members[name]) if _ABSENT in defaults else "", *path, name)
+            for path, members in _find_records(instance)
+            for name, (_, defaults) in self._fields.items()
+            if name in members and members[name] not in defaults
+        )
+
+    def _count_records(self, instance: ObjectBase | None) -> Counter[_RecordSummary]:
+        return Counter(
+            (path, self._defaulted_names(members), repr(members)) for path, members in _find_records(instance)
+        )
+
+    def _defaulted_names(self, members: Mapping[Any, Any]) -> frozenset[str]:
+        return frozenset(
+            name
+            for name, (_, defaults) in self._fields.items()
+            if _ABSENT in defaults or (name in members and members[name] in defaults)
+        )
+
+
+def _find_records(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Mapping[Any, Any]]]:
+    """Yield the path without positions and the members of an object, and of each record or mapping in it."""
+    if isinstance(value, ObjectBase):
+        value = vars(value)
+    elif isinstance(value, tuple) and hasattr(value, "_fields"):
+        value = dict(zip(value._fields, value, strict=True))
+    members = {key: part.to_plain() if isinstance(part, CRDT) else part for key, part, _ in UNDECLARED.parts(value)}
+    if has_names := isinstance(value, Mapping) or is_record(value.__class__):
+        yield path, members
+    for key, part in members.items():
+        if not isinstance(part, str | int | float):
+            yield from _find_records(part, (*path, key) if has_names else path)
 
 
 class ArgumentChecker:
     """Compares the records in the arguments of one function with those that its callers know."""
 
-    def __init__(self, function: RemoteFunction, own: Layout, history: Iterable[Layout]) -> None:
-        """`own` describes the function's parameters, and `history` has those in the registered schemas."""
-        self._parameters = DeclaredType(function.arguments_struct).fields
-        self._keys = {each.cls: frozenset(json_keys(each).values()) for each in parameter_records(function.run)}
+    def __init__(self, function: RemoteFunction, own: Layout, history: Iterable[tuple[Layout, set[str]]]) -> None:
+        """`own` describes the function's parameters, and `history` has those in the registered schemas, oldest first.
+
+        Each comes with the names of the stored fields that were added after its schema.
+        """
+        self._arguments = DeclaredType(function.arguments_struct)
+        records = [self._arguments, *parameter_records(function.run)]
+        self._keys = {each.cls: frozenset(json_keys(each).values()) for each in records}
+        self._stored_since: dict[tuple[_Keys, str | int], set[str]] = {}
+        """For a record and one of its added keys, the stored fields that were added in the same release or later."""
         self._earlier: dict[_Keys, set[_Keys]] = {}
-        for layout in history:
-            for old_name, name in Comparison(layout, own, is_json=True).pairs[1:]:
-                self._earlier.setdefault(_keys_of(own.records[name]), set()).add(_keys_of(layout.records[old_name]))
+        for layout, stored_names in history:
+            for old_name, name in Comparison(layout, own, is_json=True).pairs:
+                keys, earlier = _keys_of(own.records[name]), _keys_of(layout.records[old_name])
+                self._earlier.setdefault(keys, set()).add(earlier)
+                self._stored_since.update({(keys, key): stored_names for key in keys - earlier})
         self._callers: dict[ClassVersions, Mapping[type, tuple[_Keys, _Keys | None]]] = {}
 
     def find_omitted(
@@ -116,20 +176,26 @@ class ArgumentChecker:
         if not differences:
             return None
         omitted, dropped = OmittedFields(), [number for name, number in versions if name == DROPPED_VALUE]
-        plain = _parse(arguments or b"{}")
-        for (parameter, declared), value in zip(self._parameters.items(), [*args, *kwargs.values()], strict=True):
-            for record, fields, members in _walk(declared, value, plain.get(parameter)):
-                if record.cls not in differences:
+        values = dict(zip(self._arguments.fields, [*args, *kwargs.values()], strict=True))
+        for record, fields, members in _walk(self._arguments, values, _parse(arguments or b"{}")):
+            if record.cls not in differences:
+                continue
+            unknown, foreign = differences[record.cls]
+            keys, sent = json_keys(record), _sent_keys(record, members)
+            missing = [name for name, key in keys.items() if key in unknown and name not in sent]
+            _check_ignored(record, members, foreign, bool(missing))
+            for name in missing:
+                default = fields.get(name, _ABSENT)
+                stored_names = self._stored_since.get((self._keys[record.cls], keys[name]), set())
+                if record.cls is self._arguments.cls:
+                    if name in stored_names:
+                        omitted.add(record.cls, name, default)
+                elif not omitted.add(record.cls, name, default):
                     continue
-                unknown, foreign = differences[record.cls]
-                keys, sent = json_keys(record), _sent_keys(record, members)
-                missing = [name for name, key in keys.items() if key in unknown and name not in sent]
-                _check_ignored(record, members, foreign, bool(missing))
-                for name in missing:
-                    default = fields.get(name, _ABSENT)
-                    is_new = omitted.add(record.cls, name, default)
-                    if is_new and dropped and has_other_value(dropped, keys[name], _json_of(default, record, name)):
-                        raise _reset_error(record.cls, name)
+                elif dropped and has_other_value(dropped, keys[name], _json_of(default, record, name)):
+                    raise _reset_error(record.cls, name)
+                if foreign is None:
+                    omitted.add_copies(record.cls, name, default, stored_names)
         return omitted or None
 
     def _compare(self, versions: ClassVersions) -> dict[type, tuple[_Keys, _Keys | None]]:

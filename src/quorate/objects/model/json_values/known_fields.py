@@ -13,9 +13,10 @@ from weakref import WeakKeyDictionary
 
 from quorate.values.declared_types import DeclaredType, json_names
 from quorate.values.layout import canonical_json
+from quorate.values.models import DEFAULTED_MEMBER
 
 KNOWN_FIELDS: Final = "$fields"
-"""The name of an entry whose number is the `fingerprint` of one record among the caller's parameters."""
+"""The name of an entry whose number is the `fingerprint` of the caller's parameters, or of a record among them."""
 DROPPED_VALUE: Final = "$dropped"
 """The name of an entry whose number is the `member_hash` of a value that the caller has dropped from such a record."""
 UNSET_FIELDS: Final = ("$unset", 1)
@@ -64,16 +65,23 @@ def note_dropped(cls: type, members: Mapping[Any, Any]) -> None:
     noted = _dropped.setdefault(cls, {})
     for key, plain in members.items():
         if len(hashes := noted.get(key, frozenset())) < 2:
-            noted[key] = hashes | {member_hash(key, plain)}
+            noted[key] = hashes | {member_hash(key, _without_unset_names(plain))}
+
+
+def _without_unset_names(plain: Any) -> Any:
+    if isinstance(plain, dict):
+        return {key: _without_unset_names(item) for key, item in plain.items() if key != DEFAULTED_MEMBER}
+    return [*map(_without_unset_names, plain)] if isinstance(plain, list) else plain
 
 
 class KnownFields:
-    """Describes the records among one function's parameters to a node."""
+    """Describes one function's parameters, and the records among them, to a node."""
 
-    def __init__(self, records: Iterable[DeclaredType]) -> None:
+    def __init__(self, parameters: Iterable[str], records: Iterable[DeclaredType]) -> None:
         fingerprints = {record.cls: fingerprint(json_keys(record).values()) for record in records}
         self._classes = [*fingerprints]
-        self._known = tuple((KNOWN_FIELDS, each) for each in sorted({*fingerprints.values()}))[:MAX_ENTRIES]
+        numbers = dict.fromkeys([fingerprint(parameters), *fingerprints.values()])
+        self._known = tuple((KNOWN_FIELDS, each) for each in numbers)[:MAX_ENTRIES]
 
     def entries(self) -> tuple[tuple[str, int], ...]:
         if not _dropped:

@@ -67,6 +67,38 @@ class Flat(quorate.Object):
     def price(self, price: Lenient) -> int: return price.cents
     def echo(self, model: Model) -> list[Model]: return [model]
 
+class Outer(pydantic.BaseModel): name: str = ""«|; inner: Model = Model()»
+
+@quorate.activity
+def notify(home: Data) -> None: pass
+
+class Contact(quorate.Object):
+    name: str = ""
+    count: int = 2
+    «|phone: str = ""»
+    «|level: int = 0»
+    homes: list[Data] = []
+    drafts: dict[str, Data] = {{}}
+    outer: Outer = Outer()
+    def rename(self, name: str«|, phone: str = ""») -> None: self.name«|, self.phone» = name«|, phone»
+    def take(self«|, count: int = 1») -> None: self.count -= «1|count»
+    def move(self, home: Data) -> None: self.name«|, self.level» = home.street«|, home.floor»
+    def set_homes(self, homes: list[Data]) -> None: self.homes = homes
+    def mail(self, home: Data) -> None: self.later(3600).run(notify, home)
+    def draft(self, home: Data) -> None: self.drafts[home.street] = home
+    def publish(self, home: Data) -> None:
+        del self.drafts[home.street]
+        self.homes.append(home)
+    def set_outer(self, outer: Outer) -> None: self.outer = outer
+    def new_outer(self) -> Outer: return Outer()
+    def stored_outer(self) -> dict[str, Any]: return self.outer.model_dump(exclude_unset=True)
+    def fail(self) -> None: raise quorate.ObjectError("discards the cached instance")
+
+@quorate.transaction
+async def hand_over(t: quorate.Transaction, key: str, home: Data) -> None:
+    (await t.get(Contact, key)).homes.clear()
+    await t.create(Contact, f"{{key}}'s heir", homes=[home])
+
 class Card(quorate.EventualObject):
     home: crdt.Register[Data]
     def move(self, home: Data) -> None: self.home.set(home)
@@ -87,7 +119,7 @@ def release(side: int, source: str = SOURCE) -> UserCode:
 
 def serve(code: UserCode, directory: Path | None = None) -> quorate.Server:
     served = [*(each.cls for each in code.object_types.values()), *(each.run for each in code.transactions.values())]
-    return quorate.Server(directory, objects=served)
+    return quorate.Server(directory, objects=[*served, *(each.run for each in code.activities.values())])
 
 
 def class_of(code: UserCode, name: str) -> Any:
@@ -174,6 +206,58 @@ def test_plain_fields_keep_their_values(client: quorate.Objects, old: UserCode, 
             request()
     client.call(after.set_keys, "ann", {"street": "Oak"})
     assert client.get(after, "ann").floor == 0
+
+
+def test_added_parameter_keeps_its_stored_value(client: quorate.Objects, old: UserCode, new: UserCode) -> None:
+    before, after = class_of(old, "contact"), class_of(new, "contact")
+    client.call(before.rename, "ann", "Ann")
+    client.call(after.rename, "ann", "Ann", "555")
+    with pytest.raises(quorate.VersionRefused, match="phone"):
+        client.call(before.rename, "ann", "Anne")
+    client.call(before.take, "ann")
+    assert (client.get(after, "ann").phone, client.get(after, "ann").count) == ("555", 1)
+    client.call(after.rename, "ann", "Anne")
+    assert client.get(after, "ann").phone == ""
+
+
+def test_field_with_another_name_keeps_its_value(client: quorate.Objects, old: UserCode, new: UserCode) -> None:
+    before, after = class_of(old, "contact"), class_of(new, "contact")
+    client.call(before.move, "bob", {"street": "Elm"})
+    client.call(after.move, "bob", {"street": "Elm", "floor": 7})
+    with pytest.raises(quorate.VersionRefused, match="floor"):
+        client.call(before.move, "bob", {"street": "Oak"})
+    assert client.get(after, "bob").level == 7
+
+
+def test_whole_record_can_be_removed_but_not_replaced(client: quorate.Objects, old: UserCode, new: UserCode) -> None:
+    before, after = class_of(old, "contact"), class_of(new, "contact")
+    client.call(after.set_homes, "cat", [{"street": "Elm", "floor": 7}, {"street": "Oak"}])
+    client.call(after.draft, "cat", {"street": "Ash", "floor": 7})
+    requests: list[Callable[[], object]] = [
+        lambda: client.call(before.set_homes, "cat", [{"street": "Elm"}]),
+        lambda: client.call(before.publish, "cat", {"street": "Ash"}),
+        lambda: client.run(old.transactions["hand_over"].run, "cat", {"street": "Elm"}),
+    ]
+    for request in requests:
+        with pytest.raises(quorate.VersionRefused, match="floor"):
+            request()
+    client.call(before.mail, "cat", {"street": "Oak"})
+    client.call(before.set_homes, "cat", [{"street": "Oak"}])
+    assert [home.street for home in client.get(after, "cat").homes] == ["Oak"]
+
+
+def test_added_model_with_unset_fields_is_not_in_use(client: quorate.Objects, old: UserCode) -> None:
+    before = class_of(old, "contact")
+    client.call(before.set_outer, "dan", client.call(before.new_outer, "dan"))
+
+
+def test_unset_fields_of_a_state_do_not_depend_on_the_cache(client: quorate.Objects, new: UserCode) -> None:
+    contact = class_of(new, "contact")
+    client.call(contact.set_outer, "eve", {"inner": {"floor": 7}})
+    cached = client.call(contact.stored_outer, "eve")
+    with pytest.raises(quorate.ObjectError):
+        client.call(contact.fail, "eve")
+    assert cached == client.call(contact.stored_outer, "eve") == {"name": "", "inner": {"street": "", "floor": 7}}
 
 
 def test_eventual_object_keeps_its_value(client: quorate.Objects, old: UserCode, new: UserCode) -> None:
