@@ -22,14 +22,16 @@ from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.net.wire.zookeeper.protocol import Op
 from quorate.services.zookeeper.backup.data_tree import DIGEST_VERSION, DataTree, format_path
 from quorate.services.zookeeper.backup.errors import DataDirError, IncompleteSnapshotError
-from quorate.services.zookeeper.backup.log_file import LogEnd, read_records
-from quorate.services.zookeeper.backup.snapshot_file import load_snapshot
+from quorate.services.zookeeper.backup.log_file import LogEnd, check_log_header, read_records
+from quorate.services.zookeeper.backup.snapshot_file import MAX_FILE_BYTES, check_snapshot_header, load_snapshot
 
 VERSION_DIR: Final = "version-2"
 EPOCH_SHIFT: Final = 32
 _COUNTER_MASK: Final = (1 << EPOCH_SHIFT) - 1
 _FILE_NAME: Final = re.compile(r"(snapshot|log)\.([0-9a-f]{1,16})(\.gz|\.snappy)?")
 _EPOCH_FILES: Final = ("currentEpoch", "acceptedEpoch")
+_START_BYTES: Final = 4096
+"""Enough to recognize a file, also if it is compressed."""
 _PROGRESS_INTERVAL_TRANSACTIONS: Final = 4096
 
 ProgressCallback: TypeAlias = Callable[[Path, int, int], None]
@@ -132,6 +134,15 @@ def _read_epoch(file: Path) -> int:
     return int(text)
 
 
+def _read_file(file: Path, check_header: Callable[[str, bytes], None]) -> bytes:
+    """Return the content of a snapshot or a log. Any other file is refused before it can fill the memory."""
+    with file.open("rb") as stream:
+        check_header(str(file), stream.read(_START_BYTES))
+    if file.stat().st_size > MAX_FILE_BYTES:
+        raise DataDirError(f"{file} is larger than the limit of {MAX_FILE_BYTES >> 30} GiB")
+    return file.read_bytes()
+
+
 def _load_newest_snapshot(
     snapshots: list[tuple[int, Path]], on_progress: ProgressCallback
 ) -> tuple[ReplayedState, int, Path]:
@@ -139,7 +150,9 @@ def _load_newest_snapshot(
     warnings: list[str] = []
     for zxid, file in reversed(snapshots):
         try:
-            tree, end_zxid, digest = load_snapshot(str(file), file.read_bytes(), partial(on_progress, file))
+            tree, end_zxid, digest = load_snapshot(
+                str(file), _read_file(file, check_snapshot_header), partial(on_progress, file)
+            )
         except IncompleteSnapshotError as error:
             warnings.append(f"{error}, so an older snapshot and more of the log were used")
             continue
@@ -164,7 +177,7 @@ def _replay_log(
     # The name reveals a gap even if the file has no record.
     if first_zxid > snapshot_zxid:
         _check_order(file, state.zxid, first_zxid)
-    data = file.read_bytes()
+    data = _read_file(file, check_log_header)
     state.tree.current_file = str(file)
     for index, (offset, transaction) in enumerate(read_records(str(file), data, on_end)):
         if not index % _PROGRESS_INTERVAL_TRANSACTIONS:

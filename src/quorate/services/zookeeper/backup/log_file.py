@@ -38,14 +38,19 @@ class LogEnd(NamedTuple):
     """Whether the preallocated zeros are missing. A crash rarely causes this, but an incomplete copy does."""
 
 
+def check_log_header(file: str, start: bytes) -> None:
+    """Raise `DataDirError` unless a transaction log, which may be truncated, can begin with `start`."""
+    if not _MAGIC_AND_VERSION.startswith(start[: len(_MAGIC_AND_VERSION)]):
+        raise DataDirError(f"{file} is not a ZooKeeper transaction log: it starts with {start[:8]!r}")
+
+
 def read_records(file: str, data: bytes, on_end: Callable[[LogEnd], None]) -> Iterator[tuple[int, bytes]]:
     """Yield the offset and the transaction of each record, and then call `on_end`.
 
     Raises:
         DataDirError: The file is corrupt or not a transaction log.
     """
-    if not _MAGIC_AND_VERSION.startswith(data[: len(_MAGIC_AND_VERSION)]):
-        raise DataDirError(f"{file} is not a ZooKeeper transaction log: it starts with {data[:8]!r}")
+    check_log_header(file, data)
     if len(data) < _HEADER_BYTES:
         on_end(LogEnd(0, is_torn=True, is_truncated=True))
         return

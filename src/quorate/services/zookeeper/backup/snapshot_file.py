@@ -20,6 +20,8 @@ from quorate.services.zookeeper.backup.data_tree import DIGEST_VERSION, DataNode
 from quorate.services.zookeeper.backup.errors import DataDirError, IncompleteSnapshotError
 from quorate.services.zookeeper.store.permissions import OPEN_ACL
 
+MAX_FILE_BYTES: Final = 16 << 30
+"""Applies to snapshots and logs. By default, ZooKeeper starts a new log after at most 4 GiB."""
 _MAGIC_AND_VERSION: Final = b"ZKSN\0\0\0\2"
 _HEADER_BYTES: Final = 16
 _GZIP_MAGIC: Final = b"\x1f\x8b"
@@ -32,6 +34,14 @@ _ZXID_SECTION_BYTES: Final = 8 + _SEAL_BYTES
 _OPEN_ACL_ID: Final = -1
 _ACL_ID_AND_STAT: Final = Struct(">qqqqqiiiqq")
 _PROGRESS_INTERVAL_ZNODES: Final = 4096
+
+
+def check_snapshot_header(file: str, start: bytes) -> None:
+    """Raise `DataDirError` unless a snapshot, which may be compressed or truncated, can begin with `start`."""
+    if start.startswith(_GZIP_MAGIC):
+        start, _ = _decompress_gzip(file, start, len(_MAGIC_AND_VERSION))
+    if not any(magic.startswith(start[:8]) for magic in (_MAGIC_AND_VERSION, _GZIP_MAGIC, _SNAPPY_MAGIC)):
+        raise DataDirError(f"{file} is not a ZooKeeper snapshot: it starts with {start[:8]!r}")
 
 
 def load_snapshot(
@@ -48,8 +58,7 @@ def load_snapshot(
         DataDirError: The file is corrupt or not a snapshot.
     """
     data = _decompress(file, content)
-    if not _MAGIC_AND_VERSION.startswith(data[: len(_MAGIC_AND_VERSION)]):
-        raise DataDirError(f"{file} is not a ZooKeeper snapshot: it starts with {data[:8]!r}")
+    check_snapshot_header(file, data)
     if not data.endswith(_SEAL_END):
         raise IncompleteSnapshotError(f"{file} is incomplete")
     # The last seal covers the whole file, including an earlier seal.
@@ -93,15 +102,22 @@ def _decompress(file: str, content: bytes) -> bytes:
     if _GZIP_MAGIC.startswith(content) or _SNAPPY_MAGIC.startswith(content):
         raise IncompleteSnapshotError(f"{file} is incomplete")
     if content.startswith(_GZIP_MAGIC):
-        decompressor = zlib.decompressobj(16 + zlib.MAX_WBITS)
-        try:
-            data = decompressor.decompress(content)
-        except zlib.error as error:
-            raise DataDirError(f"{file} is corrupt: {error}") from error
-        if not decompressor.eof:
+        data, is_complete = _decompress_gzip(file, content, MAX_FILE_BYTES + 1)
+        if len(data) > MAX_FILE_BYTES:
+            raise DataDirError(f"the content of {file} is larger than the limit of {MAX_FILE_BYTES >> 30} GiB")
+        if not is_complete:
             raise IncompleteSnapshotError(f"{file} is incomplete")
         return data
     return _decompress_snappy(file, content) if content.startswith(_SNAPPY_MAGIC) else content
+
+
+def _decompress_gzip(file: str, content: bytes, max_bytes: int) -> tuple[bytes, bool]:
+    """Return up to `max_bytes` of the data, and whether the stream has ended."""
+    decompressor = zlib.decompressobj(16 + zlib.MAX_WBITS)
+    try:
+        return decompressor.decompress(content, max_bytes), decompressor.eof
+    except zlib.error as error:
+        raise DataDirError(f"{file} is corrupt: {error}") from error
 
 
 def _decompress_snappy(file: str, content: bytes) -> bytes:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
+import os
 import random
 import shutil
 import struct
+import tracemalloc
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from zlib import adler32
@@ -251,6 +253,39 @@ DAMAGE: dict[str, tuple[Callable[[Path], Path], str]] = {
     "custom scheme": (lambda d: set_acl(d, b"custom"), "cannot enforce the ACL of '/fixed'"),
     "literal auth": (lambda d: set_acl(d, b"auth"), "cannot enforce the ACL of '/fixed'"),
 }
+
+
+@pytest.mark.parametrize(
+    ("kind", "start", "message"),
+    [
+        ("snapshot", b"", "not a ZooKeeper snapshot"),
+        ("snapshot", gzip.compress(bytes(100)), "not a ZooKeeper snapshot"),
+        ("log", b"", "not a ZooKeeper transaction log"),
+    ],
+    ids=["snapshot", "gzip", "log"],
+)
+def test_disk_image_is_refused_without_being_read(directory: Path, kind: str, start: bytes, message: str) -> None:
+    file = files(directory, kind)[-1]
+    file.write_bytes(start)
+    os.truncate(file, 256 << 20)
+    tracemalloc.start()
+    try:
+        with pytest.raises(CliError, match=message):
+            load_zookeeper_dir(directory, None, skip_hash_check=False)
+        assert tracemalloc.get_traced_memory()[1] < 64 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("is_compressed", [False, True])
+def test_snapshot_has_a_size_limit(directory: Path, monkeypatch: pytest.MonkeyPatch, is_compressed: bool) -> None:
+    for module in ("data_dir", "snapshot_file"):
+        monkeypatch.setattr(f"quorate.services.zookeeper.backup.{module}.MAX_FILE_BYTES", 1 << 20)
+    file = files(directory, "snapshot")[-1]
+    content = file.read_bytes() + bytes(1 << 20)
+    file.write_bytes(gzip.compress(content) if is_compressed else content)
+    with pytest.raises(CliError, match="larger than the limit"):
+        load_zookeeper_dir(directory, None, skip_hash_check=False)
 
 
 @pytest.mark.parametrize("name", DAMAGE)
