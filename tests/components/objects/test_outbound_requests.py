@@ -131,8 +131,8 @@ def test_secret_is_read_for_each_attempt_and_appears_in_no_error(
 
     with pytest.raises(OutboundError, match="key cannot be read"):
         send()
-    for value in ("old", "new"):
-        (tmp_path / "key").write_text(f"{value}\n")
+    for value in ("old\n", "\ufeffnew\r\n"):
+        (tmp_path / "key").write_bytes(value.encode())
         assert send() == 204
     assert received == ["Bearer old", "Bearer new"]
     for value, path in (("hunter2\nsecond line", "/"), ("hunter2", "/echo")):

@@ -9,6 +9,7 @@ No error message contains a secret, or any part of the response, in which the se
 
 from __future__ import annotations
 
+import codecs
 import http.client
 import socket
 import threading
@@ -160,7 +161,7 @@ def _read_secret(secret: Secret, directory: str) -> str:
             content = file.read(MAX_HEADER_BYTES + 1)
     except OSError as error:
         raise OutboundError(f"the secret {secret.name} cannot be read: {error.strerror}") from None
-    text = content.strip().decode("latin-1")
+    text = content.removeprefix(codecs.BOM_UTF8).strip().decode("latin-1")
     if not text or len(content) > MAX_HEADER_BYTES or not HEADER_VALUE.fullmatch(text):
         raise OutboundError(f"the secret {secret.name} must be one line of 1 to {MAX_HEADER_BYTES} ASCII characters")
     return secret.prefix + text
