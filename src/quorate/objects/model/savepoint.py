@@ -88,7 +88,7 @@ def group_new_values(values: list[Any], seen: dict[int, object]) -> list[tuple[t
     return [*groups.items()]
 
 
-def read_contents(cls: type, values: list[Any]) -> list[list[Any]]:
+def read_contents(cls: Any, values: list[Any]) -> list[list[Any]]:
     """Return the contents of some instances of one class as columns.
 
     For containers, these are their lengths, all their items or keys, and the values of dicts. Records have a column for
