@@ -143,6 +143,23 @@ def test_outcome_is_unknown_if_any_attempt_may_have_taken_effect(server: Server,
     assert not list(shop.tasks())
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_error_of_a_nested_call_does_not_prove_that_nothing_happened(
+    server: Server, shop: Objects, is_replaced: bool
+) -> None:
+    def call_objects(order: str, cents: int) -> None:
+        try:
+            shop.call(Order.double, "other", -1)
+        except Declined as error:
+            if is_replaced:
+                raise Declined("nothing was charged") from error
+            raise
+
+    server.replace_activity(charge, call_objects)
+    shop.call(Order.place, "1")
+    assert log_after_tasks(server, shop)[0] == f"Declined 1 {not is_replaced}"
+
+
 def test_attempts_share_an_idempotency_key(server: Server, shop: Objects) -> None:
     seen = []
 

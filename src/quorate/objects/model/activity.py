@@ -94,8 +94,8 @@ def activity(
     A method schedules it with `self.later().run(function, ...)`, and receives its result through `then`. It runs after
     the method's commit, in another process than the methods. It may run more than once, so make it idempotent.
 
-    An `ObjectError` is a final failure, and declares that the attempt had no effect. Any other exception, a timeout or
-    a crash causes a retry.
+    An `ObjectError` is a final failure. It declares that the attempt had no effect, unless it comes from a call through
+    `quorate.Objects`. Any other exception, a timeout or a crash causes a retry.
 
     Args:
         function: A function with annotated parameters. Its arguments and its result must be encodable as JSON, and the

@@ -1,8 +1,8 @@
 """Runs single attempts of activities and outbound HTTP requests, and reports whether they may have taken effect.
 
 In production, this code runs in an activity process (`services.objects.workers.activity_pool`). The node decides about
-retries. Only an `ObjectError`, a 4xx response or a failure before the start proves that an attempt had no effect: a
-client library reports a lost response with an ordinary exception.
+retries. Only the activity's own `ObjectError`, a 4xx response or a failure before the start proves that an attempt had
+no effect: a client library reports a lost response with an ordinary exception.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import inspect
 import logging
 import sys
+import traceback
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -131,7 +132,8 @@ class ActivityAttempt:
             )
         problem = _limit_details(problem_from_exception(error, request.activity))
         is_stuck = isinstance(error, MemoryError)  # The process may still hold the memory.
-        return ActivityResult(request.work_id, b"", problem, is_final, outcome_unknown=not is_final, is_stuck=is_stuck)
+        is_unknown = not is_final or _comes_from_client(error)
+        return ActivityResult(request.work_id, b"", problem, is_final, outcome_unknown=is_unknown, is_stuck=is_stuck)
 
     def _succeed(self, value: Any) -> ActivityResult:
         request = self._request
@@ -149,6 +151,15 @@ class ActivityAttempt:
         if len(encoded) > MAX_RESULT_BYTES:
             return _oversized_result(request.work_id, f"the result of {request.activity} has {len(encoded)} bytes, and")
         return ActivityResult(request.work_id, encoded, is_secret=is_secret)
+
+
+def _comes_from_client(error: BaseException) -> bool:
+    """Return whether `quorate.Objects` raised the error, which then describes one request and not the whole attempt.
+
+    The client cannot mark the error, because its class and attributes belong to the application.
+    """
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return any(name.startswith("quorate.client.objects.") for name in modules)
 
 
 def _close_old_django_connections() -> None:
