@@ -1,4 +1,4 @@
-"""Tests that a cron task runs once for each scheduled time, even if the leader's wall clock steps backward."""
+"""Tests that a wrong wall clock neither repeats the runs of a cron task nor silences a schedule or a retry."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class Digest(quorate.Object):
 
 @pytest.mark.parametrize("is_changed", [False, True])
 @pytest.mark.parametrize("start", ["none", "delay", "past", "future", "within step"])
-def test_only_a_changed_declaration_repeats_a_time_after_a_backward_clock_step(start: str, is_changed: bool) -> None:
+def test_declaration_repeats_no_time_after_a_backward_clock_step(start: str, is_changed: bool) -> None:
     cluster = SynchronizedCluster(served=[Digest], node_count=1)
     events: list[str] = []
     cluster.process_behavior.on_report = events.append
@@ -107,7 +107,9 @@ def test_only_a_changed_declaration_repeats_a_time_after_a_backward_clock_step(s
     machine.wall_offset_ms -= 5000
     declare("new" if is_changed else "old")
     cluster.sleep(10)
-    assert events == (["old", "new"] if is_changed else ["old"])
+    assert events == ["old"]
+    cluster.sleep(PERIOD_S)
+    assert events == ["old", "new" if is_changed else "old"]
 
 
 @quorate.activity
@@ -174,6 +176,147 @@ def test_retry_is_kept_if_the_delay_was_removed_during_the_failed_attempt() -> N
     cluster.nodes.machine(0).wall_offset_ms -= 5000
     declare(0)
     assert [(task.id, task.attempts) for task in list_tasks(cluster)] == [(retry.id, 1)]
+
+
+def _ring(kind: str) -> None:
+    process = current_process()
+    process.report(process.wall_ms() // 1000)
+    if kind.startswith("failing"):
+        raise OSError
+
+
+@quorate.activity(attempts=None, backoff=quorate.Backoff(5, 5, jitter=False))
+async def ring(kind: str) -> None:
+    _ring(kind)
+
+
+class Bell(quorate.Object):
+    def start(self, kind: str, cron: str | None, at_s: int = 0) -> None:
+        later = self.later(name="bell", cron=cron, at=datetime.fromtimestamp(at_s, UTC) if at_s else None)
+        if kind.endswith("activity"):
+            later.run(ring, kind)
+        else:
+            later.call(Bell.strike, self.key, kind)
+
+    def stop(self) -> None:
+        self.later(name="bell").cancel()
+
+    def strike(self, kind: str) -> None:
+        _ring(kind)
+
+
+@quorate.transaction
+async def start_bell(t: quorate.Transaction, cron: str) -> None:
+    t.later(name="bell", cron=cron).call(Bell.strike, "a", "call")
+
+
+HOUR_S, YEAR_S = 3600, 365 * 86_400
+EVERY_PERIOD = f"*/{PERIOD_S} * * * * *"
+
+
+class BellCluster(SynchronizedCluster):
+    """Records the second of each attempt, as the clock of its node shows it."""
+
+    def __init__(self, node_count: int = 1) -> None:
+        super().__init__(served=[Bell, ring, start_bell], node_count=node_count)
+        self.times_s: list[int] = []
+        self.process_behavior.on_report = self.times_s.append
+        self.process_behavior.has_true_time = False
+
+    def call(self, method: str, **arguments: object) -> None:
+        node, body = self.leader, json.dumps(arguments).encode()
+        assert self.run(node, self.frontend(node).call(ObjectName("bell", "a"), method, body)).problem is None
+
+    def step_clock(self, node: int, step_s: int) -> None:
+        self.nodes.machine(node).wall_offset_ms += step_s * 1000
+
+    def wait_for_attempts(self, count: int) -> None:
+        total = len(self.times_s) + count
+        self.wait_until(lambda: len(self.times_s) >= total, (count + 1) * PERIOD_S)
+        self.sleep(0.5)
+
+
+@pytest.mark.parametrize(
+    ("kind", "cron", "lead_s", "ending"),
+    [
+        ("call", EVERY_PERIOD, 300, "correction"),
+        ("call", EVERY_PERIOD, HOUR_S, "failover"),
+        ("call", EVERY_PERIOD, HOUR_S, "restart"),
+        ("call", EVERY_PERIOD, YEAR_S, "lost history"),
+        ("transaction", EVERY_PERIOD, HOUR_S, "correction"),
+        ("activity", EVERY_PERIOD, YEAR_S, "failover"),
+        ("failing activity", EVERY_PERIOD, HOUR_S, "correction"),
+        ("failing activity", None, HOUR_S, "failover"),
+        ("failing call", None, HOUR_S, "correction"),
+    ],
+)
+def test_task_resumes_after_a_clock_was_ahead(kind: str, cron: str | None, lead_s: int, ending: str) -> None:
+    cluster = BellCluster(3 if ending == "failover" else 1)
+    leader = cluster.leader
+    if kind == "transaction":
+        cluster.run(leader, cluster.frontend(leader).run("start_bell", json.dumps({"cron": cron}).encode()))
+    else:
+        cluster.call("start", kind=kind, cron=cron)
+    cluster.wait_for_attempts(1)
+    cluster.step_clock(leader, lead_s)
+    cluster.wait_for_attempts(2)
+    if ending in ("failover", "restart"):
+        cluster.nodes.kill(leader)
+    else:
+        cluster.step_clock(leader, -lead_s)
+    if ending == "restart":
+        cluster.boot(leader)
+    elif ending == "lost history":
+        cluster.shard(leader).store.tasks.history._runs.clear()
+    cluster.wait_for_attempts(2)
+    assert len({*cluster.times_s}) == len(cluster.times_s)
+    assert cluster.times_s[-1] < cluster.times_s[0] + lead_s <= max(cluster.times_s)
+
+
+def test_activity_that_was_scheduled_by_a_clock_that_was_ahead_starts() -> None:
+    cluster = BellCluster()
+    cluster.shard(0).store.outbound_paused = True
+    cluster.step_clock(0, HOUR_S)
+    cluster.call("start", kind="activity", cron=None)
+    cluster.step_clock(0, -HOUR_S)
+    cluster.shard(0).store.outbound_paused = False
+    cluster.wait_for_attempts(1)
+
+
+@pytest.mark.parametrize("change", ["none", "changed", "recreated"])
+def test_leader_whose_clock_is_behind_repeats_no_time(change: str) -> None:
+    cluster = BellCluster(3)
+    cluster.call("start", kind="call", cron=EVERY_PERIOD)
+    cluster.wait_for_attempts(3)
+    leader = cluster.leader
+    for node in {0, 1, 2} - {leader}:
+        cluster.step_clock(node, -50)
+    cluster.nodes.kill(leader)
+    cluster.sleep(5)
+    if change == "recreated":
+        cluster.call("stop")
+    cluster.call("start", kind="call", cron="0,20,40 * * * * *" if change == "changed" else EVERY_PERIOD)
+    cluster.sleep(50 + PERIOD_S)
+    assert cluster.times_s == [cluster.times_s[0] + index * PERIOD_S for index in range(4)]
+
+
+def test_schedule_that_is_changed_after_a_clock_was_ahead_runs_at_once() -> None:
+    cluster = BellCluster()
+    cluster.call("start", kind="call", cron=EVERY_PERIOD)
+    cluster.step_clock(0, HOUR_S)
+    cluster.wait_for_attempts(2)
+    cluster.step_clock(0, -HOUR_S)
+    cluster.call("start", kind="activity", cron=EVERY_PERIOD)
+    cluster.wait_for_attempts(2)
+
+
+@pytest.mark.parametrize("cron", [EVERY_PERIOD, None])
+def test_distant_start_is_not_taken_for_a_wrong_clock(cron: str | None) -> None:
+    cluster = BellCluster()
+    cluster.call("start", kind="call", cron=cron, at_s=cluster.nodes.machine(0).wall_ms() // 1000 + YEAR_S)
+    before = list_tasks(cluster)
+    cluster.sleep(5)
+    assert list_tasks(cluster) == before
 
 
 NOW_MS = 1_800_000_000_000

@@ -209,6 +209,9 @@ class State:
         if self.recent_writes.is_recording and commit.writes:
             self.recent_writes.add(revision, [write[0] for write in commit.writes])
         orphans = self._orphaned_predecessors(commit) if commit.completed_tasks else ()
+        for task in commit.tasks:
+            if task.spec.cron and (previous_run := self.tasks.find(task.predecessor)) is not None:
+                self.tasks.history.record_attempt(previous_run, self.time_ms)
         for task_id in commit.completed_tasks:
             self.tasks.remove(task_id.encode())
         budget = SWEEP_BATCH_SIZE

@@ -41,6 +41,7 @@ def start_attempt(store: State, command: StartAttempt) -> ApplyResult:
         if not is_unchanged or store.outbound_paused or must_wait:
             return Aborted(AbortReason.TASK_NOT_PENDING, key)
         task = msgspec.structs.replace(task, node=command.node, started_ms=store.log_time_ms)
+        store.tasks.history.record_attempt(task, store.time_ms)
     return _update_task(store, key, msgspec.structs.replace(task, attempt_id=command.attempt_id))
 
 
@@ -54,6 +55,8 @@ def postpone(store: State, command: Postpone) -> ApplyResult:
         store.revision += 1
         store.tasks.remove(key)
         return store.revision
+    if command.is_failure:
+        store.tasks.history.record_attempt(task, store.time_ms)
     keeps_position = command.keeps_position or not (command.is_failure or command.failure)
     postponed = msgspec.structs.replace(
         task,

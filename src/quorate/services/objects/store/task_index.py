@@ -68,6 +68,7 @@ class TaskIndex:
         "_by_sequence",
         "_detached",
         "_outbound_queues",
+        "correctable",
         "dead_letters",
         "dormant_marker_count",
         "failing",
@@ -97,6 +98,8 @@ class TaskIndex:
         """The ids of the tasks whose attempt has started and not ended. They are in no queue."""
         self.failing = SortedKeys()
         """The ids of the pending tasks that keep failing."""
+        self.correctable = SortedKeys()
+        """The ids of the queued tasks whose due times `tasks.clock_correction` can check against a clock."""
         self._by_object_key = SortedKeys()
         """The `_key_hash` of each of a task's objects, followed by the id of the task."""
         self._by_overdue_time = SortedKeys()
@@ -163,6 +166,9 @@ class TaskIndex:
         elif name:
             self._outbound_queues.remove(_queue_key(name, queue))
         (queue.add if is_added else queue.remove)(due_key(task, key))
+        is_postponed = isinstance(task, StoredTask) and (task.failure is not None or task.first_due_ms)
+        if task.spec.cron or is_postponed or (name and not task.spec.is_timer):
+            (self.correctable.add if is_added else self.correctable.remove)(key)
         if not len(queue):
             del self._by_due_time[name]
         elif name:

@@ -23,6 +23,7 @@ from quorate.services.objects.store.commands import (
     Task,
     normalize_arguments,
 )
+from quorate.services.objects.store.run_history import RunHistory
 from quorate.services.objects.store.task_index import (
     CALL_QUEUE,
     TaskIndex,
@@ -53,6 +54,7 @@ class TaskTable:
         """The deleted objects that had too many tasks to remove in one command. `find` accounts for them."""
         self.index: Final = TaskIndex()
         """An index over `rows`."""
+        self.history: Final = RunHistory()
         self.has_new_work = False
         """Set when a task without a delay is added, and cleared by this node's scheduler. It is not replicated."""
 

@@ -79,6 +79,7 @@ from quorate.services.objects.store.task_index import (
 )
 from quorate.services.objects.tasks.activity_runner import LEASE_MS, ActivityRunner
 from quorate.services.objects.tasks.call_order import first_calls
+from quorate.services.objects.tasks.clock_correction import skip_repeated_run, undo_clock_lead
 from quorate.services.objects.tasks.task_delivery import (
     MAX_DEFERRAL_MS,
     MAX_POLL_INTERVAL_S,
@@ -99,6 +100,9 @@ tasks are due.
 MAX_OUTBOUND_QUEUES_PER_TICK: Final = 512
 LEASE_CHECK_INTERVAL_MS: Final = 250
 MAX_CHECKED_LEASES: Final = 2_048
+CLOCK_CHECK_INTERVAL_MS: Final = 1_000
+MAX_CHECKED_DUE_TIMES: Final = 100
+"""The leader checks this many due times in each interval, and at every tick while it finds wrong ones."""
 OFFER_POLL_INTERVAL_S: Final = 0.02
 STALLED_AFTER_MS: Final = 1_000
 MAX_STALLED: Final = 1_024
@@ -159,6 +163,8 @@ class TaskScheduler:
         self._lease_ends_ms: dict[tuple[bytes, int], int] = {}
         """When the lease of another node's attempt expires, by the id and the revision of its task."""
         self._next_lease_check_ms = 0
+        self._next_clock_check_ms = 0
+        self._clock_check_cursor = b""
         self._is_stopped = False
         self._is_tick_scheduled = False
         self._deliveries: Final = BackgroundTasks()
@@ -213,6 +219,25 @@ class TaskScheduler:
             self._start_outbound(queue)
         if len(self._store.tasks.index.leased) and self._group.now_ms() >= self._next_lease_check_ms:
             self._expire_leases()
+        if len(self._store.tasks.index.correctable) and self._group.now_ms() >= self._next_clock_check_ms:
+            self._correct_due_times(now_ms)
+
+    def _correct_due_times(self, now_ms: int) -> None:
+        """Check the next page of due times, and correct those that a clock has set while it was ahead."""
+        tasks = self._store.tasks
+        keys = tasks.index.correctable.take(self._clock_check_cursor, None, MAX_CHECKED_DUE_TIMES)
+        self._clock_check_cursor = keys[-1] + b"\0" if len(keys) == MAX_CHECKED_DUE_TIMES else b""
+        self._next_clock_check_ms = self._group.now_ms() + CLOCK_CHECK_INTERVAL_MS
+        for key in keys:
+            if key in self._running or (task := tasks.get_pending(key)) is None or not self._may_run(key, task):
+                continue
+            if (command := undo_clock_lead(key, task, tasks.history, now_ms)) is not None:
+                lead_s = (task.spec.due_ms - command.due_ms) // 1000
+                _log.warning("%s will run %d s earlier, because a clock was ahead", task_label(key, task), lead_s)
+                self._running[key] = queue_of(task.spec)
+                self._propose(key, command)
+                if self._clock_check_cursor:
+                    self._next_clock_check_ms = 0
 
     def _expire_leases(self) -> None:
         """End the attempts whose lease was not renewed. The time counts only while this leader could run the task."""
@@ -345,6 +370,9 @@ class TaskScheduler:
         spec, task_id = task.spec, key.decode()
         if task.role is TaskRole.MARKER:
             self._spawn(key, partial(self._check_marker, key, task))
+            return
+        if (skip := skip_repeated_run(key, task, self._store.tasks.history, self._group.wall_ms())) is not None:
+            self._submit(key, skip)
             return
         if not task.attempt_id and self._store.tasks.is_other_run_active(key, task):
             self._wait_with_reason(key, "another run with the same name has not ended yet")
@@ -511,6 +539,9 @@ class TaskScheduler:
     def _submit(self, key: bytes, command: Commit | Postpone) -> None:
         if isinstance(command, Postpone) and (task := self._store.tasks.get_pending(key)) is not None:
             command = clamp_cron_retry(task, command)
+        self._propose(key, command)
+
+    def _propose(self, key: bytes, command: Commit | Postpone) -> None:
         waiter: _CommandWaiter = _CommandWaiter(lambda: self._release(key, waiter.was_applied))
         submit_command(self._group, msgspec.msgpack.encode(command), waiter)
 

@@ -13,7 +13,7 @@ from quorate.objects.protocol.indexes import Index, decode_entries, encoded_entr
 from quorate.services.api import SnapshotChunks, SnapshotLoader
 from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Table
-from quorate.services.objects.store.commands import Adopt, Command, Commit, RetryTask
+from quorate.services.objects.store.commands import Adopt, Command, Commit, Postpone, RetryTask
 from quorate.services.objects.store.indexes import IndexTable
 from quorate.services.objects.store.result_cache import ResultCache
 from quorate.services.objects.store.snapshot import SnapshotHeader
@@ -22,6 +22,7 @@ from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.store.task_index import CALL_QUEUE, position_ms, task_key
 from quorate.services.objects.store.task_table import TaskTable
 from quorate.services.objects.store.two_phase import Decisions
+from quorate.services.objects.tasks.clock_correction import CLOCK_WAS_AHEAD
 from quorate.simulation.invariants.shards import ShardInvariants
 from quorate.simulation.invariants.state_hash import StateHashChecker, checksum_of
 from quorate.simulation.workloads.etcd.observed_store import COMMAND_COUNT, CountedChunks, CountedLoader
@@ -56,6 +57,9 @@ class ObservedStore(ObjectsStore):
         command: Command = self._decode_command(data)
         if isinstance(command, RetryTask):  # An operator may request an additional run before the scheduled time.
             self._scheduled_ms.pop(command.task_id.encode(), None)
+        elif isinstance(command, Postpone) and command.failure and command.failure.error == CLOCK_WAS_AHEAD:
+            key = command.task_id.encode()  # The schedule continues from this time, unless the command is refused.
+            self._scheduled_ms[key] = min(command.due_ms, self._scheduled_ms.get(key, command.due_ms))
         elif isinstance(command, Adopt):  # A returning run may have been retried on another shard.
             self._scheduled_ms.clear()
         return command
