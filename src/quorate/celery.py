@@ -8,6 +8,13 @@ A recorded run that lies in the future must not silence its entry, so the entry 
 record keeps that run in `future_runs`, because this process may be the one whose clock is wrong. It counts as the last
 run again for any process whose clock reaches it.
 
+A record names its crontab and the next due time. A new crontab then applies from its first use, instead of from the
+last run, unless the old one has missed that time.
+
+Without `quorate_beat_name`, the schedule has the app's name, which unrelated applications may have too. The leader
+therefore describes its application in `quorate/celery-beat/NAME%app`, and a process that does not match exits. A name
+that is derived from the broker's URL would instead send every task twice if two hosts spell that URL differently.
+
 The client's thread renews the lease, so the leadership does not depend on how long beat sleeps between ticks.
 
 This module is provisional: see docs/reference/stability.md.
@@ -24,12 +31,14 @@ from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from celery import Celery, beat
+from celery.schedules import crontab
+from kombu.connection import Connection
 from kombu.exceptions import OperationalError
 
-from quorate.client.recipes.wait_queue import recipe_prefix
+from quorate.client.recipes.wait_queue import recipe_key, recipe_prefix
 from quorate.client.sync_client import Client
 from quorate.common.docs_links import docs_link
 from quorate.common.duration import to_seconds
@@ -50,6 +59,8 @@ ENTRY_RETRY_DELAY_S: Final = 5.0
 CLOCK_TOLERANCE_S: Final = 5.0
 """A last run that is no further in the future is simply waited for."""
 MAX_FUTURE_RUNS: Final = 4
+NAMESPACE_OPTIONS: Final = ("global_keyprefix", "master_name", "queue_name_prefix", "region")
+"""The transport options that select different queues behind the same broker URL."""
 
 
 @dataclass(slots=True)
@@ -66,22 +77,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
     It reads the Celery settings `quorate_url`, `quorate_client_options`, `quorate_beat_name` and `quorate_beat_lease`.
 
     Raises:
-        ValueError: `quorate_beat_name` is missing, or a setting is invalid.
+        ValueError: A setting is invalid. `tick` raises it if `quorate_beat_name` is missing, and another application
+            uses the schedule with the app's name.
     """
 
     def __init__(self, app: Celery, *args: Any, **kwargs: Any) -> None:
-        self._name = app.conf.get("quorate_beat_name")
-        # No default is safe. Unrelated apps have the same name, and one app's hosts may spell its broker differently.
-        if not self._name or not isinstance(self._name, str):
-            raise ValueError(
-                f"quorate_beat_name={self._name!r}: set it in Celery's configuration to a name that only this "
-                "application and environment use, such as 'shop-production'. Beat processes with the same name share "
-                f"one schedule; see {docs_link('guides/celery-beat.md')}"
-            )
+        self._has_own_name = bool(app.conf.get("quorate_beat_name"))
+        self._name = app.conf.get("quorate_beat_name") or app.main or "celery"
         self._lease_s = to_seconds(app.conf.get("quorate_beat_lease", DEFAULT_LEASE_S))
         if not isinstance(self._lease_s, int | float) or not self._lease_s >= MIN_LEASE_S:
             raise ValueError(f"quorate_beat_lease={self._lease_s!r}: expected at least {MIN_LEASE_S} seconds")
         self._prefix = recipe_prefix("celery-beat", self._name).decode()
+        self._app_key = recipe_key("celery-beat", self._name).decode() + "%app"
         # The client connects on first use, so the instance that Celery creates for its banner opens no connection.
         self._client = Client(app.conf.get("quorate_url"), **app.conf.get("quorate_client_options", {}))
         self._election = self._client.election(f"celery-beat:{self._name}", ttl=int(self._lease_s) - TAKEOVER_S)
@@ -127,10 +134,54 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
 
     def _campaign(self) -> None:
         self._resign()
-        # The timeout lets `tick` return regularly, which Celery's health check and shutdown rely on.
-        self._election.acquire(timeout=min(self._lease_s, self.max_interval))
+        self._check_application(is_standby=False)
+        try:
+            # The timeout lets `tick` return regularly, which Celery's health check and shutdown rely on.
+            self._election.acquire(timeout=min(self._lease_s, self.max_interval))
+        except NotAcquired:
+            self._check_application(is_standby=True)
+            raise
+        try:
+            self._check_application(is_standby=False)  # Another one may have been active during the wait.
+            self._client.put(self._app_key, {"destination": _destination(self.app), "tasks": self._own_tasks()})
+        except BaseException:
+            self._resign()
+            raise
         self._check_at_s.clear()
         logger.info("beat: This process is now active for schedule %r", self._name)
+
+    def _own_tasks(self) -> dict[str, str]:
+        """Return the task of each entry by name, without Celery's built-in tasks, which every application has."""
+        return {name: entry.task for name, entry in self.schedule.items() if not entry.task.startswith("celery.")}
+
+    def _check_application(self, *, is_standby: bool) -> None:
+        """Raise `ValueError` if the schedule has the default name, and may belong to another application.
+
+        A new version of an application has a task in common with the previous one. So may another application, and a
+        standby therefore does not keep waiting for a leader that lacks one of its entries.
+        """
+        if self._has_own_name:
+            return
+        tasks = self._own_tasks()
+        if (stored := self._client.get(self._app_key)) is None:  # An earlier release has stored only its runs.
+            names = {run.key.removeprefix(self._prefix) for run in self._client.scan(self._prefix)}
+            if (names := names - {"celery.backend_cleanup"}) and names.isdisjoint(tasks):
+                self._refuse("has none of these entries")
+            return
+        other = stored.json()
+        if other["destination"] != _destination(self.app):
+            self._refuse("has another broker or default queue")
+        if other["tasks"] != tasks and set(other["tasks"].values()).isdisjoint(tasks.values()):
+            self._refuse("has none of these tasks")
+        if is_standby and (missing := sorted(name for name, _ in tasks.items() - other["tasks"].items())):
+            self._refuse(f"is active, and does not send {missing}")
+
+    def _refuse(self, difference: str) -> NoReturn:
+        raise ValueError(
+            f"the beat schedule {self._name!r} is used by an application that {difference}. Set quorate_beat_name in "
+            f"Celery's configuration: to {self._name!r} if that is a version of this application in the same "
+            f"environment, and otherwise to a name of its own; see {docs_link('guides/celery-beat.md')}"
+        )
 
     def _resign(self) -> None:
         with suppress(LockLost, RuntimeError):  # The leadership is already lost, or was not acquired.
@@ -169,6 +220,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
         zone = entry.default_now().tzinfo or self.app.timezone
         entry.last_run_at = last_run_at.astimezone(zone) if last_run_at.tzinfo else last_run_at
         entry.total_run_count = record["total_run_count"]
+        if _is_new_crontab(entry, record):
+            entry.last_run_at = max(entry.last_run_at, entry.default_now(), key=datetime.timestamp)
+            self._client.replace(stored, _to_record(entry, future_runs))
+            return MAX_SLEEP_S
         state: tuple[bool, float | None] = self.is_due(entry)
         is_due, delay_s = state
         if not is_due:
@@ -227,6 +282,31 @@ def _split_runs(entry: beat.ScheduleEntry, record: dict[str, Any]) -> tuple[list
     return past_runs, runs[len(past_runs) :][:MAX_FUTURE_RUNS]
 
 
+def _destination(app: Celery) -> list[str]:
+    """Describe where the application sends its tasks, without passwords."""
+    with app.connection_for_write() as first:
+        brokers = {f"{each.as_uri()} {each.virtual_host}" for each in (first, *map(Connection, first.alt))}
+        options = [f"{name}={value}" for name in NAMESPACE_OPTIONS if (value := first.transport_options.get(name))]
+    return [*sorted(brokers), *options, app.conf.task_default_queue]
+
+
+def _crontab_key(entry: beat.ScheduleEntry) -> str:
+    return f"{entry.schedule!r} {entry.default_now().tzinfo}"
+
+
+def _is_new_crontab(entry: beat.ScheduleEntry, record: dict[str, Any]) -> bool:
+    """Return whether the entry's crontab replaces the record's, and that has missed no run."""
+    return (
+        isinstance(entry.schedule, crontab)
+        and "crontab" in record
+        and record["crontab"] != _crontab_key(entry)
+        and record["due_s"] > entry.default_now().timestamp()
+    )
+
+
 def _to_record(entry: beat.ScheduleEntry, future_runs: Sequence[datetime] = ()) -> dict[str, Any]:
     record = {"last_run_at": entry.last_run_at.isoformat(), "total_run_count": entry.total_run_count}
+    if isinstance(entry.schedule, crontab):
+        remaining_s = entry.schedule.remaining_estimate(entry.last_run_at).total_seconds()
+        record |= {"crontab": _crontab_key(entry), "due_s": round(entry.default_now().timestamp() + remaining_s)}
     return record | ({"future_runs": [run.isoformat() for run in future_runs]} if future_runs else {})

@@ -47,13 +47,77 @@ def test_entry_with_its_own_time_zone_runs_when_celery_would_run_it() -> None:
             assert scheduler.schedule["midnight"].total_run_count == 1
 
 
-def test_scheduler_does_not_start_without_its_own_name() -> None:
-    with Celery("tasks", set_as_current=False) as app, pytest.raises(ValueError, match="quorate_beat_name"):
-        Scheduler(app)
+def scheduler_for(address: str, tasks: str, **settings: Any) -> closing[Scheduler]:
+    """Return the scheduler of an app called "tasks", with an hourly entry for each letter."""
+    app = Celery("tasks", set_as_current=False)
+    app.conf.update({"broker_url": "memory://user:secret@one", "quorate_url": address, **settings})
+    app.conf.beat_schedule = {task: {"task": task, "schedule": 3600} for task in tasks}
+    return closing(Scheduler(app, max_interval=0.01))
 
 
-def sends_at(address: str, time: str) -> bool:
-    """Start a beat process whose clock reads `time`, and return whether it sends the task of 03:00."""
+@pytest.mark.parametrize(
+    ("tasks", "settings"),
+    [
+        ("xy", {}),
+        ("ab", {"broker_url": "memory://user:secret@two"}),
+        ("ab", {"task_default_queue": "staging"}),
+        ("ab", {"broker_transport_options": {"global_keyprefix": "staging"}}),
+    ],
+)
+def test_other_application_cannot_use_the_default_name(
+    quorate_server: quorate.Server, tasks: str, settings: dict[str, Any]
+) -> None:
+    with scheduler_for(quorate_server.address, "ab") as first:
+        first.tick()
+    with (
+        scheduler_for(quorate_server.address, tasks, **settings) as other,
+        pytest.raises(ValueError, match="quorate_beat_name"),
+    ):
+        other.tick()
+    with scheduler_for(quorate_server.address, tasks, quorate_beat_name="tasks", **settings) as named:
+        named.tick()
+        assert named._election.held
+
+
+def test_default_name_is_shared_with_standbys_and_later_versions(quorate_server: quorate.Server) -> None:
+    address = quorate_server.address
+    with scheduler_for(address, "ab") as active:
+        active.tick()
+        with scheduler_for(address, "ab", broker_url="memory://user:rotated@one") as standby:
+            standby.tick()
+            assert not standby._election.held
+        with scheduler_for(address, "bc") as starved, pytest.raises(ValueError, match=r"\['c'\].*quorate_beat_name"):
+            starved.tick()
+    with scheduler_for(address, "bc") as successor:
+        successor.tick()
+        assert successor.schedule["b"].last_run_at == active.schedule["b"].last_run_at
+    with quorate.Client(address) as client:
+        assert not any(b"secret" in entry.value for entry in client.scan("quorate/celery-beat/"))
+
+
+@pytest.mark.integration
+def test_default_name_keeps_the_runs_of_the_earlier_scheduler(
+    quorate_server: quorate.Server, earlier_client: Callable[[str], EarlierClient]
+) -> None:
+    last_run_at = earlier_client(quorate_server.address).run(f"""
+from celery import Celery
+from quorate.celery import Scheduler
+app = Celery("tasks", broker="memory://")
+app.conf.update(quorate_url={quorate_server.address!r}, beat_schedule=dict(a=dict(task="a", schedule=3600)))
+scheduler = Scheduler(app)
+scheduler.tick()
+scheduler.close()
+scheduler.schedule["a"].last_run_at.isoformat()
+""")
+    with scheduler_for(quorate_server.address, "x") as other, pytest.raises(ValueError, match="quorate_beat_name"):
+        other.tick()
+    with scheduler_for(quorate_server.address, "ab") as upgraded:
+        upgraded.tick()
+        assert upgraded.schedule["a"].last_run_at == datetime.fromisoformat(last_run_at)
+
+
+def sends_at(address: str, time: str, hour: int = 3) -> bool:
+    """Start a beat process whose clock reads `time`, and return whether it sends the daily task of that hour."""
     sent = []
 
     class RecordingScheduler(Scheduler):
@@ -63,11 +127,24 @@ def sends_at(address: str, time: str) -> bool:
     now = datetime.fromisoformat(time).replace(tzinfo=UTC)
     with Celery("shop", broker="memory://", set_as_current=False) as app:
         app.conf.update(quorate_url=address, quorate_beat_name="shop")
-        app.conf.beat_schedule = {"report": {"task": "report", "schedule": crontab(0, 3, nowfun=lambda: now)}}
+        app.conf.beat_schedule = {"report": {"task": "report", "schedule": crontab(0, hour, nowfun=lambda: now)}}
         with closing(RecordingScheduler(app)) as scheduler:
             scheduler.tick()
             scheduler.tick()
     return "report" in sent
+
+
+def test_changed_crontab_repeats_no_run_and_makes_up_for_a_missed_one(quorate_server: quorate.Server) -> None:
+    history = [
+        ("2030-03-01 00:30", 1, False),
+        ("2030-03-01 01:01", 1, True),
+        ("2030-03-01 15:00", 2, False),
+        ("2030-03-02 01:30", 2, False),
+        ("2030-03-02 02:01", 2, True),
+        ("2030-03-03 15:00", 3, True),
+        ("2030-03-03 15:01", 3, False),
+    ]
+    assert [(time, hour, sends_at(quorate_server.address, time, hour)) for time, hour, _ in history] == history
 
 
 @pytest.mark.integration

@@ -37,7 +37,6 @@ from celery.schedules import crontab
 
 app = Celery("shop", broker=os.environ["BROKER"])
 app.conf.update(quorate_beat_lease={LEASE_S}, quorate_client_options=dict(timeout=2), timezone="Asia/Tokyo")
-app.conf.quorate_beat_name = "shop"
 app.conf.beat_schedule = dict(
     broken=dict(task="broken", schedule=0.2, args=[object()]),
     tick=dict(task="tick", schedule=0.2),
