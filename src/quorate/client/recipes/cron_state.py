@@ -28,7 +28,8 @@ FOREVER_MS: Final = 1 << 53
 CLOCK_TOLERANCE_MS: Final = 5_000
 """A stored time that is no further in the future is simply waited for."""
 WRONG_CLOCK_MS: Final = 6 * 3_600_000
-"""A clock that is this far before all known runs assumes that they were early. Any other clock waits for them."""
+"""A clock that is this far before a run of an earlier release assumes that the run was early. Any other clock waits,
+because that release does not record which of the times in between have run."""
 KEPT_INTERVALS: Final = 16
 """The state keeps this many of the longest intervals, and this many of the latest."""
 KEPT_EXPRESSIONS: Final = 8
@@ -100,7 +101,7 @@ class CronState:
         if self.used_since_ms.get(key, FOREVER_MS) > now_ms + CLOCK_TOLERANCE_MS:
             others = [item for item in self.used_since_ms.items() if item[0] != key][1 - KEPT_EXPRESSIONS :]
             state = replace(state, used_since_ms=dict([*others, (key, min(since_ms, now_ms))]))
-        if now_ms < self.first_use_ms - WRONG_CLOCK_MS:
+        if now_ms < self.first_use_ms - CLOCK_TOLERANCE_MS:
             state = replace(state, unused=(Interval(now_ms, self.first_use_ms), *self.unused), first_use_ms=now_ms)
         return state
 
@@ -109,13 +110,13 @@ class CronState:
         own_key = expression_key(schedule)
         since_ms = self.used_since_ms[own_key]
         times_ms = [self._first_unused_ms(schedule, since_ms, now_ms)]
-        # A time that an earlier expression missed before the change is still made up for.
+        # A time that an earlier expression missed before it was replaced is still made up for.
         for key, other_since_ms in self.used_since_ms.items():
             if other_since_ms < since_ms:
                 timezone, _, expression = key.partition(" ")
                 with suppress(ValueError):  # This machine does not know that time zone.
                     missed_ms = self._first_unused_ms(CronSchedule(expression, timezone), other_since_ms, now_ms)
-                    if missed_ms <= since_ms:
+                    if missed_ms <= min(each for each in self.used_since_ms.values() if each > other_since_ms):
                         times_ms.append(missed_ms)
         return min(times_ms)
 

@@ -126,6 +126,7 @@ FIRST_RUN = [("01 00:30", ONE, None), ("01 01:01", ONE, "01 01:00")]
 HISTORIES: dict[str, list[tuple[str, str, str | None]]] = {
     "changed": [*FIRST_RUN, ("01 15:00", TWO, None), ("02 01:30", TWO, None), ("02 15:00", TWO, "02 02:00")],
     "missed before a change": [*FIRST_RUN, ("03 15:00", TWO, "02 01:00"), ("03 15:01", TWO, None)],
+    "changed twice": [*FIRST_RUN, ("01 15:00", "@weekly", None), ("03 15:00", "0 2 * * SUN", None)],
     "rollout": [
         *FIRST_RUN,
         ("01 15:00", TWO, None),
@@ -159,6 +160,7 @@ HISTORIES: dict[str, list[tuple[str, str, str | None]]] = {
         ("01 12:00", ONE, None),
         ("02 01:01", ONE, "02 01:00"),
     ],
+    "minutes ahead at first use": [("01 01:05", ONE, None), ("01 00:55", ONE, None), ("01 01:00", ONE, "01 01:00")],
     "ahead at a change": [
         *FIRST_RUN,
         *[
