@@ -5,7 +5,8 @@ Guarantees:
 - Reads never wait for the cluster. They return the latest settings that have arrived through a watch. After a lost
   connection the client catches up with the latest state, and may skip intermediate ones.
 - `update` changes several settings atomically, so no client sees a partial update. It validates the result against the
-  stored settings, and commits only if no other update came in between.
+  stored settings, and commits only if no other update came in between. If the stored settings are already invalid, it
+  validates against their valid part, so that they cannot block other updates.
 - A value that is not JSON, or a change that `validate` rejects, never reaches the program. A running client logs a
   warning, keeps the previous values, and still adopts later changes that are valid together with them.
 - A default applies only to a setting that is not stored. If the stored settings are invalid when a client first loads
@@ -28,6 +29,7 @@ from __future__ import annotations
 import asyncio
 import json
 from abc import abstractmethod
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from copy import copy
@@ -77,6 +79,19 @@ def _decode_setting(item: KeyValue) -> _StoredSetting:
         return _StoredSetting(item, decode_json(item.value))
     except ValueError as error:
         return _StoredSetting(item, error=str(error))
+
+
+def _split_changes(previous: _StoredSettings, stored: _StoredSettings) -> list[tuple[set[str], _StoredSettings]]:
+    """Return the deleted names and the written settings of each change between two states, in order of revision.
+
+    The revision of a deletion is unknown, so deletions come last, as one change.
+    """
+    written: defaultdict[int, dict[str, _StoredSetting]] = defaultdict(dict)
+    for name, setting in stored.items():
+        if (old := previous.get(name)) is None or (old is not setting and old.item != setting.item):
+            written[setting.item.mod_revision][name] = setting
+    changes: list[tuple[set[str], _StoredSettings]] = [(set(), written[revision]) for revision in sorted(written)]
+    return [*changes, (deleted, {})] if (deleted := previous.keys() - stored.keys()) else changes
 
 
 def _encode_setting(name: str, value: Any) -> bytes:
@@ -268,7 +283,7 @@ class AsyncConfig(_SettingsMapping):
         return self._watcher
 
     def _on_stored_change(self, stored: _StoredSettings) -> None:
-        """Adopt the stored settings if they are valid, or else only their latest change if that is valid."""
+        """Adopt the stored settings if they are valid, or else only the valid ones of their latest changes."""
         previous, self._last_seen = self._last_seen, stored
         try:
             if self._accepted is None:
@@ -280,11 +295,25 @@ class AsyncConfig(_SettingsMapping):
                 LOG.warning("%s", error)
                 return
             LOG.warning("%s; keeping the previous values of the rejected change", error)
-            # The cause may be an earlier change, which must not hold up this one.
-            kept = {name: value for name, value in self._accepted.items() if name in stored}
-            changed = {name: setting for name, setting in stored.items() if setting is not previous.get(name)}
             with suppress(ValueError):
-                self._adopt(kept | self._decoded_values(changed))
+                self._adopt(self._with_valid_changes(previous, stored))
+
+    def _with_valid_changes(self, previous: _StoredSettings, stored: _StoredSettings) -> dict[str, Any]:
+        """Return the accepted values with each change since `previous` that leaves them valid."""
+        values = self._accepted or {}
+        for deleted, written in _split_changes(previous, stored):
+            changed = {name: value for name, value in values.items() if name not in deleted}
+            changed |= self._decoded_values(written)
+            if self._is_valid(changed):
+                values = changed
+        return values
+
+    def _is_valid(self, values: dict[str, Any]) -> bool:
+        try:
+            self._checked_snapshot(values)
+        except ValueError:
+            return False
+        return True
 
     def _require_json(self, stored: _StoredSettings) -> None:
         for name, setting in stored.items():
@@ -392,7 +421,8 @@ class AsyncConfig(_SettingsMapping):
         again if another client changes a setting meanwhile. After the write, the call waits up to the client's timeout
         until this object reflects the change.
 
-        The config object need not be loaded, so this can repair invalid settings.
+        The config object need not be loaded, so this can repair invalid settings. An update that leaves them invalid is
+        written with a warning, if it is valid without the rejected changes.
 
         Args:
             changes: The new values by name.
@@ -477,6 +507,12 @@ class AsyncConfig(_SettingsMapping):
         try:
             self._checked_snapshot(self._decoded_values(stored) | values)
         except ValueError as error:
+            # An earlier invalid change must not block this one, which running processes would adopt.
+            if not self._is_valid(self._decoded_values(stored)):
+                previous = {} if self._accepted is None else self._last_seen
+                if self._is_valid(self._with_valid_changes(previous, stored) | values):
+                    LOG.warning("%s; this update does not repair them", error)
+                    return
             if isinstance(cause := error.__cause__, Exception):
                 raise cause from cause.__cause__
             raise

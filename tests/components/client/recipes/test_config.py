@@ -92,7 +92,7 @@ def test_starting_process_raises_until_the_stored_settings_are_repaired(address:
             with pytest.raises(ValueError, match=r"config 'start'.*between 0 and 100"):
                 config["payments_enabled"]
         with pytest.raises(ValueError, match=r"^rollout must be"):
-            config.update(payments_enabled=True)
+            config.update(rollout=400)
         config.update(rollout=10)
         assert config == {"rollout": 10, "payments_enabled": False} and config.is_loaded
 
@@ -164,6 +164,52 @@ def test_rejected_update_is_never_adopted_in_part(address: str) -> None:
         assert config == {"rollout": 0, "banner": "old", "payments_enabled": False}
         unchecked.update(rollout=50)
         assert config == {"rollout": 50, "banner": "new", "payments_enabled": False}
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_invalid_stored_values_block_no_valid_update(address: str, is_running: bool) -> None:
+    def validate(settings: Mapping[str, Any]) -> None:
+        check_rollout(settings)
+        check_order(settings)
+
+    name, default = f"blocked {is_running}", {**DEFAULT, "low": 0, "high": 100}
+    with quorate.Client(address) as client, quorate.Client(address) as other:
+        config = client.config(name, default=default, validate=validate)
+        if is_running:
+            assert config.is_loaded
+        for change in ({"rollout": 500}, {"high": 40}, {"low": 200}):
+            other.config(name).update(change)
+        config.update(payments_enabled=False)
+        with pytest.raises(ValueError, match="low is above high"):
+            config.update(rollout=10, low=60)
+        config.update(rollout=10)
+        config.update(low=30)
+        assert config == {"rollout": 10, "payments_enabled": False, "low": 30, "high": 40}
+
+
+def test_rejected_deletion_blocks_no_later_change(address: str) -> None:
+    with quorate.Client(address) as client:
+        config = client.config("deletion", default={"low": 0, "high": 10}, validate=check_order)
+        config.update(low=50, high=60)
+        client.delete("quorate/config/deletion/high")
+        client.config("deletion").update(payments_enabled=False)
+        assert config == {"low": 50, "high": 60, "payments_enabled": False}
+
+
+def test_valid_change_that_arrives_together_with_an_invalid_one_is_adopted(address: str) -> None:
+    async def main() -> None:
+        async with quorate.AsyncClient(address) as client, quorate.AsyncClient(address) as other:
+            config = await client.config("together", default=DEFAULT, validate=check_rollout)
+            changes: asyncio.Queue[Mapping[str, Any]] = asyncio.Queue()
+            config.on_change(changes.put_nowait)
+            client._context.etcd.suspend()
+            await other.config("together").update(rollout=500, banner="new")
+            await other.config("together").update(payments_enabled=False)
+            await other._context.etcd.compact(CompactionRequest(revision=await other.put("later", 1)))
+            client._context.etcd.resume()
+            assert await asyncio.wait_for(changes.get(), TIMEOUT_S) == {"rollout": 0, "payments_enabled": False}
+
+    asyncio.run(main())
 
 
 def test_stored_value_replaces_an_equal_value_of_another_type(address: str) -> None:
