@@ -110,6 +110,10 @@ async def store_invalid_setting(actor: RecipeActor) -> None:
         actor.world.fail("config", f"{name}: a process started with {dict(starting)} beside an invalid value")
     if running != {"left": 1, "right": 2}:
         actor.world.fail("config", f"{name}: a running process has {dict(running)} after an invalid value")
+    try:
+        await running.update(right=3)
+    except ValueError:
+        actor.world.fail("config", f"{name}: an invalid value blocks a valid update")
 
 
 async def register_service(actor: RecipeActor) -> None:

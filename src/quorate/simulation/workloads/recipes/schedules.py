@@ -54,7 +54,7 @@ async def take_scheduled_run(actor: RecipeActor) -> None:
 
 
 async def change_schedule_or_clock(actor: RecipeActor) -> None:
-    """Check that a daily schedule runs once on each day, if its expression changes or a clock is a year ahead."""
+    """Check that a schedule neither repeats nor misses a run, if its expression changes or a clock is ahead."""
     world, name = actor.world, f"daily {actor.random.randrange(1 << 60)}"
     midnight_s, offset_s = world.wall_clock() // DAY_S * DAY_S, 0.0
 
@@ -80,6 +80,10 @@ async def change_schedule_or_clock(actor: RecipeActor) -> None:
     async with AsyncClient(
         world.servers, random=world.random, wall_clock=lambda: world.wall_clock() + offset_s, timeout=CALL_TIMEOUT_S
     ) as client:
+        if actor.random.random() < 0.3:  # The first use is by a clock that is hours ahead.
+            await take_run(0, 3.1, "*/10 * * * *", is_due=False)
+            await take_run(0, 0.5, "*/10 * * * *", is_due=True)
+            return
         await take_run(0, 0.5, "0 1 * * *", is_due=False)
         await take_run(0, 1.5, "0 1 * * *", is_due=True)
         if actor.random.random() < 0.5:
