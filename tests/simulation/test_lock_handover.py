@@ -13,6 +13,7 @@ import pytest
 
 from quorate.client.async_client import AsyncClient
 from quorate.client.etcd.client import EtcdClient
+from quorate.client.recipes.job import AsyncJob
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.lock import AsyncZnodeLock
@@ -576,3 +577,29 @@ def test_distant_worker_gets_jobs_beside_faster_ones(cluster: Cluster) -> None:
     cluster.run(far._next_job(timeout=0))
     assert cluster.run(near.counts()).waiting > 0
     working.cancel()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("burst_size", [48, 96])
+def test_distant_worker_overtakes_no_job_at_the_end_of_a_burst(cluster: Cluster, burst_size: int) -> None:
+    near, far = (cluster.client(host).queue("name") for host in (cluster.leader, cluster.follower))
+    cluster.run(near.put_many(range(3000)))
+    cluster.network.link(cluster.leader, cluster.follower).delay_s = (0.03, 0.03)
+    taken = [cluster.run(far._next_job()).value]
+    far._consumer._candidate_count = far._consumer._stride = 16  # as after many lost takes
+    claim = far._consumer._claim_jobs
+    bursts = [burst_size]
+
+    async def claim_after_burst(jobs: list[pb.KeyValue], count: int) -> list[AsyncJob]:
+        while bursts:
+            taken.extend(job.value for job in await asyncio.gather(*[near.get() for _ in range(bursts.pop())]))
+        return await claim(jobs, count)
+
+    async def take_concurrently() -> list[AsyncJob]:
+        return await asyncio.gather(*[far.get() for _ in range(8)])
+
+    far._consumer._claim_jobs = claim_after_burst  # type: ignore[method-assign]
+    jobs = cluster.run(take_concurrently())
+    assert sorted(taken + [job.value for job in jobs]) == [*range(1 + burst_size + 8)]
+    assert cluster.run(near.counts()).in_flight == 1 + burst_size + 8
+    assert {job.attempt for job in jobs} == {1}

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from heapq import nsmallest
 from itertools import accumulate
@@ -246,12 +247,17 @@ class JobConsumer:
         spread = (self._candidate_count - 1 - adjacent) * self._stride
         jobs, waiting_count, revision = await self._peek(count + adjacent + spread)
         has_room = 2 * sum(len(job.value) for job in jobs) <= MAX_PEEK_BYTES
-        jobs = _limit_to_txn_size([*jobs[: count + adjacent], *jobs[count + adjacent :: self._stride]])
+        later = jobs[count + adjacent :]
+        first_gap = later[1] if self._stride > 1 and len(later) > 1 else None
+        jobs = _limit_to_txn_size([*jobs[: count + adjacent], *later[:: self._stride]])
         taken = await self._claim_jobs(jobs, count) if jobs else []
         if jobs and not taken:
             if self._candidate_count == MAX_CANDIDATES and has_room:
                 self._stride = min(self._stride * 2, MAX_STRIDE)
             self._candidate_count = min(self._candidate_count * 2, MAX_CANDIDATES)
+            return []
+        if first_gap and taken and not (taken := await self._return_overtaking(taken, first_gap, revision)):
+            self._stride = 1  # The burst has ended.
             return []
         if taken:
             self.last_move_s = asyncio.get_running_loop().time()
@@ -263,6 +269,26 @@ class JobConsumer:
                 self._stride = max(self._stride // 2, 1)
         no_job = None if 0 < len(taken) < waiting_count else revision
         return [*taken, *[no_job] * (count - len(taken))]
+
+    async def _return_overtaking(self, taken: list[AsyncJob], first_gap: KeyValue, revision: int) -> list[AsyncJob]:
+        """Requeue the jobs that were taken ahead of one that has been waiting since `revision`, and return the others.
+
+        During a burst, other consumers have taken the jobs between the candidates by now. Jobs before `first_gap`
+        were all candidates.
+        """
+        last_key = self._waiting_prefix + job_id_of(taken[-1]._item)
+        if last_key < first_gap.key:
+            return taken
+        read = RangeRequest(key=first_gap.key, range_end=last_key, max_mod_revision=revision, limit=1, keys_only=True)
+        first_waiting = first_gap  # If the read fails, assume the worst.
+        with suppress(EtcdClientError):
+            if not (waiting := (await self._context.etcd.range(read)).kvs):
+                return taken
+            first_waiting = waiting[0]
+        kept = [job for job in taken if job_id_of(job._item) < job_id_of(first_waiting)]
+        # A job that is lost meanwhile is recovered as an orphan.
+        await asyncio.gather(*[job.requeue() for job in taken[len(kept) :]], return_exceptions=True)
+        return kept
 
     async def _peek(self, limit: int) -> tuple[list[KeyValue], int, int]:
         """Promote due jobs, and return up to `limit` ready jobs, the number of all ready jobs, and the revision."""

@@ -7,8 +7,7 @@ Guarantees:
 - No other worker gets a job while its worker's session lives. A worker that cannot renew its session gets `LockLost`
   before the job is redelivered, which takes slightly more than `ttl` seconds.
 - Jobs are delivered by priority, and in FIFO order within a priority. A job that returns to the queue regains its
-  original position. Only jobs that are taken concurrently may be reordered. If workers take more than 16 jobs within
-  one round trip, a job may also overtake up to 15 others of that burst, so that no worker starves.
+  original position. Only jobs that are taken concurrently may be reordered.
 - After `attempts` failures, including crashes, a job becomes a dead letter. It is kept with its last error until a
   client retries or discards it.
 - Of the puts with the same `dedup_id`, only the first adds a job until its `dedup_window` has passed, even if that job
