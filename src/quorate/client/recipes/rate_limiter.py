@@ -12,10 +12,10 @@ Guarantees:
   it is unused. So "5 per second" and "100 per hour" can use the same name. Limiters that differ only in `limit` share a
   count.
 
-**Clocks.** Clients compute the age of a hit from their wall clocks. A client that finds a hit in its own future counts
-time from that hit onwards, so all clients follow the fastest clock, and a wrong clock blocks none of them. The first
-hit of a client whose clock is ahead of the others expires the earlier hits early by that amount. Regardless of clock
-errors, the key's lease resets the count after about `2 * per` seconds without an accepted hit.
+**Clocks.** Clients compute the age of a hit from their wall clocks. A client that finds a hit in its own future treats
+it as new, and counts time from it onwards, so a wrong clock blocks no client for longer than `per`. A client whose
+clock is ahead of the stored hits expires them early by that amount. Regardless of clock errors, the key's lease resets
+the count after about `2 * per` seconds without an accepted hit.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from quorate.client.kv.expiry import ExpiryLeases, expiry_leases
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.cas_loop import CasLoop
 from quorate.client.shared.context import ClientContext
+from quorate.net.wire.etcd.etcd_pb2 import ResponseOp
 
 LIMITERS_PREFIX: Final = b"quorate/limits/"
 BUCKETS_PER_WINDOW: Final = 20
@@ -70,6 +71,12 @@ class _HitCounts(CasLoop):
 
     clock_offset_s = 0.0
     """How far the timestamps in the key are known to be ahead of this client's wall clock."""
+
+    def _remember(self, read: ResponseOp) -> None:
+        previous = self.value
+        super()._remember(read)
+        if self.value != previous:
+            self.clock_offset_s = 0.0  # The writer may use a smaller offset, and its hits would then expire early.
 
     def _leases(self) -> ExpiryLeases:
         # Another round trip before each compare-and-swap would cause more conflicts.
@@ -128,7 +135,8 @@ class AsyncLimiter:
         wall_s, bucket_s = self._context.settings.wall_clock(), self._window_s / BUCKETS_PER_WINDOW
         stored = json.loads(value or b"[]")
         # Rewriting future timestamps instead would let a client with a slow clock expire the hits of all others.
-        counts.clock_offset_s = max(counts.clock_offset_s, stored[-1][0] - bucket_s - wall_s) if stored else 0.0
+        ahead_s = stored[-1][0] - bucket_s - wall_s if stored else 0.0
+        counts.clock_offset_s = max(counts.clock_offset_s, ahead_s) if ahead_s > 0 else 0.0
         now_s = wall_s + counts.clock_offset_s
         buckets = [(end_s, hits) for end_s, hits in stored if end_s + self._window_s > now_s]
         remaining = self._limit - sum(hits for _, hits in buckets)

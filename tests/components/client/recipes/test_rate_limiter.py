@@ -96,6 +96,37 @@ def test_wrong_clock_neither_blocks_nor_lifts_the_limit_of_other_clients(address
     assert all(after - first >= 60 for first, after in zip(accepted[1:], accepted[3:], strict=False))
 
 
+@pytest.mark.parametrize("error_s", [3600, -3600])
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_corrected_clock_does_not_lift_the_limit(address: str, error_s: int, has_expired: bool) -> None:
+    clock, wrong_clock, name = FakeClock(), FakeClock(), f"corrected {error_s} {has_expired}"
+    wrong_clock.now_s += error_s
+    with (
+        quorate.Client(address, wall_clock=clock) as first,
+        quorate.Client(address, wall_clock=clock) as newcomer,
+        quorate.Client(address, wall_clock=wrong_clock) as wrong,
+    ):
+        limiter, new, corrected = (each.limiter(name, limit=5, per=60) for each in (first, newcomer, wrong))
+        assert all(each.hit() for each in (limiter, corrected, limiter))
+        clock.now_s = wrong_clock.now_s = clock.now_s + 55
+        if has_expired:
+            first.delete(f"quorate/limits/{name}/60")
+        assert sum(new.hit().accepted for _ in range(5)) >= 2
+        clock.now_s = wrong_clock.now_s = clock.now_s + 15
+        accepted = sum(each.hit().accepted for each in [limiter] * 5 + [corrected] * 5)
+        assert accepted <= (0 if has_expired else 3)
+
+
+def test_client_whose_slow_clock_is_corrected_expires_no_hits(address: str) -> None:
+    clock, slow_clock = FakeClock(), FakeClock()
+    slow_clock.now_s -= 3600
+    with quorate.Client(address, wall_clock=clock) as first, quorate.Client(address, wall_clock=slow_clock) as slow:
+        limiter, corrected = (each.limiter("slow clock", limit=2, per=60) for each in (first, slow))
+        assert limiter.hit() and corrected.hit()
+        slow_clock.now_s = clock.now_s
+        assert not corrected.hit()
+
+
 @pytest.mark.integration
 def test_limit_is_shared_with_an_earlier_client(
     quorate_server: quorate.Server, earlier_client: Callable[[str], EarlierClient]
