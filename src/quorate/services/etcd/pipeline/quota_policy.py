@@ -18,6 +18,8 @@ COMPACTION_RATIO: Final = 0.75
 """Above this share of the quota, history is compacted by size. It is below the alert for a nearly full quota."""
 MAX_IN_FLIGHT_BYTES: Final = 8 << 20
 """An allowance for the writes that the nodes have admitted but not applied yet."""
+MAX_ADDED_ENTRIES: Final = 1000
+"""How many leases and leased keys may be added while the data is far above the quota. This is enough for workers."""
 HEADROOM_SHARES: Final = MappingProxyType(
     {GrowthKind.LARGER_VALUES: 1 / 8, GrowthKind.LEASED: 7 / 8, GrowthKind.REPLACEMENT: 1.0}
 )
@@ -40,6 +42,7 @@ class QuotaPolicy:
         been lowered, or if writes that were admitted below the quota ended above it. The headroom then starts at
         this size and is proportional to it, because the space needed to drain a queue depends on its backlog.
         """
+        self._filled_entry_count = store.entry_count
         self._settled_limit_bytes = inf
         """The quota under which this node last applied a write of its own. After a start or a lowered quota, the
         writes until then may have been admitted under a larger one, so they do not use up the headroom.
@@ -63,7 +66,7 @@ class QuotaPolicy:
         live_bytes = self._store.live_bytes
         has_large_write = live_bytes - self._live_bytes > command_count * SMALL_WRITE_BYTES
         if live_bytes < self._filled_bytes or has_large_write or self._is_quota_new:
-            self._filled_bytes = live_bytes
+            self._filled_bytes, self._filled_entry_count = live_bytes, self._store.entry_count
         if command_count and has_own_writes:
             self._settled_limit_bytes = self._quota.limit_bytes
         self._live_bytes = live_bytes
@@ -80,5 +83,10 @@ class QuotaPolicy:
         if growth.kind not in HEADROOM_SHARES or growth.size_bytes > SMALL_WRITE_BYTES:
             return False
         start_bytes = max(self._live_bytes if self._is_quota_new else self._filled_bytes, self._quota.limit_bytes)
+        if start_bytes > self._quota.limit_bytes + MAX_IN_FLIGHT_BYTES and growth.kind is not GrowthKind.REPLACEMENT:
+            # Each restart starts a new headroom, so the data would grow exponentially if these writes could fill it.
+            added_count = 0 if self._is_quota_new else self._store.entry_count - self._filled_entry_count
+            if growth.kind is GrowthKind.LARGER_VALUES or added_count >= MAX_ADDED_ENTRIES:
+                return False
         headroom_bytes = hard_limit_of(start_bytes) - start_bytes
         return self.used_bytes() < start_bytes + HEADROOM_SHARES[growth.kind] * headroom_bytes

@@ -413,6 +413,11 @@ class EtcdStore:
         return min(self._keyspace.sizes.revision_keeping(history_bytes), self.revision)
 
     @property
+    def entry_count(self) -> int:
+        """The number of live keys and leases."""
+        return len(self._keyspace.live_keys) + len(self._keyspace.leases)
+
+    @property
     def version_count(self) -> int:
         """The number of versions in the history."""
         return self._keyspace.history.count

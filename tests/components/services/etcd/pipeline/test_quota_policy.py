@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import count
 from random import Random
 from typing import Any
 
@@ -130,11 +131,31 @@ def test_headroom_of_a_lowered_quota_is_proportional_to_the_data() -> None:
     assert harness.write(txn(move(b"job", b"taken"))) and not harness.write(txn(put(b"new")))
 
 
+@pytest.mark.parametrize("kind", ["leased keys", "larger values"])
+def test_restarts_do_not_let_small_writes_multiply_the_data(kind: str) -> None:
+    harness = QuotaHarness(100 * QUOTA_BYTES)
+    apply(harness.store, txn(*[put(b"%d" % number) for number in range(100)]))
+    size_bytes, numbers = harness.store.live_bytes, count()
+
+    def grow(number: int) -> pb.RequestOp:
+        if kind == "leased keys":
+            return put(b"cache %d" % number, 3_000, lease=LEASE)
+        return put(b"%d" % (number % 100), 3_000 * (number // 100 + 1))
+
+    for lease in 2, 3, 4:
+        harness.policy = QuotaPolicy(harness.store, harness.quota, has_auto_compaction=True)
+        harness.quota.measure = harness.policy.used_bytes
+        assert harness.write(commands.grant(lease, 10))
+        while harness.write(txn(grow(next(numbers)))):
+            pass
+    assert harness.store.live_bytes - size_bytes < (10 if kind == "leased keys" else 1) * QUOTA_BYTES
+
+
 @pytest.mark.parametrize("is_replay", [False, True], ids=["lowered by a peer", "replayed after a restart"])
 def test_small_writes_from_before_a_lowered_quota_do_not_use_up_its_headroom(is_replay: bool) -> None:
-    store, quota = EtcdStore(), StorageQuota(QUOTA_BYTES if is_replay else 10 * QUOTA_BYTES)
+    store, quota = EtcdStore(), StorageQuota(QUOTA_BYTES if is_replay else 20 * QUOTA_BYTES)
     policy = QuotaPolicy(store, quota, has_auto_compaction=True)
-    for number in range(1_000):
+    for number in range(4_000):
         apply(store, txn(put(b"%d" % number, 3_000)))
         policy.on_applied(1, has_own_writes=not is_replay)
     quota.limit_bytes = QUOTA_BYTES
