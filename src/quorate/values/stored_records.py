@@ -33,7 +33,9 @@ class DroppedMembers(NamedTuple):
     type_name: str
     known: frozenset[str | None]
     """The members that the type can write."""
-    dropped: list[str]
+    stored: frozenset[str]
+    example: str
+    """One of the dropped members."""
 
 
 @lru_cache(maxsize=4096)
@@ -141,8 +143,8 @@ def check_members(
                 "Accept the stored name as an alias, or convert the result of `json()` without a type"
             )
         if not getattr(record.value, "model_extra", None):
-            names = _member_names(cls)
-            dropped.append(DroppedMembers(cls.__name__, frozenset(known).union(*names.values()), unknown))
+            writable = frozenset(known).union(*_member_names(cls).values())
+            dropped.append(DroppedMembers(cls.__name__, writable, frozenset(record.members), unknown[0]))
     return dropped
 
 

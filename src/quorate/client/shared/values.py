@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
 
@@ -193,14 +194,15 @@ def refuse_erasing_members(entry: Entry | None, value: Value) -> None:
 
     assert entry is not None
     try:
-        written = {frozenset(members) for members in json_objects(json.loads(encode_value(value)))}
+        written = Counter(frozenset(members) for members in json_objects(json.loads(encode_value(value))))
     except (json.JSONDecodeError, UnicodeDecodeError):
         return
-    for record in dropped:
-        if any(members and members <= record.known for members in written):
+    for record, count in Counter(dropped).items():
+        kept_count = sum(number for members, number in written.items() if members >= record.stored)
+        if kept_count < count and any(members and members <= record.known for members in written):
             raise ValueError(
                 f"{entry.key!r} was not changed: {record.type_name} has no field for the stored member "
-                f"`{record.dropped[0][:100]}`, so writing it back would erase that. Use the newer class, or change the "
+                f"`{record.example[:100]}`, so writing it back would erase that. Use the newer class, or change the "
                 "result of `entry.json()` without a type"
             )
 

@@ -212,3 +212,19 @@ def test_older_class_cannot_erase_a_newer_field_of_a_key(client: quorate.Client)
     assert entry and entry.json() == stored
     entry.json(dict[str, list[Plain]])
     client.replace(entry, {"state": "withdrawn"})
+
+
+def test_write_that_keeps_the_unknown_members_is_accepted(address: str) -> None:
+    class Item(BaseModel):
+        id: int
+
+    with quorate.Client(address) as client:
+        client.put("items", [{"id": 1}, {"id": 2, "note": "a"}, {"id": 3, "note": "b"}])
+        entry = client.get("items")
+        assert entry
+        items, plain = entry.json(list[Item]), entry.json()
+        with pytest.raises(ValueError, match="stored member `note`"):
+            client.replace(entry, items)
+        with pytest.raises(ValueError, match="stored member `note`"):
+            client.replace(entry, [*items[:2], plain[2]])
+        client.replace(entry, [{"id": 0}, *plain])
