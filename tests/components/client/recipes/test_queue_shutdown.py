@@ -101,3 +101,20 @@ def test_timeouts_count_after_a_signal_that_the_program_survived(quorate_server:
             assert await jobs.counts() == (0, 0, 0, 1)
 
     asyncio.run(main())
+
+
+def test_handlers_are_restored_if_a_worker_outlives_the_main_task(quorate_server: quorate.Server) -> None:
+    async def work(is_working: asyncio.Event) -> None:
+        async with quorate.AsyncClient(quorate_server.address) as client:
+            await client.queue("jobs").put("")
+            async with client.queue("jobs").get():
+                is_working.set()
+                await asyncio.Event().wait()
+
+    async def main() -> asyncio.Task[None]:
+        worker = asyncio.create_task(work(is_working := asyncio.Event()))
+        await is_working.wait()
+        return worker
+
+    assert asyncio.run(main()).cancelled()
+    assert [*map(signal.getsignal, SIGNALS)] == [signal.default_int_handler] * 2
