@@ -56,7 +56,7 @@ def test_invalid_plan_field_is_reported(tmp_path: Path, changes: dict[str, objec
             "target 'leader,client-5': there is no client-5; clients are numbered from 0 to 4",
         ),
         ({"target": "client-x"}, "target 'client-x' contains 'client-x'; a target is a comma-separated list"),
-        ({"target": "0,"}, "target '0,' contains ''"),
+        ({"target": "0,,1"}, "target '0,,1' contains ''"),
         ({"target": "-1"}, "target '-1' contains '-1'"),
         ({"target": "٣"}, "target '٣' contains"),
     ],
@@ -103,7 +103,7 @@ def test_non_utf8_plan_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "plan.json"
     for content in (bytes(range(256)), b'{"seed": 1, "protocol": "\xff"}'):
         file.write_bytes(content)
-        with pytest.raises(ValueError, match="is not a valid simulator plan"):
+        with pytest.raises(OSError, match="is not valid UTF-8"):
             read_plan(file)
 
 
