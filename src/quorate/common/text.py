@@ -43,17 +43,19 @@ def escape_record(text: str) -> str:
 
 
 def get_logger(name: str) -> logging.Logger:
-    """Return a logger for library code, whose records are escaped before the application's handlers format them."""
+    """Return a logger whose records are escaped for any handler, for code that can run in an application's process."""
     logger = logging.getLogger(name)
     logger.addFilter(_escape_log_record)
     return logger
 
 
 def _escape_log_record(record: logging.LogRecord) -> bool:
-    with suppress(Exception):  # An argument may have a broken `__str__`. The handler reports that without raising.
+    # An argument may have a broken `__str__`, or memory may have run out. The handler reports that without raising.
+    if record.exc_info:
+        with suppress(Exception):
+            record.exc_text = INDENT + escape_record(logging.Formatter().formatException(record.exc_info))
+    with suppress(Exception):
         message = record.getMessage()
         if (escaped := escape_controls(message)) != message:
             record.msg, record.args = escaped, ()
-    if record.exc_info:
-        record.exc_text = INDENT + escape_record(logging.Formatter().formatException(record.exc_info))
     return True

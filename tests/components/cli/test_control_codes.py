@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import quorate
+from quorate.common.runtime.log_config import TextFormatter
 from quorate.common.text import get_logger
 from quorate.net.port_reservation import loopback_ports
 from quorate.node.security.audit_log import AuditRecord, _append
@@ -119,6 +120,41 @@ def test_client_library_escapes_its_records_for_any_handler(caplog: pytest.LogCa
     get_logger("quorate.client").warning("cannot read %s", HOSTILE, exc_info=ValueError(HOSTILE))
     assert not has_control_codes(caplog.text)
     assert not [line for line in caplog.text.splitlines() if line.startswith(FORGED)]
+
+
+@quorate.activity
+def ship(item: str) -> None:
+    raise ValueError(item)
+
+
+class Parcel(quorate.Object):
+    def send(self, item: str) -> None:
+        self.later().call(Parcel._refuse, self.key, item)
+        self.later().run(ship, item)
+
+    def _refuse(self, item: str) -> None:
+        raise quorate.ObjectError(item)
+
+    def check(self, item: str) -> None:
+        raise ValueError(item)
+
+
+def test_in_process_server_escapes_its_records_for_any_handler(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
+    with quorate.Server(objects=[Parcel]) as server, quorate.Objects(server.objects) as parcels:
+        with pytest.raises(quorate.CallFailed):
+            parcels.call(Parcel.check, "1", HOSTILE)
+        parcels.call(Parcel.send, "1", HOSTILE)
+        server.advance_time(1)
+    loggers = {record.name.rpartition(".")[2] for record in caplog.records}
+    assert {"executor", "activities", "task_outcomes"} <= loggers
+    assert ESCAPED in caplog.text and not has_control_codes(caplog.text)
+    assert not [line for line in caplog.text.splitlines() if line.startswith(FORGED)]
+
+
+def test_node_indents_the_traceback_of_an_escaped_record_once(caplog: pytest.LogCaptureFixture) -> None:
+    get_logger("quorate.client").warning("failed", exc_info=ValueError("cause"))
+    assert TextFormatter().format(caplog.records[0]) == "failed\n    ValueError: cause"
 
 
 def test_every_logger_of_the_client_escapes_its_records() -> None:

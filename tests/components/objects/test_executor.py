@@ -406,7 +406,7 @@ def test_failed_call_leaves_no_changes_or_tasks(caplog: pytest.LogCaptureFixture
         ]
 
     run_scenario(scenario, UserCode([Alarm]))
-    assert "Alarm.fail of '1' failed\nTraceback" in caplog.text, "the traceback is in the node's log"
+    assert "Alarm.fail of '1' failed\n    Traceback" in caplog.text, "the traceback is in the node's log"
     assert "SystemExit: 3" in caplog.text
 
 

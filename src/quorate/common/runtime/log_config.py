@@ -176,6 +176,8 @@ class TextFormatter(logging.Formatter):
     """Formats a log record so that no text in its message or its traceback can pass for another record."""
 
     def format(self, record: logging.LogRecord) -> str:
+        if record.exc_info:
+            record.exc_text = None  # The loggers of `get_logger` have prepared an indented one for other handlers.
         return escape_record(super().format(record))
 
 

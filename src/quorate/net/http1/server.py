@@ -8,7 +8,6 @@ all clients.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -23,6 +22,7 @@ from quorate.common.runtime.memory import BUFFERS, MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
 from quorate.common.security.principal import ANONYMOUS, Principal, principal_of
+from quorate.common.text import get_logger
 from quorate.net.http1.cluster_check import CLUSTER_PATH, check_cluster
 from quorate.net.http1.fast_path import SimpleRequestParser, encode_chunk, encode_chunked_head, encode_simple_response
 from quorate.net.http1.messages import (
@@ -47,7 +47,7 @@ from quorate.net.server.protocol_sniffer import ProtocolSniffer
 from quorate.net.server.request_metrics import OperationMetrics
 from quorate.net.tls.server import TlsTransport
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
 AUTHORIZATION_CHECK_INTERVAL_S: Final = 1.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate._stored_names import error_name, stored_as
+from quorate.common.text import get_logger
 from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.debugging import KEEPS_EXCEPTIONS, keep_exception
@@ -30,7 +30,7 @@ from quorate.objects.model.reflection import (
 from quorate.objects.protocol.messages import NEWER_SCHEMA, UNKNOWN_TARGET, VERSION_MISMATCH, ClassVersions, Problem
 from quorate.values.type_codecs import SerializationError
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 _JSON_ENCODE_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 SEE_LOG: Final = "see the node's log"

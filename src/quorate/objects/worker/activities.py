@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -20,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.common.security.outbound_policy import DestinationRefused
+from quorate.common.text import get_logger
 from quorate.errors import ObjectError
 from quorate.objects.model.activity import CURRENT_ACTIVITY, ActivityInfo
 from quorate.objects.model.errors import SEE_LOG, describe_cause, problem_from_exception
@@ -39,7 +39,7 @@ from quorate.objects.worker.outbound import OutboundError, OutboundResponse, che
 from quorate.objects.worker.threads import BUSY_THREADS, ActivityThreads
 from quorate.values.models import DEFAULTED_MEMBER
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 CANCELLATION_TIMEOUT_S: Final = 1.0
 """An async activity counts as stuck if it has not ended this long after its timeout."""

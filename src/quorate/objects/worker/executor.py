@@ -17,7 +17,6 @@ assumes that every method did, and gives each call a fresh instance.
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 import threading
 import time
@@ -33,6 +32,7 @@ import msgspec
 from quorate._stored_names import error_name
 from quorate.common.cron import CronSchedule
 from quorate.common.runtime.interpreter import is_tested_interpreter
+from quorate.common.text import get_logger
 from quorate.crdt import TypeMismatchError
 from quorate.crdt.clocks import HybridClock
 from quorate.crdt.context import Dot
@@ -123,7 +123,7 @@ from quorate.objects.worker.threads import ActivityThreads
 from quorate.objects.worker.tracing import Respond, trace_call, trace_work
 from quorate.values.type_codecs import SerializationError
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 MAX_CACHED_OBJECTS: Final = 10_000
 """The maximum number of decoded instances that are cached between calls."""

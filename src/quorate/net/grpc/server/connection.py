@@ -30,7 +30,6 @@ If the server has an `HttpServer`, requests that are not gRPC are passed to it (
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
@@ -40,6 +39,7 @@ from typing import TYPE_CHECKING, Final, cast
 from quorate.common.runtime.scheduler import Job, Priority
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.common.security.principal import ANONYMOUS, principal_of
+from quorate.common.text import get_logger
 from quorate.net.grpc.api import Call, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.framing import IDENTITY, PREFIX, PREFIX_BYTES, MessageDecoder, encode_message
@@ -75,7 +75,7 @@ from quorate.net.server.error_reporting import report_contained_error
 if TYPE_CHECKING:
     from quorate.net.grpc.server.server import GrpcServer
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 CALL_OVERHEAD_BYTES: Final = 500
 """Memory charged for each open call in addition to its headers."""

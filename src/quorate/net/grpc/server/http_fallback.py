@@ -7,12 +7,12 @@ HTTP/1.1 clients, and are subject to its limits.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
 
 from quorate.common.security.principal import principal_of
+from quorate.common.text import get_logger
 from quorate.net.grpc.server.half_closed_streams import HalfClosedStreams
 from quorate.net.http1.messages import AnyResponse, Request, Response, text_response
 from quorate.net.http1.server import HttpServer
@@ -21,7 +21,7 @@ from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import RequestReceived
 from quorate.net.http2.headers import Headers, encode_headers
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 MAX_CONCURRENT_REQUESTS: Final = 100
 """Limit per connection. Further requests are reset with REFUSED_STREAM, which clients can safely retry."""

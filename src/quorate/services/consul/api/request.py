@@ -13,7 +13,6 @@ A handler returns a response or an awaitable for one, and may be a coroutine fun
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import lru_cache
 from http import HTTPStatus
@@ -24,6 +23,7 @@ import msgspec
 
 from quorate.common.runtime.fair_share import ClientId
 from quorate.common.security.principal import AuthMethod, Principal
+from quorate.common.text import get_logger
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import CONNECTION_CLOSE, DeferredResponse, HandlerResult, Response, StreamingResponse
 from quorate.services.api import Cost
@@ -45,7 +45,7 @@ from quorate.services.consul.errors import (
 from quorate.services.consul.store.acl_rows import ANONYMOUS_SECRET
 from quorate.services.consul.store.state import Command, State
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 T = TypeVar("T")
 

@@ -7,7 +7,6 @@ node's time zone database, which `apply` must not read.
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 import msgspec
@@ -16,12 +15,13 @@ from msgspec.structs import replace
 from quorate.common.cron import CronSchedule
 from quorate.common.retry_policy import Backoff, RetryPolicy
 from quorate.common.runtime.random_source import RandomSource
+from quorate.common.text import get_logger
 from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, Callback, Problem, TaskSpec
 from quorate.objects.protocol.task_info import TaskFailure, redact_url
 from quorate.services.objects.store.commands import AttemptFailure, Postpone, StoredTask, Task
 from quorate.services.objects.store.task_index import task_label
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 TASK_BACKOFF: Final = Backoff(jitter=False)
 MAX_ATTEMPTS: Final = 37

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from collections.abc import Mapping
 from functools import lru_cache
@@ -16,6 +15,7 @@ import msgspec
 
 from quorate._stored_names import error_name
 from quorate.common.runtime.steps import Steps, run_to_completion
+from quorate.common.text import get_logger
 from quorate.net.http1.messages import Request, Response
 from quorate.objects.protocol.causal_token import (
     MAX_CONTEXTS_CHARS,
@@ -33,7 +33,7 @@ from quorate.objects.protocol.request_id import (
     request_timestamp_ms,
 )
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 DEFAULT_TIMEOUT_S: Final = 10.0
 MAX_CONCURRENT_LISTS: Final = 2

@@ -15,7 +15,6 @@ former leader ignores its late failures, because the task may since have been re
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -26,6 +25,7 @@ import msgspec
 
 from quorate.common.backoff import RetryDelays
 from quorate.common.retry_policy import RetryPolicy
+from quorate.common.text import get_logger
 from quorate.objects.protocol.messages import (
     UNKNOWN_TARGET,
     Call,
@@ -91,7 +91,7 @@ from quorate.services.objects.tasks.task_delivery import (
     TaskDelivery,
 )
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 MAX_CONCURRENT_CALLS: Final = 64
 """The maximum number of scheduled calls and transactions in flight. It bounds the delay for client calls, however many

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final, Generic, TypeVar
 
 from quorate.common.runtime.log_throttle import LogLimiter
 from quorate.common.runtime.memory import BUFFERS
+from quorate.common.text import get_logger
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.services.api import FrontendConfig, Group, Waiter
 from quorate.services.common import keepalive_batches
@@ -16,7 +16,7 @@ from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 
-LOG: Final = logging.getLogger("quorate.zookeeper")
+LOG: Final = get_logger("quorate.zookeeper")
 MAX_OUTSTANDING_WRITES: Final = 2_048
 """While the frontend has this many writes without a result, each connection may have only `MIN_IN_FLIGHT_WRITES`.
 Parsing a write is far cheaper than applying it, so clients that pipeline could otherwise queue seconds of work. It is
