@@ -228,8 +228,8 @@ def test_gevent_may_be_imported_later(client: quorate.Objects, monkeypatch: pyte
     say(client, "inline")
 
 
-@pytest.mark.parametrize("error", [TimeoutError(), TimeoutError(errno.ETIMEDOUT, "too slow"), ConnectionResetError()])
-def test_signal_handler_may_call_and_raise(client: quorate.Objects, node: FakeNode, error: OSError) -> None:
+@pytest.mark.parametrize("args", [(), (errno.ETIMEDOUT, "too slow")])
+def test_signal_handler_may_call_and_raise(client: quorate.Objects, node: FakeNode, args: tuple[object, ...]) -> None:
     if threading.current_thread() is not threading.main_thread():
         pytest.skip("only the main thread handles signals")
     thread, signals, is_handled = threading.get_ident(), itertools.count(), threading.Event()
@@ -238,7 +238,7 @@ def test_signal_handler_may_call_and_raise(client: quorate.Objects, node: FakeNo
         if next(signals) == 0:
             is_handled.set()
             say(client, "nested")
-            raise error
+            raise TimeoutError(*args)
 
     def interrupt(handler: Handler) -> None:
         while not is_handled.wait(0.01):  # A signal just before `poll` does not end the wait.
@@ -248,7 +248,7 @@ def test_signal_handler_may_call_and_raise(client: quorate.Objects, node: FakeNo
     node.steps.append(interrupt)
     previous = signal.signal(signal.SIGURG, on_signal)
     try:
-        with pytest.raises(type(error)):
+        with pytest.raises(TimeoutError):
             say(client)
     finally:
         signal.signal(signal.SIGURG, previous)

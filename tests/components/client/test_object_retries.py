@@ -231,9 +231,7 @@ def test_storage_shortage_ends_the_retries_unless_the_outcome_is_in_doubt(
         with monkeypatch.context() as patch:
             intercept(patch, refusals[0])
             assert bank.call(Account.add, error, 1) == 1
-    intercept(monkeypatch, None, *refusals)
-    # A used client would send in this thread, where an error from outside the socket code counts as a signal handler's.
-    with quorate.Objects(server.objects) as bank:
+        intercept(monkeypatch, None, *refusals)
         assert bank.call(Account.add, error, 1) == 2
 
 

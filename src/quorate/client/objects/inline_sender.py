@@ -10,7 +10,9 @@ therefore takes no lock, and changes shared state only with single assignments a
 
 from __future__ import annotations
 
+import ssl
 import time
+import traceback
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from functools import partial
 from typing import Any, Final, cast
@@ -21,7 +23,7 @@ from quorate.client.objects.sender import RequestSender, StartedAttempt, StrongR
 from quorate.errors import ClientClosed, OutcomeUnknown
 from quorate.net.failover import Health
 from quorate.net.http1.client import READ_BYTES, ClientResponse
-from quorate.net.http1.inline_client import InlineHttpClient, is_network_error
+from quorate.net.http1.inline_client import InlineHttpClient
 from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 
@@ -44,7 +46,7 @@ class _InlineExchange:
         except StopIteration as end:
             self.response = end.value
         except OSError as error:
-            if not is_network_error(error):
+            if not _is_network_error(error):
                 raise  # A signal handler has raised it, typically as a `TimeoutError`.
             self._error = error
 
@@ -59,6 +61,13 @@ class _InlineExchange:
         if not self._is_awaited:
             self._coroutine.close()
         return not self._is_awaited
+
+
+def _is_network_error(error: OSError) -> bool:
+    """Return whether an error comes from the connection. Only its origin shows that for a `TimeoutError`."""
+    *_, (origin, _) = traceback.walk_tb(error.__traceback__)
+    is_from_socket = origin.f_globals.get("__name__") in ("ssl", InlineHttpClient.__module__)
+    return is_from_socket or isinstance(error, ConnectionError | ssl.SSLError)
 
 
 class InlineSender(RequestSender):

@@ -13,7 +13,6 @@ import socket
 import ssl
 import sys
 import threading
-import traceback
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, TypeVar
@@ -79,12 +78,6 @@ class InlineHttpClient(HttpClient):
         return connection
 
 
-def is_network_error(error: OSError) -> bool:
-    """Return whether an error comes from the connection. Only its origin tells it from a signal handler's error."""
-    *_, (origin, _) = traceback.walk_tb(error.__traceback__)
-    return origin.f_globals.get("__name__") in ("ssl", __name__, HttpClient.__module__)
-
-
 def _supports_inline(loop: asyncio.AbstractEventLoop) -> bool:
     # Windows has no `poll`, and uvloop's clock and gevent's sockets must not be used by another thread.
     return type(loop) is asyncio.SelectorEventLoop and hasattr(select, "poll") and "gevent.monkey" not in sys.modules
@@ -126,9 +119,7 @@ class _SocketConnection(BaseConnection):
         while self._unsent:
             try:
                 count = await self.perform(select.POLLOUT, self._socket.send, self._unsent)
-            except (ConnectionError, ssl.SSLError) as error:
-                if not is_network_error(error):
-                    raise
+            except (ConnectionError, ssl.SSLError):
                 count = len(self._unsent)  # The server may have explained why it closed the connection.
             self._unsent = memoryview(self._unsent)[count:] if count < len(self._unsent) else b""
         await self._wait(select.POLLIN)
