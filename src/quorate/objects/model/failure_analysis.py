@@ -42,9 +42,9 @@ _READING_INSTRUCTIONS: Final = re.compile(
 _READING_FUNCTIONS: Final = frozenset(
     map(id, (abs, all, any, enumerate, isinstance, len, max, min, now, repr, reversed, round, sorted, sum, super, zip))
 )
-_LEAF_TYPES: Final = SCALAR_TYPES | {
-    *(date, datetime, time, timedelta, timezone, Decimal, UUID, range, re.Pattern, logging.Logger, MemberDescriptorType)
-}
+_LEAF_TYPES: Final = SCALAR_TYPES.union(
+    (date, datetime, time, timedelta, timezone, Decimal, UUID, range, re.Pattern, logging.Logger, MemberDescriptorType)
+)
 """The types that have no way to change a state."""
 _CONTAINER_TYPES: Final = frozenset({dict, list, set, tuple, frozenset, bytearray, deque, Counter, OrderedDict})
 """`defaultdict` is absent, because a lookup can add a key to it."""
