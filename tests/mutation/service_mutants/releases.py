@@ -26,7 +26,7 @@ MUTANTS: Final = (
     _mutant(
         "old_client_resets_added_field",
         "An old client never resets a field: the worker commits a call that replaces a value with the default",
-        Change("quorate.objects.worker.omitted_fields", "in passed_on or path in lost", "in passed_on"),
+        Change("quorate.objects.worker.omitted_fields", "in passed_on or is_reset", "in passed_on"),
         check="old clients",
     ),
     _mutant(
