@@ -7,7 +7,6 @@ the answer is needed. Signals without a Python handler are left alone.
 
 from __future__ import annotations
 
-import asyncio
 import signal
 import threading
 from collections.abc import Callable
@@ -37,10 +36,9 @@ class _ForwardingHandler:
         """Restore the program's handler, unless the program has installed another one since."""
         installed: object = signal.getsignal(self._number)
         if installed is self:
-            # `asyncio.run` could not remove its handler if it found this one installed when its main task ended.
-            main_task = getattr(self._handler, "keywords", {}).get("main_task")
-            is_stale = self._number == signal.SIGINT and isinstance(main_task, asyncio.Task) and main_task.done()
-            signal.signal(self._number, signal.default_int_handler if is_stale else self._handler)
+            # If a job outlasts the main task, this restores the handler of a finished `asyncio.run`. That handler
+            # raises `KeyboardInterrupt`, like the default one.
+            signal.signal(self._number, self._handler)
 
 
 class ShutdownWatch:

@@ -103,7 +103,7 @@ def test_timeouts_count_after_a_signal_that_the_program_survived(quorate_server:
     asyncio.run(main())
 
 
-def test_handlers_are_restored_if_a_worker_outlives_the_main_task(quorate_server: quorate.Server) -> None:
+def test_ctrl_c_works_after_a_worker_has_outlived_the_main_task(quorate_server: quorate.Server) -> None:
     async def work(is_working: asyncio.Event) -> None:
         async with quorate.AsyncClient(quorate_server.address) as client:
             await client.queue("jobs").put("")
@@ -117,4 +117,6 @@ def test_handlers_are_restored_if_a_worker_outlives_the_main_task(quorate_server
         return worker
 
     assert asyncio.run(main()).cancelled()
-    assert [*map(signal.getsignal, SIGNALS)] == [signal.default_int_handler] * 2
+    for number in SIGNALS:
+        with pytest.raises(KeyboardInterrupt):
+            signal.raise_signal(number)
