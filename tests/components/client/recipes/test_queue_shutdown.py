@@ -120,3 +120,4 @@ def test_ctrl_c_works_after_a_worker_has_outlived_the_main_task(quorate_server: 
     for number in SIGNALS:
         with pytest.raises(KeyboardInterrupt):
             signal.raise_signal(number)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # The handler of the finished run is still installed.
