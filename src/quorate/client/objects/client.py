@@ -35,7 +35,7 @@ from quorate.client.concurrency.lazy_results import lazy_results
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.redirection import default_address
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
-from quorate.client.objects.errors import TaskNotFound
+from quorate.client.objects.errors import CALLED_MODULE, TaskNotFound
 from quorate.client.objects.inline_sender import InlineSender
 from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistency, HttpClientFactory, NodePool
 from quorate.client.objects.queries import CountProgress, Page, encode_query
@@ -254,6 +254,7 @@ class AsyncObjects:
     async def _call(self, method: Callable[..., R], key: str, args: Any, kwargs: Any, own_key: OwnKey | None) -> R:
         path, body = encode_call(method, key, args, kwargs)
         headers = _version_headers(method)
+        CALLED_MODULE.set(method.__module__)
         response = await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body, None, own_key, headers)
         return cast(R, self._decode(method, response))
 
@@ -286,6 +287,7 @@ class AsyncObjects:
         """
         path, body = encode_call(method, key, args, kwargs)
         headers = _version_headers(method)
+        CALLED_MODULE.set(method.__module__)
         response = await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body, consistency, None, headers)
         return cast(R, self._decode(method, response))
 
@@ -325,6 +327,7 @@ class AsyncObjects:
 
     async def _run(self, function: Callable[..., Awaitable[R]], args: Any, kwargs: Any, own_key: OwnKey | None) -> R:
         path, body = encode_transaction(function, args, kwargs)
+        CALLED_MODULE.set(function.__module__)
         response = await self._sender.request("POST", path, "", _version_headers(function), body, own_key=own_key)
         return cast(R, self._decode(function, response))
 

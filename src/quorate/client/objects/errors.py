@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
 from http import HTTPStatus
 from types import MappingProxyType
 from typing import (
@@ -50,6 +52,9 @@ ERROR_TYPES_BY_CODE: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
     }
 )
 """The exception for each problem code. Any other code is the caller's mistake and raises `InvalidCommand`."""
+
+CALLED_MODULE: Final = ContextVar("quorate_called_module", default="")
+"""The module of the function that this task has called last. Responses name an error without its module."""
 
 
 class ProblemBody(msgspec.Struct):
@@ -123,7 +128,9 @@ def _build_error(problem: ProblemBody) -> QuorateError:
         if (original := find_exception(problem.exception_id)) is not None:
             failure.__cause__ = original
         return failure
-    for error_type in _all_subclasses(ObjectError):
+    # If several modules define a class with this name, the called function means the one that its module knows.
+    known = getattr(sys.modules.get(CALLED_MODULE.get()), problem.error, None)
+    for error_type in sorted(_all_subclasses(ObjectError), key=lambda error_type: error_type is not known):
         if error_name(error_type) == problem.error:
             values = {name: msgspec.json.decode(data) for name, data in problem.attributes.items()}
             values["args"], notes = problem.arguments, []
