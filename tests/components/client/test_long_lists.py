@@ -86,6 +86,22 @@ def test_every_dead_letter_is_listed_and_counted(client: quorate.Client) -> None
     client.delete_prefix("quorate/queues/long-dead/")
 
 
+def test_jobs_of_more_dead_workers_than_one_batch_are_recovered(address: str) -> None:
+    async def scenario() -> None:
+        async with quorate.AsyncClient(address) as workers, quorate.AsyncClient(address) as survivor:
+            queue = survivor.queue("many-orphans", backoff=quorate.Backoff(0))
+            ids = await queue.put_many(range(2 * TAKE_BATCH_SIZE + 1))
+            ttls = range(600, 600 + len(ids))  # Each TTL has its own session.
+            jobs = [await workers.queue("many-orphans", ttl=ttl).get() for ttl in ttls]
+            for ttl in ttls[1:]:
+                await revoke_session(address, (await workers._context.sessions.get_shared(ttl)).lease)
+            again = await asyncio.gather(*[queue.get(timeout=0) for _ in ids[1:]])
+            assert {(job.id, job.attempt) for job in again} == {(each, 2) for each in ids[1:]}
+            await jobs[0].done()
+
+    asyncio.run(scenario())
+
+
 def test_jobs_of_dead_workers_are_recovered_behind_a_batch_of_live_ones(address: str) -> None:
     async def scenario() -> None:
         async with quorate.AsyncClient(address) as workers, quorate.AsyncClient(address) as survivor:

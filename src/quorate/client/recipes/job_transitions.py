@@ -225,7 +225,9 @@ class JobConsumer:
         backoff = self._context.etcd.backoff()
         while True:
             try:
-                await self._recover_orphans(1 if any(first_waiter_flags) else self._worker_count)
+                await self._recover_orphans(
+                    1 if any(first_waiter_flags) else self._worker_count, len(first_waiter_flags)
+                )
                 results = await self._try_take(len(first_waiter_flags))
             except SessionEnded:
                 continue  # any jobs that were taken are recovered as orphans of that session
@@ -432,10 +434,11 @@ class JobConsumer:
         finally:
             watch.cancel()
 
-    async def _recover_orphans(self, consumers: int) -> None:
+    async def _recover_orphans(self, consumers: int, wanted: int) -> None:
         """Requeue the jobs of workers whose sessions have ended, counting their attempts as failed.
 
-        The interval between checks is multiplied by `consumers`, because that many consumers share the work.
+        The interval between checks is multiplied by `consumers`, because that many consumers share the work. Once a
+        caller's time has run out, only the `wanted` jobs of the current take are requeued.
         """
         now_s = asyncio.get_running_loop().time()
         if now_s - self._last_recovery_s < consumers * POLL_INTERVAL_S:
@@ -459,7 +462,8 @@ class JobConsumer:
                     if error.error not in STORAGE_ERRORS:
                         raise
                     await self._context.etcd.txn(TxnRequest(success=[if_full]))
-                if self._is_out_of_time:
+                wanted -= 1
+                if wanted <= 0 and self._is_out_of_time:
                     self._last_recovery_s = -inf  # The next take continues.
                     return
 
