@@ -102,6 +102,7 @@ class AttributesCodec:
         self._additions = additions
         builder = builder_class(additions)
         self._codecs = build_codecs(hints, error_prefix, builder)
+        self.lost_unset_count = builder.lost_unset_count
         fields = ", ".join(f"{name!r}: {describe_hint(hint)}" for name, hint in hints.items())
         self.schema_text = f"{{{fields}}} {builder.record_fields()}"
         """A description of all names and types, which is equal for equal declarations."""

@@ -158,6 +158,10 @@ class CodecBuilder:
             raise TypeError(f"{annotation} cannot be serialized")
         return self._class_codec(declared_type, annotation, type_args)
 
+    def lost_unset_count(self) -> int:
+        """Return a number that grows whenever one of the codecs drops the unset fields of a model."""
+        return sum([codec.lost_unset_count for codec in self._record_codecs.values()])
+
     def record_fields(self) -> dict[str, list[str]]:
         """Return the field names of each dataclass and Struct that has been encountered."""
         return {

@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import repeat
-from operator import itemgetter
-from typing import Any
+from operator import attrgetter, itemgetter
+from typing import Any, Final
 
 import msgspec
 
@@ -25,6 +25,8 @@ from quorate.values.type_codecs import (
     back_reference,
     register_if_all_new,
 )
+
+_fields_set_of: Final = attrgetter("__pydantic_fields_set__")
 
 
 class AddedField:
@@ -212,7 +214,11 @@ class RecordCodec(TypeCodec):
             self._to_dicts = _copy_attributes if _has_dict(record_type) else None
         self.has_value_semantics = has_value_semantics
         """Whether equal instances are interchangeable, so that sharing does not need to be preserved."""
+        self.lost_unset_count = 0
+        """Grows whenever a model is encoded that has other unset fields than it will have after decoding."""
         self._field_names: tuple[str, ...] = ()
+        self._decoded_fields_set: set[str] | None = None
+        """The `model_fields_set` of a decoded model. `None` unless this is a model with optional fields."""
         self._defaults: dict[str, Callable[[], Any]] = {}
         self._fields = FieldCodecs({})
         super().__init__((record_type,), (list, tuple) if self._is_array_like else (dict,), build_codec)
@@ -231,6 +237,8 @@ class RecordCodec(TypeCodec):
         if self._fields.omitted and is_model(self._record_type):
             # A task that carries the model can then keep to the earlier layout too.
             self._new_instance = blank_factory(self._record_type, self._fields.omitted)
+        if self._defaults and is_model(self._record_type):
+            self._decoded_fields_set = codecs.keys() - self._fields.omitted.keys()
         self._is_added = additions is not None and annotation in additions.classes
         if (
             self._is_added
@@ -262,6 +270,8 @@ class RecordCodec(TypeCodec):
             self.has_value_semantics or register_if_all_new(values, seen)
         ):
             return super().encode_many(values, seen, labels)
+        if (decoded := self._decoded_fields_set) is not None:
+            self.lost_unset_count += any(map(decoded.__ne__, map(_fields_set_of, values)))
         self._fields.omit_added(plain_values)
         try:
             for name, codec, column in self._fields.columns(plain_values):
@@ -294,6 +304,8 @@ class RecordCodec(TypeCodec):
         reference = None if self.has_value_semantics else back_reference(value, seen)
         if reference is not None:
             return reference
+        if self._decoded_fields_set is not None:
+            self.lost_unset_count += self._decoded_fields_set != _fields_set_of(value)
         values = getattr(value, "__dict__", {})
         if (*values,) != self._field_names:
             undeclared = values.keys() - {*self._field_names}

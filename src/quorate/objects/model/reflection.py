@@ -312,11 +312,7 @@ class ObjectType(Generic[O]):
         self._inspect_fields()
         classes = [get_origin(hint) or hint for hint in walk_types(self.hints.values())]
         self.has_records = any(isinstance(item, type) and _has_fields(item) for item in classes)
-        self.tracks_unset = any(
-            has_subclasses(item) or not all(info.is_required() for info in item.model_fields.values())
-            for item in filter(is_model, classes)
-        )
-        """Whether the state can contain a model with unset fields. Its encoding does not say which ones they are."""
+        self.has_models = any(map(is_model, classes))
         self.field_types = {name: DeclaredType(hints[name]) for name in self.hints}
         self._check_constraints_apply()
         self.indexes = {name: self._define_index(name) for name in cls._quorate_indexes}

@@ -165,7 +165,7 @@ class _FailureNotUndone(Exception):
 class _CachedObject:
     """A replicated object that a worker keeps decoded between calls, together with its encoded state."""
 
-    __slots__ = ("cache_tag", "formats", "instance", "is_pristine", "state")
+    __slots__ = ("cache_tag", "formats", "has_lost_unset", "instance", "is_pristine", "state")
 
     def __init__(self, instance: Object, state: bytes, formats: StateFormats, is_pristine: bool) -> None:
         self.instance = instance
@@ -174,6 +174,20 @@ class _CachedObject:
         self.cache_tag = 0
         self.is_pristine = is_pristine
         """Whether the instance was decoded from `state`, and no method has run on it since."""
+        self.has_lost_unset = False
+        """Whether a model in the instance has unset fields, of which a worker that decodes `state` would not know."""
+
+    def encode(self, object_type: ObjectType[Any]) -> bytes:
+        """Return the state of the instance after a call."""
+        if not object_type.has_models:
+            return object_type.encode_state(self.instance, self.state, self.formats)
+        before = self._lost_unset_count()
+        state = object_type.encode_state(self.instance, self.state, self.formats)
+        self.has_lost_unset = self._lost_unset_count() != before
+        return state
+
+    def _lost_unset_count(self) -> int:
+        return sum([codec.lost_unset_count() for _, codec in self.formats.writers])
 
     def cost_bytes(self) -> int:
         return len(self.state)
@@ -181,7 +195,7 @@ class _CachedObject:
     def decode_again(self, object_type: ObjectType[Any]) -> None:
         """Replace the instance with the one that any other worker would decode from `state`."""
         self.instance = object_type.decode_state(self.instance._quorate_key, 0, self.state, self.formats)
-        self.is_pristine = True
+        self.is_pristine, self.has_lost_unset = True, False
 
     def is_unchanged(self, object_type: ObjectType[Any]) -> bool:
         """Return whether the instance still matches `state`.
@@ -408,7 +422,7 @@ class UserCodeExecutor:
         if batch.state is None and batch.revision:
             if not isinstance(cached, _CachedObject) or cached.cache_tag != batch.cache_tag:
                 return None
-            if object_type.tracks_unset or (object_type.has_mutable_fields and not cached.is_unchanged(object_type)):
+            if object_type.has_mutable_fields and not cached.is_pristine and not cached.is_unchanged(object_type):
                 cached.decode_again(object_type)
             return cached
         formats = self._history.formats(object_type)
@@ -456,8 +470,6 @@ class UserCodeExecutor:
         if isinstance(decoded, Problem):
             return CallResult(problem=decoded)
         method, args, kwargs, omitted = decoded
-        if object_type.tracks_unset and not cached.is_pristine:
-            cached.decode_again(object_type)  # A worker without this instance would not know the unset fields.
         cached.instance._quorate_revision = revision
         cached.is_pristine = False
         plan = plan or UndoPlan(self._failing_calls.get(method, _NO_CALLS))
@@ -474,7 +486,7 @@ class UserCodeExecutor:
             )
             if plan.failures and plan.has_failed_changes():
                 raise _FailureNotUndone
-            state = object_type.encode_state(cached.instance, cached.state, cached.formats)
+            state = cached.encode(object_type)
             if object_type.constraints.fields and state != cached.state:
                 object_type.check_changes(cached.instance, cached.state, cached.formats)
             pending = take_pending_tasks(cached.instance)
@@ -509,11 +521,12 @@ class UserCodeExecutor:
         cached.state = state
         if (
             reference_count is None
+            or cached.has_lost_unset
             or threading.active_count() > thread_count
             or sys.getrefcount(cached.instance) > reference_count
         ):
             # The method started a thread or kept a reference to its object, for example in a global. The instance could
-            # now change at any time, so later calls get a fresh one.
+            # now change at any time, so later calls get a fresh one. They also must not see a model's unset fields.
             cached.decode_again(object_type)
         return CallResult(value, None, has_changed, tasks)
 
