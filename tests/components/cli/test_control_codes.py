@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from contextlib import closing, suppress
 from http.client import HTTPConnection
@@ -74,7 +75,11 @@ class Order(quorate.Object):
 @pytest.mark.integration
 @pytest.mark.processes
 @pytest.mark.parametrize("log_format", ["text", "json"])
-def test_object_code_cannot_forge_a_log_record(tmp_path: Path, log_format: str) -> None:
+def test_object_code_cannot_forge_a_log_record(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, log_format: str
+) -> None:
+    for name in [name for name in os.environ if name.startswith("QUORATE_")]:
+        monkeypatch.delenv(name)  # The node would warn about the test suite's variables before it opens its log.
     (tmp_path / "shop.py").write_text(CODE)
     with loopback_ports(3) as ports:
         peer, admin, objects = (f"127.0.0.1:{port}" for port in ports)

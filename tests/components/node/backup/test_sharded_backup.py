@@ -294,7 +294,8 @@ def test_partial_backup_omits_the_shards_without_a_quorum_and_restores_them_empt
     data = tmp_path / "data"
     restore = ["restore", str(path), "--data", str(data), "--node", "0", "--peer", "127.0.0.1:3181"]
     assert "the backup is partial" in CliRunner().invoke(snapshot, restore).output and not data.exists()
-    assert CliRunner().invoke(snapshot, [*restore, "--partial"]).exit_code == 0
+    # The backup has a simulated time, which may be ahead of this machine's clock.
+    assert CliRunner().invoke(snapshot, [*restore, "--partial", "--bump-revision", "1000000"]).exit_code == 0
     cluster.kill_all()
     cluster.nodes.wipe(0)
     asyncio.run(restore_backup(cluster.nodes.disks[0], path, inspect_backup(path), OPTIONS))
