@@ -1,4 +1,4 @@
-"""Tells a cancellation that SIGINT or SIGTERM has caused from one that a timeout has caused.
+"""Detects whether SIGINT or SIGTERM has caused a cancellation, as opposed to a timeout.
 
 `asyncio.run` reacts to these signals by cancelling tasks, and its `CancelledError` is the same as that of
 `asyncio.timeout`. asyncio offers no other way to ask for the cause, so a forwarding handler counts the signals while

@@ -47,7 +47,7 @@ class RunRecord:
 
 
 class Status(enum.Enum):
-    """What is known about the latest attempt of a run that is not complete."""
+    """The state of the latest attempt of a run that is not complete."""
 
     STARTED = "started"
     """The attempt is running if its client still holds the lock, and has crashed otherwise."""

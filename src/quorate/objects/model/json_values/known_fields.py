@@ -1,4 +1,4 @@
-"""Tells a node which fields of a record the calling program knows, and which ones it has received but dropped.
+"""Reports to a node which fields of a record the calling program knows, and which ones it has received but dropped.
 
 The description travels in `quorate-class-versions`, under names that no class can have. Nodes pass that header to the
 worker unchanged, and ignore the names that they do not know. `quorate.objects.worker.omitted_fields` reads it.

@@ -1,4 +1,4 @@
-"""Remembers when the cron schedules of a shard have run, so that a leader can tell which clock is wrong.
+"""Records when the cron schedules of a shard have run, so that a leader can decide which clock is wrong.
 
 If a schedule's latest run lies in the leader's future, either that run's clock was ahead or the leader's is behind.
 A clock that jumps ahead skips scheduled times, and a correct clock later finds itself among those. A clock that is

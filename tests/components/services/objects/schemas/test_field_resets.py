@@ -248,7 +248,10 @@ def test_whole_record_can_be_removed_but_not_replaced(client: quorate.Objects, o
 
 def test_added_model_with_unset_fields_is_not_in_use(client: quorate.Objects, old: UserCode) -> None:
     before = class_of(old, "contact")
-    client.call(before.set_outer, "dan", client.call(before.new_outer, "dan"))
+    outer = client.call(before.new_outer, "dan")
+    outer.name = "changed"
+    client.call(before.set_outer, "dan", outer)
+    assert client.get(before, "dan").outer.name == "changed"
 
 
 def test_unset_fields_of_a_state_do_not_depend_on_the_cache(client: quorate.Objects, new: UserCode) -> None:
