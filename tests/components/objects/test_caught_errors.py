@@ -4,6 +4,7 @@ import asyncio
 import itertools
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -480,11 +481,30 @@ async def forget_future(t: quorate.Transaction, how: str) -> None:
             await kept[0]
 
 
+@quorate.transaction
+async def forget_unseen_future(t: quorate.Transaction, how: str) -> None:
+    account = await t.get(Account, how)
+
+    def change_and_fail() -> None:
+        account.balance -= 1
+        raise Declined
+
+    async def change_in_task() -> None:
+        change_and_fail()
+
+    if how == "bare-task":
+        asyncio.Task(change_in_task())
+    else:
+        with ThreadPoolExecutor(1) as threads:
+            asyncio.get_running_loop().run_in_executor(threads, change_and_fail)
+    for _ in range(5):
+        await asyncio.sleep(0)
+
+
 @pytest.fixture(scope="module")
 def server() -> Iterator[quorate.Server]:
-    with quorate.Server(
-        objects=[Account, Cart, Club, Dial, Panel, Shelf, Tally, close_account, catch_task, forget_future]
-    ) as server:
+    transactions = [close_account, catch_task, forget_future, forget_unseen_future]
+    with quorate.Server(objects=[Account, Cart, Club, Dial, Panel, Shelf, Tally, *transactions]) as server:
         yield server
 
 
@@ -642,6 +662,13 @@ def test_asyncio_task_that_changed_nothing_may_fail(client: quorate.Objects, cat
 def test_unretrieved_exception_commits_nothing(client: quorate.Objects, how: str) -> None:
     with pytest.raises(quorate.CallFailed, match="was not awaited"):
         client.run(forget_future, how)
+    assert client.get(Account, how).revision == 0
+
+
+@pytest.mark.parametrize("how", ["bare-task", "executor"])
+def test_failed_future_that_no_task_factory_sees_commits_nothing(client: quorate.Objects, how: str) -> None:
+    with pytest.raises(quorate.CallFailed, match="was not awaited"):
+        client.run(forget_unseen_future, how)
     assert client.get(Account, how).revision == 0
 
 

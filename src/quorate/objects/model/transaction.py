@@ -337,6 +337,12 @@ class Transaction(Restorable):
                 stored = object_type.decode_state(tracked.name.key, 0, tracked.stored_state, self._formats(object_type))
                 yield stored, tracked.instance
 
+    def _owns(self, value: object) -> bool:
+        """Return whether a value is this transaction or one of its objects. The worker calls this, not user code."""
+        return value is self or (
+            isinstance(value, Object) and any(tracked.instance is value for tracked in self._tracked.values())
+        )
+
     def _has_read(self, name: ObjectName) -> bool:
         """Return whether the transaction has accessed the object. The worker calls this, not user code."""
         return name in self._tracked

@@ -110,6 +110,16 @@ class _Attempt:
     is_collecting: bool = False
     """Whether the garbage collector has interrupted it. The garbage may be that of another transaction."""
 
+    def has_raised(self, error: BaseException) -> bool:
+        """Return whether an exception comes from one of its tasks, or from other code that uses one of its objects.
+
+        The task factory sees neither the threads of `run_in_executor` nor a task from `asyncio.Task(...)`.
+        """
+        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+        return any(_error_of(task) is error for task in self.tasks) or any(
+            self.plan.root._owns(value) for frame in frames for value in [*frame.f_locals.values()]
+        )
+
 
 _ATTEMPT: Final[ContextVar[_Attempt | None]] = ContextVar("quorate_attempt", default=None)
 
@@ -229,14 +239,17 @@ class _ExceptionHandler:
     attempts: dict[int, _Attempt] = field(default_factory=dict)
 
     def __call__(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        is_unretrieved = context.get("message", "").endswith("Future exception was never retrieved")
+        is_unretrieved = context.get("message", "").endswith(" exception was never retrieved")
         if is_unretrieved and not isinstance(context["exception"], asyncio.CancelledError):  # from `gather().cancel()`
             # The event loop frees the future of a discarded `gather` outside of the transaction's context.
             owners = [
                 attempt
                 for attempt in self.attempts.values()
-                if any(_error_of(task) is context["exception"] for task in attempt.tasks)
-                or (attempt is _ATTEMPT.get() and not attempt.is_collecting)
+                if context.get("future") not in attempt.tasks  # `_check_tasks` judges these.
+                and (
+                    attempt.has_raised(context["exception"])
+                    or (attempt is _ATTEMPT.get() and not attempt.is_collecting)
+                )
             ]
             for attempt in owners:
                 attempt.has_unretrieved_error = True
