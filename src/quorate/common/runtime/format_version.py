@@ -24,7 +24,7 @@ FIRST: Final = 26
 """The format of the first release, and of every store that has applied no entry. It is never raised afterwards."""
 OLDEST: Final = 26
 """The oldest format that a cluster can use while it has a node of this release."""
-NEWEST: Final = 26
+NEWEST: Final = 27
 """A released format never changes, and `OLDEST` is at most the previous release's `NEWEST`. Never reuse a number."""
 
 
