@@ -9,7 +9,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
-from kazoo.security import make_digest_acl_credential
+from kazoo.client import KazooClient
+from kazoo.security import make_acl, make_digest_acl, make_digest_acl_credential
 
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
 from quorate.errors import Refused
@@ -187,3 +188,46 @@ def test_replace_is_refused_by_a_server_that_compares_only_versions(endpoint: st
             assert await client.get("/replaced") == entry
 
     asyncio.run(replace())
+
+
+@pytest.fixture
+def owner(endpoint: str) -> Iterator[KazooClient]:
+    client = KazooClient(endpoint, auth_data=[("digest", "ann:secret")])
+    client.start()
+    yield client
+    client.stop()
+    client.close()
+
+
+def test_new_znodes_inherit_the_acl_of_the_nearest_ancestor(endpoint: str, owner: KazooClient) -> None:
+    acl = [make_digest_acl("ann", "secret", all=True), make_acl("ip", "192.0.2.0/24", read=True)]
+    owner.create("/inherited/vault", makepath=True)
+    owner.set_acls("/inherited/vault", acl)
+
+    async def create() -> None:
+        async with ZooKeeperKVClient(f"zookeeper://ann:secret@{endpoint}/inherited/vault/chroot", "test") as client:
+            await client.put("/put/a/b", "value")
+            await client.create("/create/a", "value")
+            await client.lock("/locks/a").acquire()
+            await client.election("/elections/a").acquire()
+            paths = [f"/inherited/vault/chroot{entry.key}" async for entry in client.scan()]
+            assert [owner.get_acls(path)[0] for path in ("/inherited/vault/chroot", *paths)] == 12 * [acl]
+
+    asyncio.run(create())
+
+
+@pytest.mark.parametrize("is_readable", [True, False], ids=["masked", "unreadable"])
+def test_no_znode_is_created_if_the_acl_cannot_be_copied(endpoint: str, owner: KazooClient, is_readable: bool) -> None:
+    anyone = make_acl("world", "anyone", create=True, write=True, read=is_readable)
+    parent = owner.create("/uncopied", acl=[make_digest_acl("ann", "secret", all=True), anyone], sequence=True)
+    owner.create(f"{parent}/old")
+
+    async def create() -> None:
+        async with ZooKeeperKVClient(f"zookeeper://{endpoint}{parent}", "test") as client:
+            for write in client.put("/a", ""), client.create("/a/b", ""), client.lock("/a").acquire():
+                with pytest.raises(Refused, match=f"inherits the ACL of {parent},"):
+                    await write
+            await client.put("/old", "changed")
+
+    asyncio.run(create())
+    assert owner.get_children(parent) == ["old"]

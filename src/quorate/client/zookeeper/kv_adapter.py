@@ -1,7 +1,7 @@
 """An adapter that exposes znodes through the `AsyncClient` interface, so one program can use both APIs.
 
 A key is a path relative to the chroot in the address, and its leading slash is optional. An entry's revision is the
-zxid of its last change. Writes create missing parent znodes. New znodes have the open ACL, as in `zkCli.sh`.
+zxid of its last change. Writes create missing parent znodes. A new znode inherits the ACL of its parent.
 """
 
 from __future__ import annotations
@@ -219,10 +219,9 @@ class ZooKeeperKVClient:
     async def _create(self, path: str, data: bytes) -> int:
         """Create a znode and any missing parents. Raises `NodeExists` if it already exists."""
         while True:
-            try:
-                return (await self._client.create2(path, data))[1].czxid
-            except NoNode:
-                await ensure_path(self._client, path.rpartition("/")[0])
+            acl = await ensure_path(self._client, path.rpartition("/")[0])
+            with suppress(NoNode):
+                return (await self._client.create2(path, data, acl=acl))[1].czxid
 
     async def replace(self, entry: Entry, value: Value) -> int:
         """Write a znode if it is unchanged since `entry` was read, and return the zxid.

@@ -28,28 +28,43 @@ from quorate.client.zookeeper.errors import (
     translate_errors,
 )
 from quorate.client.zookeeper.watches import WatchEvent
-from quorate.errors import LockLost, NotAcquired, Unavailable
+from quorate.errors import LockLost, NotAcquired, Refused, Unavailable
+from quorate.net.wire.zookeeper.protocol import AclEntry
 
 LOCK_MARKER: Final = "__lock__"
 RETRY_DELAY_S: Final = 0.2
 _CONTENDER_PATTERN: Final = re.compile(rf"{LOCK_MARKER}(-?\d{{10}})$")
 
 
-async def ensure_path(client: ZooKeeperClient, path: str) -> None:
-    """Create a znode and its parents, unless they exist."""
-    if not path:
-        return
-    try:
-        await client.create(path)
-    except NodeExists:
-        return
-    except NoAuth:
-        # The server checks the parent's ACL before it checks whether the znode exists.
-        if await client.exists(path) is None:
-            raise
-    except NoNode:
-        await ensure_path(client, path.rpartition("/")[0])
-        await ensure_path(client, path)
+async def ensure_path(client: ZooKeeperClient, path: str) -> tuple[AclEntry, ...]:
+    """Create a znode and its parents, unless they exist, and return its ACL, which a new child must be given.
+
+    ZooKeeper's ACLs are not inherited, so each new znode gets a copy of the ACL of the nearest existing ancestor.
+
+    Raises:
+        Refused: That ACL cannot be copied. Nothing was created.
+    """
+    path = path or "/"
+    while True:
+        with contextlib.suppress(NoNode):
+            return await _read_acl(client, path)
+        acl = await ensure_path(client, path.rpartition("/")[0])
+        # Another client may create the znode with a different ACL, or delete its parent.
+        with contextlib.suppress(NodeExists, NoNode):
+            await client.create(path, acl=acl)
+            return acl
+
+
+async def _read_acl(client: ZooKeeperClient, path: str) -> tuple[AclEntry, ...]:
+    with contextlib.suppress(NoAuth):
+        acl, _ = await client.get_acl(path)
+        # Without the admin permission, the server replaces the hash of each password with `x`.
+        if not any(entry.scheme == b"digest" and entry.identity.endswith(b":x") for entry in acl):
+            return acl
+    raise Refused(
+        f"permission denied: a new znode inherits the ACL of {path}, which this client cannot read in full. "
+        "Give the user and password of an identity that has the admin permission on it"
+    )
 
 
 class AsyncZnodeLock:
@@ -94,6 +109,7 @@ class AsyncZnodeLock:
 
         Raises:
             NotAcquired: Another client still held the lock after the timeout.
+            Refused: The ACL of the lock's path denies access, or cannot be copied.
             Unavailable: The cluster did not respond.
         """
         deadline = wait_deadline(self._timeout_s, f"acquire the lock {self._path}", self._client._failover)
@@ -120,14 +136,13 @@ class AsyncZnodeLock:
         """Create this lock's znode exactly once, even if a reply is lost."""
         while not self._node_name:
             with contextlib.suppress(ConnectionLoss):
-                await ensure_path(self._client, self._path)
+                acl = await ensure_path(self._client, self._path)
                 self._node_name = next(
                     (name for name in await self._list_queue() if name.startswith(self._node_prefix)), ""
                 )
                 if not self._node_name:
-                    created_path = await self._client.create(
-                        f"{self._path}/{self._node_prefix}", self._owner.encode(), ephemeral=True, sequential=True
-                    )
+                    path, owner = f"{self._path}/{self._node_prefix}", self._owner.encode()
+                    created_path = await self._client.create(path, owner, ephemeral=True, sequential=True, acl=acl)
                     self._node_name = created_path.rpartition("/")[2]
 
     async def _list_queue(self) -> list[str]:
@@ -212,7 +227,8 @@ class AsyncZnodeElection(AsyncZnodeLock):
         while True:
             with translate_errors(self._path), contextlib.suppress(ConnectionLoss):
                 await self._client.start()
-                await ensure_path(self._client, self._path)
+                if await self._client.exists(self._path) is None:  # An observer may be unable to read the ACL.
+                    await ensure_path(self._client, self._path)
                 queue = await self._list_queue()
                 if not queue:
                     await self._wait_for_children()
