@@ -19,6 +19,7 @@ from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, read_identity
 from quorate.storage.disk.posix import PosixDisk
 from tests.formats.frozen import contents
 from tests.formats.frozen.archive import BACKUP, BATCHES, CLUSTER_NAME, archive_path, extract_archive
+from tests.formats.frozen.contents import admin_token  # noqa: F401
 from tests.support.e2e.cluster import Cluster, quorate, succeed
 from tests.support.e2e.shards import wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster

@@ -3,7 +3,7 @@
 One test generates the next release from the current source. `CHANGES` contains everything that is needed to change the
 behavior of `apply` and the snapshot format without letting nodes of different releases diverge.
 
-The other test starts from the wheel at the path in QUORATE_EARLIER_WHEEL, or else from a wheel of the checkout.
+The last test starts from the wheel at the path in QUORATE_EARLIER_WHEEL, or else builds one of `EARLIER_COMMIT`.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ import shutil
 import signal
 import subprocess
 import sys
-from itertools import takewhile
+from itertools import cycle, islice, takewhile
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
 import msgspec
 import pytest
@@ -23,15 +25,23 @@ import pytest
 import quorate
 from quorate.common.runtime.format_version import NEWEST, OLDEST
 from quorate.node.main import EXIT_BAD_CONFIG
+from quorate.services.consul.client_agent.state_file import STATE_FILE, SavedState
+from quorate.storage.datadir.atomic_rename import encode_with_checksum
+from scripts.install_venv import LOCK_FILE
 from tests.formats.frozen import contents
 from tests.formats.frozen.archive import BACKUP, BATCHES, CLUSTER_NAME, archive_path, extract_archive
+from tests.formats.frozen.contents import admin_token  # noqa: F401
 from tests.formats.frozen.load import Load
-from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, fail, running
+from tests.support.conformance.driver import Refused
+from tests.support.e2e.cluster import READY_TIMEOUT_S, SMALL_STORAGE, Cluster, Node, eventually, fail, running, succeed
 from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.e2e.rolling_restart import Writer
 from tests.support.e2e.shards import wait_until_healthy
+from tests.support.earlier_client import EARLIER_COMMIT
 from tests.support.fixtures.process_cluster import MakeCluster
-from tests.support.installation.resolver import create_venv, uv
+from tests.support.installation.resolver import uv, uv_pip
+from tests.support.marks import soak
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes
 
@@ -96,6 +106,27 @@ def files_in(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
+def check_rollback_is_refused(cluster: Cluster, node: Node, release: Path | None) -> None:
+    """Check that an older release exits without changing the node's directory, and then start the node as before."""
+    version, source = node.require_status().raw["format"], node.source
+    assert node.stop(signal.SIGTERM) == 0
+    node.source, before = release, files_in(node.data)
+    cluster.start_node(node)
+    assert node.exit_code() == EXIT_BAD_CONFIG
+    assert files_in(node.data) == before
+    node.wait_for_log(f"cannot start: identity.json has format {version}, but Quorate ")
+    node.source = source
+    cluster.start_node(node)
+    cluster.wait_ready()
+
+
+def restore_with(release: Path | None, backup: Path) -> None:
+    restore = ["snapshot", "restore", backup.name, "--data", backup.stem, "--node", "0", "--peer", "127.0.0.1:1"]
+    variables = os.environ | {"PYTHONPATH": str(release)}
+    subprocess.run([sys.executable, "-m", "quorate", *restore], cwd=backup.parent, env=variables, check=True)
+
+
+@pytest.mark.soak
 def test_rolling_upgrade_under_load_allows_rollback_until_complete(
     make_cluster: MakeCluster, next_release: Path
 ) -> None:
@@ -114,15 +145,7 @@ def test_rolling_upgrade_under_load_allows_rollback_until_complete(
         eventually(lambda: formats_of(cluster) == [NEXT] * 3, "every node writes the next format")
         written = len(writer.acknowledged)
         eventually(lambda: len(writer.acknowledged) > written + 100, "the client continues writing")
-        assert third.stop(signal.SIGTERM) == 0
-        third.source, before = None, files_in(third.data)
-        cluster.start_node(third)
-        assert third.exit_code() == EXIT_BAD_CONFIG  # ... until all nodes have been upgraded.
-        assert files_in(third.data) == before
-        third.wait_for_log(f"cannot start: identity.json has format {NEXT}, but Quorate {quorate.__version__} reads")
-        third.source = next_release
-        cluster.start_node(third)
-        cluster.wait_ready()
+        check_rollback_is_refused(cluster, third, None)  # ... until all nodes have been upgraded.
 
     stats = [stats_on(cluster, node) for node in cluster.nodes]
     assert stats[0] == stats[1] == stats[2], "the nodes differ"
@@ -164,46 +187,87 @@ def test_idle_data_survives_two_upgrades(make_cluster: MakeCluster, tmp_path: Pa
     upgrade(NEXT + 1)
     wait_until_healthy(cluster)
     contents.check_batches(cluster, batches)
-    restore = ["snapshot", "restore", BACKUP, "--data", "restored", "--node", "0", "--peer", "127.0.0.1:1"]
-    variables = os.environ | {"PYTHONPATH": str(cluster.nodes[0].source)}
-    subprocess.run([sys.executable, "-m", "quorate", *restore], cwd=tmp_path, env=variables, check=True)
+    restore_with(cluster.nodes[0].source, tmp_path / BACKUP)
 
 
-@pytest.fixture
-def earlier_python(tmp_path: Path) -> Path:
-    """Provide an interpreter with only the earlier wheel and its dependencies."""
+@pytest.fixture(scope="module")
+def earlier_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Provide a directory in which the earlier wheel and its dependencies are installed."""
+    directory = tmp_path_factory.mktemp("earlier")
     if path := os.environ.get("QUORATE_EARLIER_WHEEL"):
         wheel = Path(path).resolve(strict=True)
     else:
-        uv("build", "--wheel", "--python", sys.executable, "--out-dir", tmp_path, QUORATE_COMPILE_WHEEL="no")
-        [wheel] = tmp_path.glob("*.whl")
-    return create_venv(tmp_path / "earlier", sys.executable, str(wheel))
+        archive = subprocess.check_output(["git", "archive", "--prefix=source/", EARLIER_COMMIT], cwd=ROOT)
+        subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+        options = ["--wheel", "--python", sys.executable, "--out-dir", str(directory)]
+        uv("build", *options, directory / "source", QUORATE_COMPILE_WHEEL="no")
+        [wheel] = directory.glob("*.whl")
+    uv_pip("install", "--target", directory / "installed", "--constraint", LOCK_FILE, wheel)
+    return directory / "installed"
 
 
-@pytest.mark.soak
+def test_earlier_wheel_reads_the_state_of_a_consul_agent(earlier_release: Path, tmp_path: Path) -> None:
+    (tmp_path / STATE_FILE).write_bytes(encode_with_checksum(SavedState(tokens={"agent": "example"}), "state"))
+    script = (
+        "from pathlib import Path; from quorate.storage.disk.posix import PosixDisk\n"
+        "from quorate.services.consul.client_agent.state_file import load_state\n"
+        "print(load_state(PosixDisk(Path.cwd())).tokens['agent'])"
+    )
+    variables = os.environ | {"PYTHONPATH": str(earlier_release)}
+    assert subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, env=variables) == b"example\n"
+
+
+def check_credentials_are_required(node: Node) -> None:
+    for listener, path in (("admin", "status"), ("objects", "order/before-0"), ("consul", "v1/kv/before")):
+        with pytest.raises(HTTPError, match=r"40[13]"):
+            urlopen(f"http://{node.config.listen[listener]}/{path}", timeout=READY_TIMEOUT_S)
+    with contents.etcd_client(node, None) as client, pytest.raises(Refused, match="user name is empty"):
+        client.read("before")
+
+
+@pytest.mark.parametrize("rollbacks", [1, *soak(5)])
 def test_upgrade_from_an_earlier_wheel_loses_no_acknowledged_write(
-    make_cluster: MakeCluster, earlier_python: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make_cluster: MakeCluster, earlier_release: Path, tmp_path: Path, rollbacks: int
 ) -> None:
-    monkeypatch.delenv("PYTHONPATH", raising=False)  # It could hide the wheel.
     cluster = make_cluster(3, contents.cluster_settings(tmp_path), services=contents.SERVICES)
     first, second, third = cluster.nodes
-    first.python = second.python = third.python = earlier_python
+    first.source = second.source = third.source = earlier_release
     contents.prepare(cluster.start())
+    earlier_format = first.require_status().raw["readable_formats"][1]
     batches = [contents.write_batch(cluster, "before", task_delay_s=10)]
     load = Load(cluster)
+
+    def install(node: Node, release: Path | None) -> None:
+        restart(cluster, node, release)
+        wait_until_healthy(cluster)
+        load.wait_for_progress()
+        check_credentials_are_required(node)
+
     with load.running():
         load.wait_for_progress()
-        # A rollback is possible until the last node has been upgraded.
-        for node, python in ((first, None), (second, None), (second, earlier_python), (second, None), (third, None)):
-            node.python = python
-            restart(cluster, node, None)
-            wait_until_healthy(cluster)
-            load.wait_for_progress()
+        install(first, None)
+        for number, node in enumerate(islice(cycle([first, second]), rollbacks)):
+            if node.source is not None:
+                install(node, None)
+            # The earlier release must read the snapshots and the backup that this one writes before the switch.
+            backup = tmp_path / f"{number}.quorate"
+            succeed(run_quorate("snapshot", "save", str(backup), "--endpoint", str(node.config.listen.admin)))
+            restore_with(earlier_release, backup)
+            install(node, earlier_release)
+            install(node, None)
+        if second.source is not None:
+            install(second, None)
+        assert formats_of(cluster) == [earlier_format] * 3
+        install(third, None)
         eventually(lambda: formats_of(cluster) == [NEWEST] * 3, "every node writes the newest format")
         load.wait_for_progress()
+        if earlier_format < NEWEST:
+            check_rollback_is_refused(cluster, third, earlier_release)
+            wait_until_healthy(cluster)
 
     batches.append(contents.write_batch(cluster, "after", task_delay_s=0))
     contents.check_batches(cluster, batches)
     for node in cluster.nodes:
         load.check(node)
+        check_credentials_are_required(node)
         assert not [word for word in ("Traceback", "corrupt", "quarantine") if word in node.log_text()]

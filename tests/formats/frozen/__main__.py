@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import os
 import socket
 import sys
 import time
+import urllib.request
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,7 +18,6 @@ from quorate.common.runtime.format_version import NEWEST
 from tests.formats.frozen import contents
 from tests.formats.frozen.archive import BACKUP, BATCHES, CLUSTER_NAME, archive_path, write_archive
 from tests.support.e2e.cluster import Cluster, Node, eventually, succeed
-from tests.support.e2e.json_requests import request_json
 from tests.support.paths import ROOT
 
 HOST = "127.0.68.1"
@@ -31,7 +32,10 @@ def group_indexes(node: Node, field: str) -> list[int]:
 def take_snapshots(node: Node) -> list[int]:
     """Take a snapshot of every group, and return their indexes."""
     applied = group_indexes(node, "applied_index")
-    request_json(f"http://{node.config.listen.admin}/snapshot", {})
+    headers = {"authorization": f"Bearer {contents.ADMIN_TOKEN}", "content-type": "application/json"}
+    urllib.request.urlopen(
+        urllib.request.Request(f"http://{node.config.listen.admin}/snapshot", b"{}", headers)
+    ).close()
     eventually(lambda: all(map(int.__ge__, group_indexes(node, "snapshot_index"), applied)), "the snapshots exist")
     return group_indexes(node, "snapshot_index")
 
@@ -66,6 +70,7 @@ def main() -> None:
     path = archive_path(NEWEST)
     if not parser.parse_args().overwrite and path.exists():
         sys.exit(f"{path} exists. Pass --overwrite only if format {NEWEST} has never been released.")
+    os.environ["QUORATE_ADMIN_TOKEN"] = contents.ADMIN_TOKEN
     with TemporaryDirectory() as directory:
         write_archive(path, generate(Path(directory)))
     print(f"wrote {path}")

@@ -20,6 +20,7 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.formats.frozen import shop
 from tests.support.conformance.driver import Credential, Refused
 from tests.support.conformance.drivers import ROOT, ConsulDriver, EtcdClient, EtcdDriver
+from tests.support.consul.token_files import write_token
 from tests.support.consul_http import call_consul
 from tests.support.e2e.cluster import READY_TIMEOUT_S, SMALL_STORAGE, Cluster, Node, eventually
 from tests.support.e2e.raw_zookeeper_client import EPHEMERAL, RawClient, create_body
@@ -28,6 +29,8 @@ from tests.support.e2e.shards import change, shard_list, wait_until_healthy
 SERVICES = ("zookeeper", "etcd", "consul", "objects")
 SHARDS = 3
 PASSWORD = "example-password"
+ADMIN_TOKEN = "example-admin-token-0123456789abcdef"
+OBJECTS_TOKEN = "example-objects-token-0123456789abcdef"
 TTL_S = 86_400
 """The lifetime of leases and sessions. It begins again when a cluster starts, so the age of the data is irrelevant."""
 
@@ -54,7 +57,10 @@ class Batch(msgspec.Struct):
 
 
 def cluster_settings(directory: Path) -> dict[str, Any]:
-    """Return the settings of the nodes, and write the files that they refer to into `directory`."""
+    """Return the settings of the nodes, and write the files that they refer to into `directory`.
+
+    Commands need `ADMIN_TOKEN` in the environment variable QUORATE_ADMIN_TOKEN.
+    """
     return {
         **SMALL_STORAGE,
         # The requests below are not retried, so a busy machine must not cause an election or a refusal.
@@ -63,8 +69,15 @@ def cluster_settings(directory: Path) -> dict[str, Any]:
         "zookeeper": {"max_session_timeout_ms": TTL_S * 1000},
         "etcd": EtcdDriver.configure(directory),
         "consul": ConsulDriver.configure(directory),
-        "objects": {"code": shop.__file__},
+        "objects": {"code": shop.__file__, "token_file": write_token(directory / "objects.token", OBJECTS_TOKEN)},
+        "admin": {"operator_token_file": write_token(directory / "admin.token", ADMIN_TOKEN)},
     }
+
+
+@pytest.fixture(autouse=True)
+def admin_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the admin token to the commands of each test in a module that imports this fixture."""
+    monkeypatch.setenv("QUORATE_ADMIN_TOKEN", ADMIN_TOKEN)
 
 
 def prepare(cluster: Cluster) -> None:
@@ -133,7 +146,7 @@ def _check_zookeeper(cluster: Cluster, node: Node, batch: Batch, is_restored: bo
 
 
 @contextmanager
-def etcd_client(node: Node, credential: Credential = ROOT) -> Iterator[EtcdClient]:
+def etcd_client(node: Node, credential: Credential | None = ROOT) -> Iterator[EtcdClient]:
     with socket.create_connection(node.config.listen["etcd"], READY_TIMEOUT_S) as connection:
         yield EtcdClient(connection, credential)
 
@@ -205,7 +218,7 @@ def _check_consul(node: Node, batch: Batch) -> None:
 
 def objects_client(*nodes: Node, consistency: quorate.EventualConsistency = "all") -> quorate.Objects:
     urls = [f"http://{node.config.listen['objects']}" for node in nodes]
-    return quorate.Objects(urls, timeout=READY_TIMEOUT_S, eventual_consistency=consistency)
+    return quorate.Objects(urls, token=OBJECTS_TOKEN, timeout=READY_TIMEOUT_S, eventual_consistency=consistency)
 
 
 def _tasks(objects: quorate.Objects, batch: Batch) -> dict[str | None, quorate.TaskInfo]:

@@ -49,7 +49,8 @@ class TtlStatus(msgspec.Struct, frozen=True, array_like=True):
 class SavedState(msgspec.Struct, frozen=True):
     """Everything that an agent has received through its API. Each service and check is paired with its token."""
 
-    format: int = format_version.NEWEST
+    format: int = format_version.FIRST
+    """The oldest format that has this layout, so that an agent can be rolled back."""
     services: tuple[tuple[Service, str], ...] = ()
     checks: tuple[tuple[Check, str], ...] = ()
     ttl_statuses: dict[str, TtlStatus] = {}
