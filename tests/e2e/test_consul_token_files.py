@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import shutil
 import uuid
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import dns.message
 import dns.query
+import httpx
 import pytest
 
 import quorate
 from tests.support.consul.token_files import write_token
-from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, succeed
+from tests.support.e2e.cluster import quorate as run_cli
 
 SECRET = "11111111-2222-3333-4444-555555555555"
 
@@ -52,3 +56,35 @@ def test_changed_files_take_effect_without_a_restart(tmp_path: Path) -> None:
         for file in files.values():
             write_token(file, new_secret)
         eventually(resolves, "the node has created the new token, and DNS uses it")
+        assert status_with(cluster.nodes[0], SECRET) == 403
+
+
+def status_with(node: Node, secret: str) -> int:
+    url = f"http://{node.config.listen['consul']}/v1/acl/tokens"
+    return httpx.get(url, headers={"x-consul-token": secret}, timeout=READY_TIMEOUT_S).status_code
+
+
+@pytest.mark.parametrize("command", ["restore", "recover"])
+def test_new_cluster_accepts_only_its_own_management_token(tmp_path: Path, command: str) -> None:
+    file, backup, new_secret = tmp_path / "token", tmp_path / "backup", str(uuid.uuid4())
+    settings = {"consul": {"acl_enabled": True, "acl_management_token_file": write_token(file, SECRET)}}
+    with closing(Cluster(tmp_path / "old", 2, settings, services=["consul"])) as old:
+        for node in old.start().nodes:
+            eventually(partial(accepts, node, SECRET), "the token exists")
+        succeed(old.command("snapshot", "save", str(backup)))
+    write_token(file, new_secret)
+    with closing(Cluster(tmp_path / "new", 1, settings, services=["consul"])) as new:
+        [node] = new.nodes
+        target = ("--data", str(node.data), "--node", "0", "--peer", node.peer)
+        if command == "restore":
+            succeed(run_cli("snapshot", "restore", str(backup), *target))
+        else:
+            shutil.copytree(old.nodes[0].data, node.data)
+            succeed(run_cli("recover", *target, "--yes"))
+        new.start()
+        assert status_with(node, SECRET) == 403
+        eventually(partial(accepts, node, new_secret), "the new token exists")
+
+
+def accepts(node: Node, secret: str) -> bool:
+    return status_with(node, secret) == 200

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from quorate.services.consul.store import acl, acl_rows
+from quorate.services.consul.store import acl, acl_rows, configured_tokens
 
 _RULE = acl_rows.Rule(resource="s1", name="s2", is_prefix=True, access="s3")
 _IDENTITY = acl_rows.Identity(name="s1", datacenters=("s2",))
@@ -63,4 +63,7 @@ ACL_SAMPLES: tuple[msgspec.Struct, ...] = (
     acl.ExpireTokens(),
     acl.SetAclMode(node=1, mode=acl_rows.Mode.DENY),
     acl.Unchecked(node=1, command=b"b2"),
+    configured_tokens.ReportConfiguredToken(node=1, token=_TOKEN),
+    configured_tokens.WithdrawConfiguredToken(node=1),
+    configured_tokens.DeleteConfiguredTokens(members=(1,)),
 )

@@ -35,7 +35,9 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from quorate.objects.protocol.messages import ObjectName, Problem, TaskSpec
 from quorate.services.common.shard_map import SlotMove
+from quorate.services.consul.store import configured_tokens
 from quorate.services.consul.store import kv as consul_kv
+from quorate.services.consul.store.acl_rows import Token
 from quorate.services.consul.store.store import ConsulStore
 from quorate.services.consul.store.txn import Operation, Outcome, Transaction
 from quorate.services.etcd.store import auth_store
@@ -412,6 +414,16 @@ def consul_commands(version: int) -> list[bytes]:
         consul_kv.DeleteTree("b/"),
         consul_kv.DropTombstones(1),
     ]
+    if version >= 27:
+        commands += [
+            configured_tokens.ReportConfiguredToken(0, Token("id-1", "replaced")),
+            configured_tokens.ReportConfiguredToken(0, Token("id-2", "current")),
+            configured_tokens.ReportConfiguredToken(1, None),
+            configured_tokens.ReportConfiguredToken(2, Token("id-3", "replaced")),
+            configured_tokens.WithdrawConfiguredToken(2),
+            configured_tokens.DeleteConfiguredTokens((0, 1, 2)),
+            configured_tokens.DeleteConfiguredTokens((0, 1)),
+        ]
     return [msgspec.msgpack.encode(command) for command in commands]
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from quorate.net.http1.messages import Request, Response
-from quorate.services.api import Service
+from quorate.services.api import Frontend, FrontendConfig, Group, Service
 from quorate.services.common.table import Table
 from quorate.services.config import ServiceContext
 from quorate.services.consul.config import ConsulConfig
@@ -64,10 +64,14 @@ class ConsulCluster:
         """A node reads these when it starts."""
         self.tokens = dict(tokens or {})
         """The contents of the token files, by dotted key."""
-        context = ServiceContext(read_token=self.tokens.get)
-        service = Service(
-            "consul", ConsulStore, lambda *parts: create_service(self.settings, context).create_frontend(*parts)
-        )
+        self.node_tokens: dict[int, dict[str, str]] = {}
+        """Replaces `tokens` on single nodes."""
+
+        def create_frontend(store: ConsulStore, group: Group, config: FrontendConfig) -> Frontend:
+            context = ServiceContext(read_token=lambda key: self.node_tokens.get(group.node_id, self.tokens).get(key))
+            return create_service(self.settings, context).create_frontend(store, group, config)
+
+        service = Service("consul", ConsulStore, create_frontend)
         self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
         self.node_count = node_count
         for node in range(node_count):

@@ -89,9 +89,9 @@ class ConsulConfig(ServiceConfig):
     acl_default_policy: str = "deny"
     """Whether to `allow` or `deny` a request that no ACL rule covers. If nodes differ, all of them deny it."""
     acl_management_token_file: Path | None = token_setting("UUID", UUID.pattern)
-    """The path of a file with the secret, a UUID, of a management token. The node creates the token, unless it exists,
-    at startup and when the secret changes. This replaces `consul acl bootstrap`, and restores access if the last
-    management token is lost. An earlier token stays valid until it is deleted. The file must not be world-readable.
+    """The path of a file with the secret, a UUID, of a management token. It replaces `consul acl bootstrap`, and a
+    new secret restores access if the last management token is lost. A secret is valid only while the file of at least
+    one member has it. The file must not be world-readable. Changes take effect within seconds.
     """
     dns_token_file: Path | None = token_setting()
     """The path of a file with the secret of the ACL token whose permissions DNS queries have. If unset, they have those

@@ -15,11 +15,12 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from quorate.services.consul.acl.management_token import ManagementTokenFile
 from quorate.services.consul.acl.permissions import RuleAuthorizer, rules_of
 from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import ConsulError
-from quorate.services.consul.store import acl, acl_rows
+from quorate.services.consul.store import acl, acl_rows, configured_tokens
 from quorate.services.consul.store.acl_rows import Mode, Token
 from quorate.services.consul.store.state import Command
 
@@ -60,7 +61,13 @@ class TokenResolver(Component):
 class AccessControl(TokenResolver):
     """This node's ACL enforcement. It also publishes the node's settings, and deletes expired tokens."""
 
-    watched_prefixes = (acl_rows.MODES, acl_rows.VERSIONS + acl_rows.POLICIES, acl_rows.VERSIONS + acl_rows.ROLES)
+    watched_prefixes = (
+        acl_rows.MODES,
+        acl_rows.VERSIONS + acl_rows.POLICIES,
+        acl_rows.VERSIONS + acl_rows.ROLES,
+        configured_tokens.REPORTS,
+        configured_tokens.DIGESTS,
+    )
 
     def __init__(self, backend: Backend, read_token: Callable[[str], str | None]) -> None:
         super().__init__(backend)
@@ -73,14 +80,15 @@ class AccessControl(TokenResolver):
         """Tokens with the same links share an authorizer."""
         self._cached_rules = 0
         self._read_token = read_token
-        self._created_secret = ""
-        """The last configured management secret whose token has existed. If the token is deleted, it stays deleted."""
+        self._management = ManagementTokenFile(backend, read_token)
         self._is_open = False
         self._is_proposing = False
         self._next_proposal_ms = 0
 
     def find_token(self, secret: str) -> Token | None:
-        """Return the unexpired token with this secret, or the anonymous token if the secret is empty."""
+        """Return the valid token with this secret, or the anonymous token if the secret is empty."""
+        if self._management.is_replaced(secret):
+            return None
         token = acl_rows.token_by_secret(self.backend.store, secret or acl_rows.ANONYMOUS_SECRET)
         return None if token is None or token.is_expired(self.backend.group.wall_ms()) else token
 
@@ -115,7 +123,7 @@ class AccessControl(TokenResolver):
             return (acl_rows.MODES,)
         if (token := self.find_token(secret)) is None:
             raise ConsulError(403, NOT_FOUND)
-        keys = [acl_rows.MODES, acl_rows.key_of(acl_rows.TOKENS, token.id)]
+        keys = [acl_rows.MODES, configured_tokens.REPORTS, acl_rows.key_of(acl_rows.TOKENS, token.id)]
         if token.policies or token.roles:  # These rarely change, so one row for all of each kind is precise enough.
             keys += [acl_rows.VERSIONS + acl_rows.POLICIES, acl_rows.VERSIONS + acl_rows.ROLES]
         return keys
@@ -139,6 +147,7 @@ class AccessControl(TokenResolver):
 
     def _reload(self) -> None:
         self._clear_cache()
+        self._management.reload()
         self._modes = acl_rows.get_modes(self.backend.store)
         others = {node: mode for node, mode in self._modes.items() if node != self.backend.group.node_id}
         mode = max([self._own_mode, *others.values()])
@@ -154,18 +163,16 @@ class AccessControl(TokenResolver):
     def _due_command(self) -> Command | None:
         """Return the next command that this node should propose, if there is one."""
         backend, group = self.backend, self.backend.group
-        secret = self._read_token("consul.acl_management_token_file")
-        if self._own_mode and secret and secret != self._created_secret:
-            if acl_rows.token_by_secret(backend.store, secret) is None:
-                token = management_token(backend, secret, "Initial Management Token")
-                return acl.Bootstrap(token, is_configured=True)
-            self._created_secret = secret
+        if (command := self._management.due_report()) is not None:
+            return command
         if self._modes.get(group.node_id, Mode.DISABLED) != self._own_mode:
             return acl.SetAclMode(group.node_id, self._own_mode)
-        if not self.mode or group.leadership.leader != group.node_id:
+        if group.leadership.leader != group.node_id or not (self.mode or self._management.is_in_use):
             return None
-        members = backend.config.cluster.members() if backend.config.cluster is not None else ()
-        if members and (removed := self._modes.keys() - {member.node for member in members}):
+        members = {member.node for member in backend.config.cluster.members()} if backend.config.cluster else set()
+        if members and (command := self._management.due_cleanup(members)) is not None:
+            return command
+        if members and (removed := self._modes.keys() - members):
             return acl.SetAclMode(min(removed), Mode.DISABLED)
         return acl.ExpireTokens() if acl_rows.expired_token_ids(backend.store, group.wall_ms(), 1) else None
 
@@ -192,9 +199,3 @@ class AccessControl(TokenResolver):
             self._is_proposing = True
             self._next_proposal_ms = now_ms + RETRY_INTERVAL_MS
             self.backend.propose(command, self._on_result)
-
-
-def management_token(backend: Backend, secret: str, description: str) -> Token:
-    """Return a new token with unlimited access."""
-    policies = (acl_rows.MANAGEMENT_POLICY_ID,)
-    return Token(backend.new_uuid(), secret, description, policies, created_ms=backend.group.wall_ms())

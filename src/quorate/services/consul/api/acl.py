@@ -20,7 +20,8 @@ from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult, Response, text_response
 from quorate.services.consul.acl import templates
-from quorate.services.consul.acl.access_control import NOT_FOUND, AccessControl, management_token
+from quorate.services.consul.acl.access_control import NOT_FOUND, AccessControl
+from quorate.services.consul.acl.management_token import management_token
 from quorate.services.consul.acl.rules import RulesError, parse_rules
 from quorate.services.consul.api import acl_json
 from quorate.services.consul.api.acl_json import (

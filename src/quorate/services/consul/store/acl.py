@@ -66,7 +66,10 @@ class Bootstrap(Command, frozen=True, tag=66):
 
     token: Token
     is_configured: bool = False
-    """Whether the secret comes from a node's configuration. Such a token is also created after a bootstrap."""
+    """Whether the secret comes from a node's configuration. Such a token is also created after a bootstrap.
+
+    From format 27 on, nodes propose `ReportConfiguredToken` instead.
+    """
 
 
 class ExpireTokens(Command, frozen=True, tag=67):
@@ -183,6 +186,8 @@ def bootstrap(state: State, command: Bootstrap) -> Token | Failure:
     result = put_token(state, PutToken(command.token))
     if not index and isinstance(result, Token):
         state.put(rows.BOOTSTRAP)
+        if state.cluster_format >= rows.ORIGINS_FORMAT:
+            state.put(rows.ORIGINS_KNOWN)
     return result
 
 

@@ -34,6 +34,10 @@ EXPIRATIONS: Final = b"ax"
 """One row for each token that expires, ordered by time."""
 BOOTSTRAP: Final = b"ab"
 """An empty row with the index of the bootstrap."""
+ORIGINS_KNOWN: Final = b"ao"
+"""An empty row, which says that `configured_tokens` has a record of every token that came from a node's file."""
+ORIGINS_FORMAT: Final = 27
+"""The first format with that row, and with the commands and rows of `configured_tokens`."""
 MODES: Final = b"am"
 """The `Mode` of each node on which ACLs are enabled."""
 VERSIONS: Final = b"av"
@@ -172,8 +176,12 @@ def key_of(prefix: bytes, name: str) -> bytes:
     return prefix + name.lower().encode()
 
 
+def digest_of(secret: str) -> bytes:
+    return hashlib.sha256(secret.encode(errors="replace")).digest()
+
+
 def secret_key(secret: str) -> bytes:
-    return SECRETS + hashlib.sha256(secret.encode(errors="replace")).digest()
+    return SECRETS + digest_of(secret)
 
 
 def expiration_key(token: Token) -> bytes:

@@ -23,7 +23,7 @@ import msgspec
 
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.services.common.table import Rows, Table
-from quorate.services.consul.store import acl_rows, catalog_rows, row_checks
+from quorate.services.consul.store import acl_rows, catalog_rows, configured_tokens, row_checks
 from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State
 
 STAGING: Final = b"r"
@@ -128,6 +128,8 @@ def finish_restore(state: State, command: FinishRestore) -> Steps[Failure | None
             table.put(key, index, data)
     state.table, state.index, state.has_changed = table, max(state.index, command.index), True
     state.min_index = state.next_index
+    if state.cluster_format >= acl_rows.ORIGINS_FORMAT:
+        yield from configured_tokens.record_old_tokens(state)
     return None
 
 

@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 import msgspec
 
+from quorate.common.runtime import format_version
 from quorate.common.runtime.steps import Steps
 from quorate.services.common.table import Row, Table
 
@@ -80,6 +81,7 @@ class State:
         """The index of the last completed command that changed a row."""
         self.min_index = FIRST_INDEX
         """The lowest index that a read reports. A restore raises it, because any result may have changed."""
+        self.cluster_format = format_version.FIRST
         self.time_ms = 0
         """The replicated Unix time of the current command. Use it only while applying one."""
         self.max_tombstones = MAX_TOMBSTONES

@@ -11,18 +11,29 @@ from zlib import crc32
 
 import msgspec
 
-from quorate.common.runtime import format_version
 from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
-from quorate.services.consul.store import acl, acl_rows, catalog, events, kv, kv_rows, restore, sessions, txn
+from quorate.services.consul.store import (
+    acl,
+    acl_rows,
+    catalog,
+    configured_tokens,
+    events,
+    kv,
+    kv_rows,
+    restore,
+    sessions,
+    txn,
+)
 from quorate.services.consul.store.state import READ_BYTES_PER_WORK, Command, Failure, Handlers, State, encode
 
 FORMAT_VERSION: Final = 1
 HANDLERS: Final[Handlers] = MappingProxyType(
     {
         **acl.HANDLERS,
+        **configured_tokens.HANDLERS,
         **kv.HANDLERS,
         **txn.HANDLERS,
         **catalog.HANDLERS,
@@ -49,6 +60,8 @@ _DELETIONS: Final = (
     acl.DeleteRole,
     acl.DeleteToken,
     acl.ExpireTokens,
+    configured_tokens.WithdrawConfiguredToken,
+    configured_tokens.DeleteConfiguredTokens,
     restore.AbortRestore,
 )
 """`RemoveCriticalService` is not among them, because a full disk cannot record that the service has recovered."""
@@ -88,7 +101,6 @@ class ConsulStore(State):
 
     def __init__(self) -> None:
         super().__init__()
-        self.cluster_format = format_version.FIRST
         self._steps: Steps[Any] | None = None
         """The rest of the command that `apply` has begun."""
 
@@ -184,8 +196,9 @@ class ConsulStore(State):
         return self.index
 
     def prepare_restore(self, revision_bump: int) -> None:
-        """Skip the indexes that clients may have seen, give every result a newer one, and pause the probes."""
+        """Skip the indexes that clients may have seen, and pause the probes and the configured tokens."""
         restore.pause_probes(self)
+        configured_tokens.prepare_restore(self)
         if revision_bump:
             self.index += revision_bump
             self.min_index = self.index
