@@ -257,7 +257,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         time_ms=1, batches=[replication_messages.Batch(origin=2, boot_id=3, sequence=4, commands=[b"b5"])], format=6
     ),
     replication_messages.Forward(
-        term=1, batch=replication_messages.Batch(origin=2, boot_id=3, sequence=4, commands=[b"b5"])
+        term=1, batch=replication_messages.Batch(origin=2, boot_id=3, sequence=4, commands=[b"b5"]), format=6
     ),
     replication_messages.ForwardRejected(boot_id=1, sequence=2, disk_full=True),
     replication_messages.ServiceMessage(content=b"b1"),

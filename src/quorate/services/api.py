@@ -420,7 +420,8 @@ class Group(Protocol):
     def format(self) -> int:
         """Return the format (`format_version`) that the cluster has adopted. Every member can read it.
 
-        `Store.cluster_format` can be lower, until the leader has learned of the format and an entry is applied.
+        A command that is submitted afterwards is applied with at least this format. Until the group applies an entry,
+        `Store.cluster_format` can be lower.
         """
         ...
 

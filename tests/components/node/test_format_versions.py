@@ -10,6 +10,7 @@ import pytest
 from quorate.common.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
 from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.messages import Batch, Forward
 from quorate.services.membership.commands import Add
 from quorate.services.objects.store.commands import Commit
@@ -147,7 +148,7 @@ def test_new_member_must_support_the_cluster_format(monkeypatch: pytest.MonkeyPa
     cluster.start(3)
     with pytest.raises(AssertionError, match="still waiting"):
         cluster.change_membership(Add(0, 3, cluster.peer_address(3)), timeout_s=5)
-    assert f"reads format {NEWEST}; node" in str(cluster.nodes[3].status().waiting_for)
+    assert f"reads formats {OLDEST} to {NEWEST}; node" in str(cluster.nodes[3].status().waiting_for)
     cluster.kill(3)
     cluster.upgraded.add(3)
     cluster.start(3)
@@ -163,6 +164,47 @@ def test_empty_node_of_the_previous_release_joins_during_a_second_upgrade(monkey
     cluster.start(3)
     cluster.change_membership(Add(0, 3, cluster.peer_address(3)))
     assert cluster.formats() == {(NEWEST + 1, NEWEST + 1)}
+    cluster.close()
+
+
+def test_new_cluster_starts_with_the_newest_format() -> None:
+    cluster = ZooKeeperCluster(3)
+    cluster.start_all()
+    cluster.wait_for(lambda: cluster.is_settled(1) or None)
+    assert {group.format() for node in cluster.nodes.values() for group in node.groups()} == {NEWEST}
+    cluster.close()
+
+
+def test_idle_cluster_adopts_the_newer_format(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = UpgradedCluster(monkeypatch, 0, 1)
+    cluster.pass_time(60)
+    cluster.kill(2)
+    cluster.upgraded.add(2)
+    cluster.start_and_wait(2)
+    cluster.pass_time(2)
+    assert {group.format() for node in cluster.nodes.values() for group in node.groups()} == {NEWEST + 1}
+    cluster.close()
+
+
+def test_command_is_applied_with_the_format_of_its_proposer(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = UpgradedCluster(monkeypatch, 0, 1)
+    [group] = [group for group in cluster.nodes[0].groups() if group.service_name == "cluster"]
+    leader = group.leadership.leader
+    assert leader is not None
+    follower = 1 if leader == 0 else 0
+    [follower_group] = [group for group in cluster.nodes[follower].groups() if group.service_name == "cluster"]
+    # The follower has recorded the switch, and the leader has not learned of it.
+    monkeypatch.setattr(PeerTracker, "on_applied_indexes", lambda *_: None)
+    follower_group._formats.record(NEWEST + 1)
+
+    async def submit() -> None:
+        frontend = cluster.nodes[follower].cluster_frontend
+        assert frontend is not None
+        await frontend.submit(Add(0, 0, "a:1"))
+
+    cluster.simulation.start(cluster.machine(follower), submit())
+    cluster.pass_time(1)
+    assert group.store.cluster_format == NEWEST + 1
     cluster.close()
 
 

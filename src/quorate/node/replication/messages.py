@@ -66,6 +66,8 @@ class Forward(Message, frozen=True, array_like=True, tag="Forward", gc=False):
 
     term: int
     batch: Batch
+    format: int = FIRST
+    """The sender's format, which the commands may need. The leader may not have learned of the switch yet."""
 
 
 class ForwardRejected(Message, frozen=True, array_like=True, tag="ForwardRejected", gc=False):

@@ -29,6 +29,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from quorate.common.runtime import format_version
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.consensus.api.replica import Leadership, NodeId, Propose, Rejection, Role
 from quorate.net.peer.connection import Direction
@@ -168,6 +169,8 @@ class ProposalQueue:
         """
         self._pending: deque[_Submission] = deque()
         self._forwarded: deque[tuple[NodeId, Batch]] = deque()
+        self._forwarded_format = format_version.FIRST
+        """The newest format with which a follower has forwarded a batch."""
         self._in_flight: dict[int, _InFlightBatch] = {}
         self._in_flight_bytes = 0
         self._latencies_ms: deque[float] | None = None
@@ -307,7 +310,8 @@ class ProposalQueue:
                 batches += self._take_local_batches(budget_bytes, budget_commands)
         if not batches:
             return False
-        payload = self._codec.encode(Payload(self._runtime.wall_ms(), batches, self._formats.format()))
+        version = max(self._formats.format(), self._forwarded_format)
+        payload = self._codec.encode(Payload(self._runtime.wall_ms(), batches, version))
         rejection = self._driver.step(self._group_id, Propose(payload)).rejected
         if rejection is None:
             self._propose_limit_bytes = self._max_uncommitted_bytes
@@ -422,7 +426,7 @@ class ProposalQueue:
         while self._pending and not self._should_delay(self._pending[0].weight_bytes, self._in_flight_bytes):
             before_bytes = self._in_flight_bytes
             batch = self._take_local_batch(LARGE_BATCH_BYTES, MAX_ENTRY_COMMANDS)
-            if not self._outbox.send(self._group_id, leader, Forward(term, batch)):
+            if not self._outbox.send(self._group_id, leader, Forward(term, batch, self._formats.format())):
                 self._requeue(batch)
                 return False
             self._record_sent(len(batch.commands), self._in_flight_bytes - before_bytes)
@@ -494,6 +498,7 @@ class ProposalQueue:
         batch = forward.batch
         if leadership.role is Role.LEADER and leadership.term == forward.term:
             self._forwarded.append((sender, batch))
+            self._forwarded_format = max(self._forwarded_format, min(forward.format, format_version.NEWEST))
             self._driver.schedule()
         else:
             self.reject_forward(sender, forward)
