@@ -166,6 +166,14 @@ def test_requests_have_only_the_rights_of_their_callers(tmp_path: Path) -> None:
             operator.put("agent/reload")
             eventually(lambda: web.call("GET", "agent/services").status == 403, "the agent refuses the revoked token")
 
+            operator.put("agent/token/agent_recovery", {"Token": "saved"})
+            assert replace(a.api, token="saved").call("GET", "agent/self").status == 200
+            a.kill()
+            a.write("recovery.hcl", 'acl { tokens { agent_recovery = "new" } }')
+            a.start()
+            statuses = [replace(a.api, token=token).call("GET", "agent/self").status for token in ("saved", "new")]
+            assert statuses == [403, 200]
+
 
 def test_certificate_of_the_agent_gives_callers_no_operator_rights(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster, certs = make_cluster(1, services=["consul"], spare_services=["dns"]), tmp_path / "certs"

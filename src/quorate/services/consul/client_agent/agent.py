@@ -218,8 +218,11 @@ class ClientAgent:
         self._anti_entropy.request_pass()
 
     def _collect_state(self) -> SavedState:
-        tokens = dict(self._tokens.overrides) if self.config.settings.acl.enable_token_persistence else {}
-        return msgspec.structs.replace(self._state.to_saved_state(), tokens=tokens, acl_mode=self._tokens.mode)
+        state, tokens = msgspec.structs.replace(self._state.to_saved_state(), acl_mode=self._tokens.mode), self._tokens
+        if not self.config.settings.acl.enable_token_persistence:
+            return state
+        digests = tokens.file_token_digests()
+        return msgspec.structs.replace(state, tokens=dict(tokens.overrides), file_token_digests=digests)
 
     async def _ask_dns(self, query: bytes, is_tcp: bool) -> bytes | None:
         body = msgspec.json.encode(protocol.DnsQuestion(query, is_tcp, self._dns.settings))

@@ -57,6 +57,8 @@ class SavedState(msgspec.Struct, frozen=True):
     tokens: dict[str, str] = {}
     acl_mode: Mode = Mode.DISABLED
     """The servers' mode. An agent that restarts during an outage must not forget that ACLs are enabled."""
+    file_token_digests: dict[str, str] = {}
+    """For each of `tokens`, the digest of the token in the files that it overrides."""
 
 
 class _FormatHeader(msgspec.Struct):

@@ -22,7 +22,7 @@ from quorate.services.consul.client_agent.servers import Call, ServerPool, decod
 from quorate.services.consul.client_agent.settings import AclSettings
 from quorate.services.consul.client_agent.state_file import SavedState
 from quorate.services.consul.errors import ConsulError
-from quorate.services.consul.store.acl_rows import Mode, Rule, Token
+from quorate.services.consul.store.acl_rows import Mode, Rule, Token, digest_of
 from quorate.services.consul.store.catalog_rows import Check
 
 _log = logging.getLogger(__name__)
@@ -53,6 +53,7 @@ class AgentTokens(TokenResolver):
         self._settings = settings
         self.overrides = dict(saved.tokens) if settings.enable_token_persistence else {}
         """The tokens that were set through /v1/agent/token, by kind."""
+        self._drop_replaced_overrides(saved.file_token_digests)
         # The agent's token would later write to the catalog whatever callers change before a server has responded.
         self.mode = saved.acl_mode or (Mode.DENY if settings.enabled or self._configured("agent") else Mode.DISABLED)
         self._is_mode_confirmed = False
@@ -61,11 +62,19 @@ class AgentTokens(TokenResolver):
         self._lookups: dict[str, _Lookup] = {}
 
     def configure(self, settings: AclSettings) -> None:
-        """Adopt reloaded settings. A token that has changed in the files replaces one that was set through the API."""
-        for kind in list(self.overrides):
-            if getattr(settings.tokens, kind) != getattr(self._settings.tokens, kind):
+        """Adopt reloaded settings."""
+        earlier_digests, self._settings = self.file_token_digests(), settings
+        self._drop_replaced_overrides(earlier_digests)
+
+    def file_token_digests(self) -> dict[str, str]:
+        """Return the digest of each token in the files that has an override, by kind."""
+        return {kind: digest_of(getattr(self._settings.tokens, kind)).hex() for kind in self.overrides}
+
+    def _drop_replaced_overrides(self, earlier_digests: dict[str, str]) -> None:
+        """Let each token that has changed in the files replace the one that was set through the API."""
+        for kind, digest in self.file_token_digests().items():
+            if earlier_digests.get(kind, digest) != digest:
                 del self.overrides[kind]
-        self._settings = settings
 
     def get(self, kind: str) -> str:
         """Return the token of a kind that `TokenSettings` names, or else the default token."""
