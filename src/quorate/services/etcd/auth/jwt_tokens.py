@@ -1,7 +1,9 @@
 """Auth tokens as JSON Web Tokens (RFC 7519) with etcd's claims, which other systems can also issue and verify.
 
 A token contains the auth revision at which it was issued, so clients must authenticate again after any change to users
-or roles. The setting has the syntax of etcd's `--auth-token`:
+or roles. etcd checks that only for keys, so a JWT of root can still manage users after root's password has changed. Our
+tokens have one more claim, `credential`, which ties them to the password. Only a token whose claim matches can outlive
+its revision, and not for keys. The setting has the syntax of etcd's `--auth-token`:
 
     jwt,sign-method=RS256,priv-key=jwt.key,pub-key=jwt.pem,ttl=10m
 
@@ -12,6 +14,7 @@ Source: etcd's `server/auth/jwt.go` and `options.go`.
 
 from __future__ import annotations
 
+import hmac
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -27,7 +30,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from quorate.common.text import split_list
 from quorate.common.user_files import read_bytes
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
-from quorate.services.etcd.auth.tokens import TokenClaims
+from quorate.services.etcd.auth.tokens import AuthRevisionAhead, TokenClaims, sign
 from quorate.services.etcd.store.auth_records import User
 from quorate.services.etcd.store.auth_store import AuthStore
 
@@ -132,8 +135,12 @@ class JwtTokens:
             "username": user.name,
             "revision": self._auth_store.revision,
             "exp": (self._wall_ms() + self._config.ttl_ms) // 1_000,
+            "credential": self._credential_of(user),
         }
         return jwt.encode(claims, self._config.signing_key, self._config.method)
+
+    def _credential_of(self, user: User) -> str:
+        return sign(self._auth_store, user, b"jwt").hex()
 
     def verify(self, token: str, now_ms: int) -> TokenClaims | None:
         options: Any = {"verify_exp": False, "verify_nbf": False, "verify_iat": False, "verify_aud": False}
@@ -146,11 +153,17 @@ class JwtTokens:
         if not (isinstance(name, str) and _is_number(revision) and _is_number(not_before_s) and _is_number(expires_s)):
             return None
         wall_ms = self._wall_ms()
-        return (
-            None
-            if not_before_s * 1_000 > wall_ms
-            else TokenClaims(name, int(revision), int(expires_s * 1_000) - wall_ms)
-        )
+        if not not_before_s * 1_000 <= wall_ms < expires_s * 1_000:
+            return None
+        user, credential = self._auth_store.users.get(name), claims.get("credential")
+        if user is None or not hmac.compare_digest(ascii(credential), ascii(self._credential_of(user))):
+            if revision < self._auth_store.revision:
+                raise EtcdRequestError(EtcdError.AUTH_REVISION_OLD)
+            if credential is not None:
+                if revision > self._auth_store.revision:
+                    raise AuthRevisionAhead
+                return None  # A restore has taken the revision back.
+        return TokenClaims(name, int(revision), int(expires_s * 1_000) - wall_ms)
 
 
 def _is_number(value: object) -> TypeGuard[float]:

@@ -55,8 +55,15 @@ class TokenProvider(Protocol):
 
         Raises:
             AuthRevisionAhead: The token has an auth revision that this node has not applied yet.
+            EtcdRequestError: The token is from an earlier auth revision, and may be older than the user's password.
         """
         ...
+
+
+def sign(auth_store: AuthStore, user: User, payload: bytes) -> bytes:
+    """Return a signature that changes with the user's password, and when authentication is enabled again."""
+    enabled_revision = auth_store.state.enabled_revision.to_bytes(8)
+    return hmac.digest(user.password, enabled_revision + payload, "sha256")[:_SIGNATURE_BYTES]
 
 
 class SimpleTokens:
@@ -69,11 +76,7 @@ class SimpleTokens:
 
     def issue(self, user: User, now_ms: int) -> str:
         payload = _PAYLOAD_HEADER.pack(now_ms, self._auth_store.revision) + user.name.encode()
-        return urlsafe_b64encode(self._sign(user, payload) + payload).decode().rstrip("=")
-
-    def _sign(self, user: User, payload: bytes) -> bytes:
-        enabled_revision = self._auth_store.state.enabled_revision.to_bytes(8)
-        return hmac.digest(user.password, enabled_revision + payload, "sha256")[:_SIGNATURE_BYTES]
+        return urlsafe_b64encode(sign(self._auth_store, user, payload) + payload).decode().rstrip("=")
 
     def verify(self, token: str, now_ms: int) -> TokenClaims | None:
         try:
@@ -86,6 +89,10 @@ class SimpleTokens:
         if revision > self._auth_store.revision:
             raise AuthRevisionAhead
         user = self._auth_store.users.get(name)
-        if user is None or not user.password or not hmac.compare_digest(signature, self._sign(user, payload)):
+        if (
+            user is None
+            or not user.password
+            or not hmac.compare_digest(signature, sign(self._auth_store, user, payload))
+        ):
             return None
         return TokenClaims(name, None, issued_ms + self._ttl_ms - now_ms)

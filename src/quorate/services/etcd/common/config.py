@@ -44,7 +44,8 @@ class EtcdConfig(ServiceConfig):
     """
     auth_token: str = "simple"
     """The type of auth token that users receive when they authenticate: `simple`, or `jwt,...` with the options of
-    etcd's `--auth-token`. Relative key paths are resolved against the configuration file's directory.
+    etcd's `--auth-token`. Relative key paths are resolved against the configuration file's directory. A node
+    reads the keys when it starts.
     """
     auth_token_ttl_s: int = int_setting(300, 1, 86_400 * 365)
     """Seconds after its last use at which a simple auth token expires (etcd's `--auth-token-ttl`)."""

@@ -37,9 +37,9 @@ raise `EtcdRequestError`.
 class AuthServer:
     """Serves etcd's Auth RPCs, which manage users and roles and exchange passwords for tokens.
 
-    Changes go through the log unmodified, except that passwords are hashed first. Queries and requests with a password
-    wait for a read index. This keeps unauthorized clients from triggering expensive hashing, and ensures that no check
-    uses stale users or roles.
+    Changes go through the log unmodified, except that passwords are hashed first. Every request waits for a read index.
+    This keeps unauthorized clients from triggering expensive hashing, and ensures that a node that lags does not accept
+    the token of a replaced password.
     """
 
     def __init__(
@@ -104,8 +104,8 @@ class AuthServer:
     # --- changes -------------------------------------------------------------------------------
 
     def _propose_change(self, opcode: bytes, request_type: type[Message], call: Call, message: bytes) -> None:
-        if decode(request_type, call, message) is not None:
-            self._proposer.propose(commands.AUTH + opcode + message, call)
+        command = commands.AUTH + opcode + message
+        self._after_read_index(request_type, lambda _: self._proposer.propose(command, call), call, message)
 
     def _add_user(self, pending: tuple[Call, pb.AuthUserAddRequest]) -> None:
         request = pending[1]

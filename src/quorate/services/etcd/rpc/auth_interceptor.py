@@ -78,6 +78,7 @@ OPERATOR_REQUIRED_MESSAGE: Final = (
 _INTERNAL_MESSAGES: Final[Mapping[EtcdError, str]] = MappingProxyType(
     {
         EtcdError.INVALID_TOKEN: "auth: invalid auth token",
+        EtcdError.AUTH_REVISION_OLD: "auth: revision in header is old",
         EtcdError.NO_USER: "auth: user name is empty",
         EtcdError.PERMISSION_DENIED: "auth: permission denied",
         EtcdError.USER_NOT_FOUND: "auth: user not found",

@@ -5,9 +5,11 @@ from __future__ import annotations
 from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import bcrypt
 import grpc
+import jwt
 import pytest
 from google.protobuf.message import Message
 
@@ -79,13 +81,32 @@ def test_every_txn_operation_requires_permission(anonymous: AuthClient) -> None:
         assert ann.call(rejected) is EtcdError.PERMISSION_DENIED, rejected
 
 
+def hold_in_log(client: AuthClient, change: Message) -> grpc.Future[Any]:
+    """Start a change of users or roles, which no node applies until the cluster is released."""
+    frontends = client.frontends
+    frontends.run_on_loop(frontends.cluster.hold)
+    call = client.start_call(change)
+    frontends.wait_for(lambda cluster: bool(cluster.pending_read_indexes), "the change waits for a read index")
+    frontends.run_on_loop(lambda: frontends.cluster.pending_read_indexes.pop()(True))
+    frontends.wait_for(lambda cluster: len(cluster.log) == 1, "the change is in flight")
+    return call
+
+
+def test_node_that_lags_accepts_no_change_with_an_old_token(frontends: ClusterHarness, anonymous: AuthClient) -> None:
+    root = anonymous.enable_auth()
+    changed = hold_in_log(root, pb.AuthUserChangePasswordRequest(name="root", password="other"))
+    late = root.at_node(1).start_call(pb.AuthDisableRequest())
+    frontends.wait_for(lambda cluster: len(cluster.log) + len(cluster.pending_read_indexes) == 2, "it has arrived")
+    frontends.run_on_loop(frontends.cluster.release)
+    assert changed.result().header.revision == 1
+    assert response_or_error(late) is EtcdError.INVALID_TOKEN
+
+
 def test_revoked_permission_fails_in_flight_write(frontends: ClusterHarness, anonymous: AuthClient) -> None:
     anonymous.add_user("ann", (READWRITE, *PREFIX_A))
     root = anonymous.enable_auth()
     ann = anonymous.log_in("ann", "secret")
-    frontends.run_on_loop(frontends.cluster.hold)
-    revoked = root.start_call(pb.AuthRoleRevokePermissionRequest(role="ann", key=PREFIX_A[0], range_end=PREFIX_A[1]))
-    frontends.wait_for(lambda cluster: len(cluster.log) == 1, "the revocation is in flight")
+    revoked = hold_in_log(root, pb.AuthRoleRevokePermissionRequest(role="ann", key=PREFIX_A[0], range_end=PREFIX_A[1]))
     put = ann.at_node(1).start_call(pb.PutRequest(key=b"a/1"))
     frontends.wait_for(
         lambda cluster: len(cluster.log) == 2, "the put has passed the local permission check and is in flight"
@@ -267,6 +288,45 @@ def test_token_is_invalidated_by_password_change_deletion_or_auth_restart(anonym
     anonymous.call_all(pb.AuthEnableRequest())
     assert root.call(get) is EtcdError.INVALID_TOKEN
     assert AuthClient(anonymous.frontends, root.token[:-2] + "xx").call(get) is EtcdError.INVALID_TOKEN
+
+
+@pytest.mark.parametrize("is_external", [False, True])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        [pb.AuthUserChangePasswordRequest(name="ann", password="other")],
+        [pb.AuthUserDeleteRequest(name="ann")],
+        [
+            pb.AuthUserDeleteRequest(name="ann"),
+            pb.AuthUserAddRequest(name="ann", password="secret"),
+            pb.AuthUserGrantRoleRequest(user="ann", role="root"),
+        ],
+    ],
+)
+def test_jwt_of_a_replaced_password_has_no_rights(tmp_path: Path, changes: list[Message], is_external: bool) -> None:
+    key = tmp_path / "jwt.key"
+    key.write_bytes(b"k" * 32)
+    with running_frontends(2, EtcdConfig(bcrypt_cost=4, auth_token=f"jwt,sign-method=HS256,priv-key={key}")) as nodes:
+        anonymous = AuthClient(nodes)
+        anonymous.add_user("ann")
+        root = anonymous.enable_auth()
+        root.call_all(pb.AuthUserGrantRoleRequest(user="ann", role="root"))
+        ann = anonymous.log_in("ann", "secret")
+        if is_external:
+            claims = {"username": "ann", "revision": root.call(pb.AuthStatusRequest()).authRevision}
+            ann = AuthClient(nodes, jwt.encode(claims, key.read_bytes()))
+        ann.call_all(pb.LeaseGrantRequest(ID=7, TTL=600), pb.AuthUserListRequest())
+        root.call_all(*changes)  # The token of root outlives its revision, as in etcd.
+        for request in (
+            pb.AuthUserChangePasswordRequest(name="ann", password="mine"),
+            pb.AuthDisableRequest(),
+            pb.AuthUserListRequest(),
+            pb.LeaseRevokeRequest(ID=7),
+            pb.RangeRequest(key=b"a"),
+        ):
+            assert [ann.at_node(node).call(request) for node in (0, 1)] == [EtcdError.AUTH_REVISION_OLD] * 2, request
+        with pytest.raises(grpc.RpcError, match="revision in header is old"):
+            nodes.channel(0).unary_unary("/etcdserverpb.Maintenance/Hash")(b"", metadata=[("token", ann.token)])
 
 
 def test_unauthenticated_requests_are_not_appended_to_log(frontends: ClusterHarness, anonymous: AuthClient) -> None:

@@ -224,6 +224,7 @@ def test_jwt_is_invalidated_by_expiry_and_by_any_auth_change(tmp_path: Path) -> 
     )
     token = tokens.issue(store.auth_store.users["ann"], 0)
     claims = jwt.decode(token, public.read_bytes(), ["ES256"], {"verify_exp": False})
+    assert claims.pop("credential")
     assert claims == {"username": "ann", "revision": store.auth_store.revision, "exp": 5_090}
     authenticator = Authenticator(store, verifier, 0)
     assert authenticator.permissions(call_with(token)).may_write(b"a")
