@@ -64,8 +64,7 @@ def status_with(node: Node, secret: str) -> int:
     return httpx.get(url, headers={"x-consul-token": secret}, timeout=READY_TIMEOUT_S).status_code
 
 
-@pytest.mark.parametrize("command", ["restore", "recover"])
-def test_new_cluster_accepts_only_its_own_management_token(tmp_path: Path, command: str) -> None:
+def test_new_cluster_accepts_only_its_own_management_token(tmp_path: Path) -> None:
     file, backup, new_secret = tmp_path / "token", tmp_path / "backup", str(uuid.uuid4())
     settings = {"consul": {"acl_enabled": True, "acl_management_token_file": write_token(file, SECRET)}}
     with closing(Cluster(tmp_path / "old", 2, settings, services=["consul"])) as old:
@@ -73,17 +72,18 @@ def test_new_cluster_accepts_only_its_own_management_token(tmp_path: Path, comma
             eventually(partial(accepts, node, SECRET), "the token exists")
         succeed(old.command("snapshot", "save", str(backup)))
     write_token(file, new_secret)
-    with closing(Cluster(tmp_path / "new", 1, settings, services=["consul"])) as new:
-        [node] = new.nodes
-        target = ("--data", str(node.data), "--node", "0", "--peer", node.peer)
-        if command == "restore":
-            succeed(run_cli("snapshot", "restore", str(backup), *target))
-        else:
-            shutil.copytree(old.nodes[0].data, node.data)
-            succeed(run_cli("recover", *target, "--yes"))
-        new.start()
-        assert status_with(node, SECRET) == 403
-        eventually(partial(accepts, node, new_secret), "the new token exists")
+    for command in ("restore", "recover"):
+        with closing(Cluster(tmp_path / command, 1, settings, services=["consul"])) as new:
+            [node] = new.nodes
+            target = ("--data", str(node.data), "--node", "0", "--peer", node.peer)
+            if command == "restore":
+                succeed(run_cli("snapshot", "restore", str(backup), *target))
+            else:
+                shutil.copytree(old.nodes[0].data, node.data)
+                succeed(run_cli("recover", *target, "--yes"))
+            new.start()
+            assert status_with(node, SECRET) == 403
+            eventually(partial(accepts, node, new_secret), "the new token exists")
 
 
 def accepts(node: Node, secret: str) -> bool:
