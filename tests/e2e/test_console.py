@@ -775,6 +775,9 @@ def test_observer_cannot_view_values_or_make_changes(up: UpCommand, browser: Bro
     assert page.evaluate(status, ["/unlock", {"service": "etcd", "path": "config/secret", "token": 1}]) == 403
     assert page.evaluate(status, ["/members", {"change": "remove", "node": 2}]) == 403
     assert client.get("config/secret") is not None
+    with client.election("primary", value="hidden"):
+        open_view(page, "locks")
+        expect(page.locator(".line", has_text="primary").locator(".holds span")).to_have_text(re.compile("^session "))
     page.context.close()
 
 

@@ -47,7 +47,7 @@ class Order(quorate.Object):
 """
 PATHS = {
     "objects": "/order/1",
-    "admin": "/-/link",
+    "admin": "/-/data?service=etcd&view=sessions",
     "consul": "/v1/status/leader",
     "etcd": "/version",
     "agent": "/v1/status/leader",

@@ -17,7 +17,6 @@ from click.testing import CliRunner
 
 import quorate
 from quorate.cli.main import main
-from quorate.cli.ops.console import console_link
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.cluster_check import WrongClusterError
 from quorate.node.config.address import Address
@@ -207,11 +206,14 @@ def test_command_sends_no_token_to_another_cluster(own: Site, other: Site, comma
 def test_console_link_opens_only_the_same_cluster(own: Site, other: Site) -> None:
     with chromium() as browser:
         page = browser.new_page(locale="en-GB")
-        page.goto(console_link(own.address("admin"), TOKEN))
+        page.goto(f"http://{own.address('admin')}/")
+        page.get_by_label("Or enter an operator").fill(TOKEN)
+        page.get_by_role("button", name="Log in").click()
         page.get_by_text("tested").first.wait_for()
-        open_console = "admin => import('/-/node.js').then(node => node.openConsole(node.addressOf({admin})))"
+        neighbor = own.cluster.node(1).config.listen.admin
+        open_console = "admin => import('/-/node.js').then(node => void open(node.addressOf({admin})))"
         for address, text in (
-            (own.cluster.node(1).config.listen.admin, "tested"),
+            (neighbor, f"quorate console --endpoint {neighbor}"),
             (other.address("admin"), "belongs to another cluster"),
         ):
             with page.expect_popup() as popup:

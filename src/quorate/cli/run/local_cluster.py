@@ -39,7 +39,6 @@ from quorate.cli.common.discovery import (
     OBSERVERS_FILE,
     OPERATORS_FILE,
     local_cluster_dir,
-    read_tokens,
 )
 from quorate.cli.common.errors import EXIT_INVALID_CONFIG, CliError
 from quorate.cli.common.ports import HOST, BasePorts
@@ -368,7 +367,7 @@ async def _monitor_cluster(
         view = await wait_until_started()
     previous_leaders = view.leaders()
     print_line(f"{_describe_leaders(previous_leaders)} after {loop.time() - started_s:.1f} s.\n")
-    print_line(_format_startup_summary(cluster_dir, configs, view, supervisor, format_next_steps))
+    print_line(await _format_startup_summary(cluster_dir, configs, view, supervisor, format_next_steps))
     if {router.frontend.get("code_hash") for status in view.statuses() for router in status.routers} == {0}:
         print_line(f"No worker process has loaded the code yet. See {cluster_dir}/node-*/node.log")
     had_held_rules = False
@@ -515,7 +514,7 @@ def describe_leader_changes(
             yield f"node {leadership.leader} leads{suffix} now ({' '.join(leadership.term_label)})"
 
 
-def _format_startup_summary(
+async def _format_startup_summary(
     cluster_dir: Path,
     configs: Sequence[NodeConfig],
     view: ClusterView,
@@ -542,8 +541,7 @@ def _format_startup_summary(
     table = render_table(["node", "role", "process", *configs[0].client_listeners(), "admin"], rows)
     example = example_service(configs[0].services)
     leader_pid = supervisor.process_id(leaders[example if example in leaders else f"{example}/0"])
-    _, token = read_tokens(cluster_dir)
-    console = link_for_output(configs[0].listen.admin, token)
+    console = await link_for_output(configs[0].listen.admin, Credentials.from_directory(cluster_dir))
     return (
         f"{table}\n\nConsole: {console}\n\n{format_next_steps(configs[:MAX_CORE_NODES], leader_pid, cluster_dir)}\n\n"
         f"Ctrl-C stops all nodes; the data stays in {cluster_dir} (--fresh deletes it).\n"

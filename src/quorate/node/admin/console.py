@@ -2,8 +2,8 @@
 
     GET  /             the HTML page (its other files are under /-/)
     POST /-/login      exchange {"link": ...} or {"token": ...} for a cookie and two session keys
-    POST /-/logout     clear the cookie
-    GET  /-/link       create a login link for another node
+    POST /-/logout     end the session and clear the cookie
+    POST /-/link       exchange the request's bearer token for {"link": ...}, a one-time login to this node
     GET  /-/stream     server-sent status events (see `status_stream`)
     GET  /-/data       ?service=etcd&view=entries&path=... (see `services.common.browse`)
     POST /put          {"service": "etcd", "path": ..., "value": ..., "revision": "812"}
@@ -11,7 +11,7 @@
     POST /unlock       {"service": "etcd", "path": ..., "token": 812}
 
 The static files, login and logout are public (see `node.security.browser_sessions`). Everything else requires
-authentication. Observers can see key names and lock holders. Values, like backups, are restricted to operators.
+authentication. Values, like backups, are restricted to operators (see `services.common.browse.hide_values`).
 A change responds with {"done": ..., "problem": ...}. Status 503 means that its outcome is unknown.
 """
 
@@ -21,6 +21,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from http import HTTPStatus
+from types import MappingProxyType
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -49,6 +50,7 @@ from quorate.node.security.authorizer import (
     Authorizer,
     Caller,
     Permission,
+    bearer_token,
     cookie_name,
     session_cookie,
 )
@@ -66,6 +68,7 @@ from quorate.services.common.browse import (
     QueryBrowser,
     as_bytes,
     find_edit_obstacle,
+    hide_values,
 )
 from quorate.services.web import WEB_DIR, load_page
 
@@ -80,6 +83,18 @@ MAX_CONCURRENT_VIEWS: Final = 4
 iteration.
 """
 _VIEW_PARAMETERS: Final = ("service", "view", "path", "after", "search")
+VIEWS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
+    {
+        "entries": ("path", "after", "search"),
+        "query": ("search", "after"),
+        "item": ("path",),
+        "locks": (),
+        "sessions": (),
+        "services": (),
+        "agents": ("search",),
+    }
+)
+"""The views of `GET /-/data`, with the parameters that each takes besides `service` and `view`."""
 
 
 class _LoginRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -146,41 +161,31 @@ class Console:
         self._view_slots = asyncio.Semaphore(MAX_CONCURRENT_VIEWS)
 
     def handle_public(self, request: Request) -> HandlerResult | None:
-        """Handle a request that needs no authentication. Return None if the request is for another route."""
+        """Handle a request for a static file or a login. Return None if the request is for another route."""
         path = request.path
         if request.method in ("GET", "HEAD") and path in self._static_files:
             return self._static_files[path]
-        if request.method != "POST" or path not in ("/-/login", "/-/logout"):
+        handler = {"/-/link": self._create_link, "/-/login": self._log_in, "/-/logout": self._log_out}.get(path)
+        if request.method != "POST" or handler is None:
             return None
         if (rejection := self._authorizer.check_origin(request)) is not None:
             return rejection
         read_query(request)
-        return self._log_in(request) if path == "/-/login" else _log_out(request)
+        return handler(request)
 
     def handle_authenticated(self, request: Request, caller: Caller) -> HandlerResult | None:
         """Handle a read-only console request from an authenticated caller. Return None if it is for another route."""
-        if request.method != "GET" or request.path not in ("/-/link", "/-/stream", "/-/data"):
+        if request.method != "GET" or request.path not in ("/-/stream", "/-/data"):
             return None
         if (rejection := self._authorizer.check_origin(request)) is not None:
             return rejection
         if request.path == "/-/data":
             query = read_query(request, _VIEW_PARAMETERS)
-            if (view := query.get("view")) == "agents":
-                read_query(request, ("service", "view", "search"))
-            elif view == "query":
-                read_query(request, ("service", "view", "search", "after"))
-            elif view != "entries":
-                read_query(request, ("service", "view", "path") if view == "item" else ("service", "view"))
+            if (view := query.get("view", "")) not in VIEWS:
+                raise BadRequestError(f"unknown view {view!r}: expected one of {', '.join(VIEWS)}")
+            read_query(request, ("service", "view", *VIEWS[view]))
             return self._get_view(query, caller.permission >= Permission.WRITE)
         read_query(request)
-        if request.path == "/-/link":
-            return json_response(
-                {
-                    "link": self._authorizer.browser_sessions.create_link(
-                        session_cookie(request), request.headers.get(SESSION_KEY_HEADER, "")
-                    )
-                }
-            )
         client, peer = ClientId(caller.principal.verified_name, request.client_host), request.peer
         if len(self._subscribers) >= MAX_SUBSCRIBERS:
             if (victim := self._subscribers.find_victim(client)) is None:
@@ -210,17 +215,34 @@ class Console:
 
     # --- login -------------------------------------------------------------------------------
 
+    def _create_link(self, request: Request) -> Response:
+        """Issue a link. It is null for a caller that is admitted without a token, such as by a certificate."""
+        if not self._authorizer.authenticate(request).permission:
+            return self._refuse_login(request, "a login link requires an operator's or observer's token")
+        parse_body(read_json_object(request), NoFields)
+        return json_response({"link": self._authorizer.browser_sessions.create_link(bearer_token(request))})
+
     def _log_in(self, request: Request) -> Response:
         credentials = parse_body(read_json_object(request), _LoginRequest)
-        login = self._authorizer.browser_sessions.log_in(credentials.link, credentials.token)
+        sessions = self._authorizer.browser_sessions
+        login = sessions.log_in(credentials.link, credentials.token)
         if login is None:
-            if self._audit is not None:
-                self._audit.record_denial("admin", ANONYMOUS, request.client_host, "POST /-/login", "unauthorized")
-            return json_response(
-                {"problem": "the link or token is invalid, expired or already used"}, HTTPStatus.UNAUTHORIZED
-            )
+            problem = "the token is invalid, or the link is expired, already used or from another node or process"
+            return self._refuse_login(request, problem)
+        # The new cookie replaces the browser's previous one, whose session the user could then never log out of.
+        sessions.log_out(session_cookie(request))
         response = json_response({"look": login.read_key, "change": login.write_key})
         return replace(response, headers=(_set_cookie_header(request, login.cookie, SESSION_TTL_S),))
+
+    def _refuse_login(self, request: Request, problem: str) -> Response:
+        if self._audit is not None:
+            self._audit.record_denial("admin", ANONYMOUS, request.client_host, f"POST {request.path}", "unauthorized")
+        return json_response({"problem": problem}, HTTPStatus.UNAUTHORIZED)
+
+    def _log_out(self, request: Request) -> Response:
+        parse_body(read_json_object(request), NoFields)
+        self._authorizer.browser_sessions.log_out(session_cookie(request))
+        return replace(json_response({}), headers=(_set_cookie_header(request, "", 0),))
 
     # --- data --------------------------------------------------------------------------------
 
@@ -268,21 +290,25 @@ class Console:
                     )
                 result = browser.query(search, as_bytes(after))
             case "item":
-                result = _read_item(browser, as_bytes(path), include_values)
+                result = _read_item(browser, as_bytes(path))
             case "locks":
                 result = browser.wait_queues()
             case "sessions":
                 result = browser.sessions()
             case "services" if isinstance(browser, CatalogBrowser):
-                result = browser.catalog(include_values)
+                result = browser.catalog()
             case "agents" if isinstance(browser, CatalogBrowser):
-                result = browser.agents(search, include_values)
+                result = browser.agents(search)
             case _:
-                raise BadRequestError(f"unknown view {view!r}: expected entries, item, locks or sessions")
+                raise BadRequestError(f"service {service!r} has no view {view!r}")
         try:
-            response = Response(HTTPStatus.OK, "application/json", msgspec.json.encode(await result))
+            data = await result
         except DataUnavailable as error:
-            return json_response({"problem": str(error)}, HTTPStatus.SERVICE_UNAVAILABLE)
+            # The reason can come from the user's code, which may quote a value.
+            problem = str(error) if include_values else "the data is unavailable; only operators can see the reason"
+            return json_response({"problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE)
+        body = msgspec.json.encode(data if include_values else hide_values(data))
+        response = Response(HTTPStatus.OK, "application/json", body)
         if view != "item":  # items are large and rarely requested twice
             if len(self._cache) >= MAX_CACHED_VIEWS:
                 self._cache.clear()
@@ -330,8 +356,8 @@ class Console:
         return json_response({"done": problem is None, "problem": problem}, status)
 
 
-async def _read_item(browser: DataBrowser, path: bytes, with_value: bool) -> KeyDetails | None:
-    item = await browser.item(path, with_value)
+async def _read_item(browser: DataBrowser, path: bytes) -> KeyDetails | None:
+    item = await browser.item(path)
     return None if item is None else replace(item, edit_obstacle=find_edit_obstacle(item))
 
 
@@ -343,17 +369,12 @@ async def _put(browser: DataBrowser, request: _PutRequest) -> str | None:
         return f"the console saves values of at most {MAX_VALUE_BYTES} bytes, not {len(value)}"
     if request.revision is None:
         return await browser.create(path, value)
-    item = await _read_item(browser, path, with_value=True)
+    item = await _read_item(browser, path)
     if item is None or item.revision != request.revision:
         return KEY_CHANGED
     if item.edit_obstacle is not None:
         return f"the console cannot edit a {item.edit_obstacle} value as text"
     return await browser.update(path, value, int(request.revision))
-
-
-def _log_out(request: Request) -> Response:
-    parse_body(read_json_object(request), NoFields)
-    return replace(json_response({}), headers=(_set_cookie_header(request, "", 0),))
 
 
 def _set_cookie_header(request: Request, value: str, max_age_s: int) -> tuple[str, str]:

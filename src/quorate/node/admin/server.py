@@ -69,11 +69,17 @@ Route: TypeAlias = tuple[str, str]
 
 PROBE_PATHS: Final = ("/livez", "/readyz", "/readyz/eventual")
 """Paths that need no authentication, because supervisors and load balancers have no credentials."""
-OPERATOR_ONLY_PATHS: Final = (
-    "/backup",
-    "/tasks",
+OBSERVER_PATHS: Final = (
+    *PROBE_PATHS,
+    "/diagnostics",
+    "/health",
+    "/members",
+    "/metrics",
+    "/services",
+    "/shards",
+    "/status",
 )
-"""Read-only paths that still require an operator, because they expose stored values."""
+"""The GET routes that expose no stored values. Every other route requires an operator."""
 QUERY_PARAMETERS: Final[Mapping[Route, tuple[str, ...]]] = MappingProxyType(
     {("GET", "/tasks"): ("state", "after", "limit", "object"), ("GET", "/backup"): ("partial",)}
 )
@@ -201,7 +207,7 @@ class AdminRouter:
         if method == "GET" and path in PROBE_PATHS and not caller.permission:
             read_query(request)
             return self._anonymous_probe(path)
-        needs_operator = method != "GET" or path in OPERATOR_ONLY_PATHS
+        needs_operator = method != "GET" or ((method, path) in self._routes and path not in OBSERVER_PATHS)
         if (rejection := self._authorize(request, caller, needs_operator)) is not None:
             return rejection
         self.connections.identify(request.peer, caller.principal.verified_name)

@@ -30,7 +30,7 @@ from quorate.net.http1.rebinding import HostPolicy, normalize_host
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.reader import keys_of
 from quorate.node.security.bearer_tokens import SingleTokenFile, TokenFile
-from quorate.node.security.browser_sessions import BrowserSessionSigner
+from quorate.node.security.browser_sessions import BrowserSessions
 from quorate.node.security.password_file import PasswordFile
 
 
@@ -78,7 +78,7 @@ class Authorizer:
         self._tokens = {
             kind: TokenFile(f"admin.{kind}_token_file", kind, path) for kind, path in files.items() if path is not None
         }
-        self.browser_sessions = BrowserSessionSigner(self._tokens)
+        self.browser_sessions = BrowserSessions(self._tokens)
         self.caller_tokens = {
             name: TokenFile(f"{name}.token_file", "", path)
             for name, service_config in config.service_configs.items()
@@ -123,7 +123,9 @@ class Authorizer:
             *self.passwords.values(),
             *self._own_tokens.values(),
         ]
-        return [error for file in files if (error := file.refresh())]
+        errors = [error for file in files if (error := file.refresh())]
+        self.browser_sessions.remove_ended()
+        return errors
 
     def read_token(self, key: str) -> str | None:
         """Implement `ServiceContext.read_token`."""
@@ -144,10 +146,9 @@ class Authorizer:
     def authenticate(self, request: Request) -> Caller:
         """Return the caller with the highest permission that any credential in the request grants."""
         caller = Caller(request.principal, self._certificate_permission(request.principal))
-        scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() == "bearer":
+        if token := bearer_token(request):
             for kind, tokens in self._tokens.items():
-                name = tokens.authenticate(token.strip())
+                name = tokens.authenticate(token)
                 if name is not None and ROLE_PERMISSIONS[kind] > caller.permission:
                     caller = Caller(Principal(name, AuthMethod.TOKEN), ROLE_PERMISSIONS[kind])
         if key := request.headers.get(SESSION_KEY_HEADER):
@@ -208,6 +209,12 @@ class Authorizer:
     def is_own_host(self, name: str) -> bool:
         """Return whether this node's configuration or certificate has a host name, which must be in lower case."""
         return name in self._configured_hosts or name in self._cert_hosts
+
+
+def bearer_token(request: Request) -> str:
+    """Return the token in the `Authorization` header, or an empty string if there is none."""
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
 
 
 def cookie_name(request: Request) -> str:

@@ -6,7 +6,7 @@ import hmac
 import logging
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -106,13 +106,8 @@ class TokenFile(CredentialFile):
         Every token is compared in constant time to prevent timing attacks.
         """
         presented = token.encode("utf-8", "replace")
-        entry = self.find(lambda candidate: hmac.compare_digest(candidate, presented))
-        return None if entry is None else entry[0]
-
-    def find(self, predicate: Callable[[bytes], bool]) -> tuple[str, bytes] | None:
-        """Return the name and token of the first entry that satisfies `predicate`, or None. Every token is tested."""
-        matches = [entry for entry in self._entries if predicate(entry[1])]
-        return matches[0] if matches else None
+        names = [name for name, candidate in self._entries if hmac.compare_digest(candidate, presented)]
+        return names[0] if names else None
 
 
 class SingleTokenFile(CredentialFile):

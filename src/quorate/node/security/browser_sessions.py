@@ -1,34 +1,34 @@
-"""Stateless login sessions for the web console, based on one-time links, signed cookies and session keys.
+"""The web console's one-time login links and sessions, which exist only in the memory of one node's process.
 
-A browser logs in with a one-time link or a bearer token, and receives a cookie and two keys. Links, cookies and keys
-are signed with the user's bearer token and expire at a fixed time. A node therefore stores no sessions. They are valid
-on every node with the same token files, survive restarts, and are revoked by removing the token from its file.
+A browser logs in with a link or a bearer token, and receives a cookie and two keys. All of them are random, so they
+mean nothing to another node or after a restart. Nothing is replicated, so a login needs no quorum. A link or session
+ends for good when it expires, or when the token that it was created with leaves its file. Only a token can create a
+link, so a session cannot extend itself beyond its expiry or a logout.
 
 A browser sends the cookie to every server on the same host, regardless of the port, so the cookie alone grants nothing.
-The keys are known only to the console page. The read key is used for background requests: the page keeps retrying them
-while its node is down, when another program might be listening on the port. The write key is sent only for actions that
-the user takes.
+The keys are known only to the console page. The read key is used for the requests that the page keeps retrying while
+its node is unreachable, when another program might be listening on the port. The write key is needed for values and
+changes.
 """
 
 from __future__ import annotations
 
+import hashlib
 import hmac
-import os
+import secrets
 import time
-from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Mapping
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from quorate.common.security.certificate_identity import IdentityKind
 from quorate.node.security.bearer_tokens import TokenFile
 
 LINK_TTL_S: Final = 15 * 60
 SESSION_TTL_S: Final = 12 * 3600
-_HEADER_BYTES: Final = 10
-"""Five bytes of expiry time in Unix seconds, followed by five random bytes."""
-_SIGNATURE_BYTES: Final = 20
-
-Purpose: TypeAlias = Literal["link", "cookie", "look", "change"]
+MAX_PER_TOKEN: Final = 100
+"""The maximum number of unused links, and of sessions, of one token. A further one replaces that token's oldest."""
+_SECRET_BYTES: Final = 30
+"""The console page recognizes a link by its 40 characters."""
 
 
 class SessionCredentials(NamedTuple):
@@ -49,84 +49,78 @@ class BrowserSession(NamedTuple):
     is_read_only: bool
 
 
-def create_login_code(token: str, now_s: float) -> str:
-    """Return a one-time login code for the owner of `token`, to be used as the fragment of the console's URL."""
-    return _issue("link", token.encode(), now_s + LINK_TTL_S)
+class _Grant(NamedTuple):
+    """A link or a session, which stands for a bearer token until it expires."""
+
+    kind: IdentityKind
+    token: str
+    expires_s: float
+    keys: tuple[str, ...] = ()
+    """A session's read key and write key."""
 
 
-def _issue(purpose: Purpose, token: bytes, expires_s: float) -> str:
-    header = int(expires_s).to_bytes(5, "big") + os.urandom(5)
-    return urlsafe_b64encode(header + _sign(purpose, token, header)).decode()
-
-
-def _sign(purpose: Purpose, token: bytes, content: bytes) -> bytes:
-    return hmac.digest(token, purpose.encode() + b"\0" + content, "sha256")[:_SIGNATURE_BYTES]
-
-
-def _is_valid(purpose: Purpose, credential: str, token: bytes, now_s: float) -> bool:
-    try:
-        content = urlsafe_b64decode(credential)
-    except ValueError:
-        return False
-    if urlsafe_b64encode(content).decode() != credential:
-        # Decoding ignores invalid characters, so require the canonical encoding to prevent the replay of a used link.
-        return False
-    header, signature = content[:_HEADER_BYTES], content[_HEADER_BYTES:]
-    return int.from_bytes(header[:5], "big") > now_s and hmac.compare_digest(signature, _sign(purpose, token, header))
-
-
-class BrowserSessionSigner:
-    """Issues and verifies the web console's signed login links, cookies and keys, without storing sessions."""
+class BrowserSessions:
+    """Issues, verifies and ends the web console's login links and sessions."""
 
     def __init__(self, tokens: Mapping[IdentityKind, TokenFile], clock: Callable[[], float] = time.time) -> None:
-        """Create the session manager. `clock` returns Unix time in seconds."""
+        """Create empty tables. `clock` returns Unix time in seconds."""
         self._tokens = tokens
         self._clock = clock
-        self._used_links: dict[str, float] = {}
-        """Maps each link that has been used to a time by which it will have expired."""
+        self._links: dict[bytes, _Grant] = {}
+        self._sessions: dict[bytes, _Grant] = {}
+        """Both tables are in order of creation. Their keys are digests, so the time of a lookup reveals no secret."""
+
+    def create_link(self, token: str) -> str | None:
+        """Return a one-time code for the fragment of the console's URL, or None if `token` is unknown."""
+        kind = self._kind_of(token)
+        return None if kind is None else _add(self._links, _Grant(kind, token, self._clock() + LINK_TTL_S))
 
     def log_in(self, link: str, token: str) -> SessionCredentials | None:
         """Log in with either a link or a token. Return None if it is invalid, expired or already used."""
-        now_s, presented = self._clock(), token.encode("utf-8", "replace")
-        self._used_links = {
-            used_link: expires_s for used_link, expires_s in self._used_links.items() if expires_s > now_s
-        }
-        if link in self._used_links:
+        grant = self._links.pop(_digest(link), None)
+        if grant is not None and self._owner(grant) is not None:
+            token = grant.token
+        if (kind := self._kind_of(token)) is None:
             return None
-        for tokens in self._tokens.values():
-            entry = tokens.find(
-                lambda candidate: (
-                    hmac.compare_digest(candidate, presented)
-                    or (bool(link) and _is_valid("link", link, candidate, now_s))
-                )
-            )
-            if entry is not None:
-                if link:
-                    self._used_links[link] = now_s + LINK_TTL_S
-                cookie = _issue("cookie", entry[1], now_s + SESSION_TTL_S)
-                read_key, write_key = (
-                    _sign(purpose, entry[1], cookie.encode()).hex() for purpose in ("look", "change")
-                )
-                return SessionCredentials(cookie, read_key, write_key)
-        return None
+        keys = secrets.token_urlsafe(_SECRET_BYTES), secrets.token_urlsafe(_SECRET_BYTES)
+        return SessionCredentials(_add(self._sessions, _Grant(kind, token, self._clock() + SESSION_TTL_S, keys)), *keys)
+
+    def log_out(self, cookie: str) -> None:
+        """End the session that has this cookie, if there is one."""
+        self._sessions.pop(_digest(cookie), None)
 
     def authenticate(self, cookie: str, key: str) -> BrowserSession | None:
-        """Return the session that a cookie and a key prove, or None if they are invalid or expired."""
-        match = self._find_session(cookie, key)
-        return None if match is None else match[0]
+        """Return the session that a cookie and a key prove, or None if they are invalid or the session has ended."""
+        grant = self._sessions.get(_digest(cookie))
+        if grant is None or (name := self._owner(grant)) is None:
+            return None
+        is_read_key, is_write_key = (hmac.compare_digest(_digest(key), _digest(each)) for each in grant.keys)
+        return BrowserSession(grant.kind, name, is_read_key) if is_read_key or is_write_key else None
 
-    def create_link(self, cookie: str, key: str) -> str:
-        """Return a login link for another node, or an empty string unless `key` is a valid write key."""
-        match = self._find_session(cookie, key)
-        return "" if match is None or match[0].is_read_only else create_login_code(match[1].decode(), self._clock())
+    def remove_ended(self) -> None:
+        """Forget ended links and sessions. Call this after each reload of the token files, since a token can return."""
+        for table in (self._links, self._sessions):
+            for digest in [digest for digest, grant in table.items() if self._owner(grant) is None]:
+                del table[digest]
 
-    def _find_session(self, cookie: str, key: str) -> tuple[BrowserSession, bytes] | None:
-        now_s, presented = self._clock(), key.encode("utf-8", "replace")
-        for kind, tokens in self._tokens.items():
-            entry = tokens.find(lambda candidate: _is_valid("cookie", cookie, candidate, now_s))
-            if entry is None:
-                continue
-            for purpose in ("look", "change"):
-                if hmac.compare_digest(_sign(purpose, entry[1], cookie.encode()).hex().encode(), presented):
-                    return BrowserSession(kind, entry[0], purpose == "look"), entry[1]
-        return None
+    def _kind_of(self, token: str) -> IdentityKind | None:
+        return next((kind for kind, file in self._tokens.items() if file.authenticate(token) is not None), None)
+
+    def _owner(self, grant: _Grant) -> str | None:
+        """Return the name of the token's owner, or None if the grant has expired or its token has left the file."""
+        file = self._tokens.get(grant.kind)
+        return None if file is None or self._clock() >= grant.expires_s else file.authenticate(grant.token)
+
+
+def _add(table: dict[bytes, _Grant], grant: _Grant) -> str:
+    """Store a grant under a new secret, and return the secret. The grants of other tokens are never evicted."""
+    own = [digest for digest, other in table.items() if other.token == grant.token]
+    if len(own) >= MAX_PER_TOKEN:
+        del table[own[0]]
+    secret = secrets.token_urlsafe(_SECRET_BYTES)
+    table[_digest(secret)] = grant
+    return secret
+
+
+def _digest(secret: str) -> bytes:
+    return hashlib.sha256(secret.encode("utf-8", "replace")).digest()

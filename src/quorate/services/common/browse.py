@@ -5,12 +5,16 @@ Keys and values are bytes, but JSON only has text. Each byte is therefore sent a
 
 All reads use this node's store, so they may be slightly stale. They run incrementally, so that browsing does not delay
 client requests.
+
+A browser does not know its caller. The console passes every result for an observer through `hide_values`, which keeps
+only integers, booleans and the fields that are declared `Public`. A new field or view is therefore hidden by default.
 """
 
 from __future__ import annotations
 
 import re
-from typing import Final, Literal, Protocol, runtime_checkable
+from functools import cache
+from typing import Annotated, Final, Literal, Protocol, TypeAlias, TypeVar, get_type_hints, runtime_checkable
 
 import msgspec
 
@@ -37,12 +41,17 @@ KEY_EXISTS: Final = "the key already exists, so this value was not saved"
 
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 
+_T = TypeVar("_T")
+_PUBLIC: Final = "public"
+Public: TypeAlias = Annotated[_T, _PUBLIC]
+"""Marks a field that observers may see: a name, an ID or a state, but nothing that is taken from a stored value."""
+
 
 class ListingEntry(msgspec.Struct, omit_defaults=True):
     """One row in the console's data browser: a key, or a directory (a key prefix that ends at a slash)."""
 
-    name: str
-    path: str
+    name: Public[str]
+    path: Public[str]
     descendants: int = 0
     """Number of keys in the directory."""
     has_value: bool = True
@@ -52,7 +61,7 @@ class ListingPage(msgspec.Struct):
     """One page of a directory listing or of search results in the console's data browser."""
 
     entries: list[ListingEntry]
-    next: str = ""
+    next: Public[str] = ""
     """The `start` argument for the next page, or empty if this is the last page."""
 
 
@@ -69,15 +78,15 @@ class PastVersion(msgspec.Struct):
 class KeyDetails(msgspec.Struct):
     """A key with its value, metadata and history, as the console's data browser shows it."""
 
-    path: str
+    path: Public[str]
     size_bytes: int
     value: str | None
-    """The value, truncated if it is long. `None` if the caller is not allowed to see it."""
-    metadata: dict[str, int | str]
+    """The value, truncated if it is long. `None` if it cannot be read."""
+    metadata: Public[dict[str, int | str]]
     """Service-specific fields. The names of time fields end in `_ms`."""
     history: list[PastVersion] = []
     """The versions of the key, newest first, including the current one."""
-    revision: str = ""
+    revision: Public[str] = ""
     """The `revision` argument of `KeyEditor.update`, or empty. It is text because JavaScript rounds 64-bit numbers."""
     edit_obstacle: Literal["truncated", "binary"] | None = None
     """The reason why the value cannot be edited as text. The console sets it with `find_edit_obstacle`."""
@@ -87,47 +96,47 @@ class ClaimView(msgspec.Struct):
     """A holder or waiter of a lock or another recipe, as the console's data browser shows it."""
 
     owner: str
-    """The description that the client gave of itself."""
-    path: str
+    """The description that the client gave of itself, which is usually the value of its key."""
+    path: Public[str]
     token: int
-    session: str
+    session: Public[str]
     since_ms: int = 0
 
 
 class WaitQueueView(msgspec.Struct):
     """The holders and waiters of a lock, election or similar recipe, as the console's data browser shows them."""
 
-    kind: str
+    kind: Public[str]
     """One of lock, election, rwlock, semaphore, barrier, service or queue."""
-    name: str
-    path: str
+    name: Public[str]
+    path: Public[str]
     claims: list[ClaimView]
     """The first claims: the holders and then the waiters, each oldest first."""
     holders: int
     """How many claims, counted from the front, are holders."""
     length: int
     """Total number of claims, including those that are not listed."""
-    counts: dict[str, int] = {}
+    counts: Public[dict[str, int]] = {}
     """For a queue, the number of items in each state: waiting, later, taken and dead."""
 
 
 class SessionView(msgspec.Struct):
     """A client session or lease and the keys that end with it, as the console's data browser shows them."""
 
-    session: str
+    session: Public[str]
     timeout_ms: int
-    keys: list[str]
+    keys: Public[list[str]]
     """Up to `MAX_KEYS_PER_SESSION` of the session's keys."""
     count: int
     """Total number of the session's keys."""
-    node: int | None = None
+    node: Public[int | None] = None
     """The node that the client is connected to, if known."""
 
 
 class WatchView(msgspec.Struct):
     """A watched key or range and its number of clients on this node, as the console's data browser shows them."""
 
-    path: str
+    path: Public[str]
     is_range: bool
     clients: int
 
@@ -144,21 +153,21 @@ class SessionOverview(msgspec.Struct):
 class CheckView(msgspec.Struct):
     """A health check, as the console's Services and Agents views show it."""
 
-    name: str
-    status: str
+    name: Public[str]
+    status: Public[str]
     """One of passing, warning or critical."""
     output: str
-    """The beginning of the check's output. It is empty if the caller is not allowed to see values."""
+    """The beginning of the check's output."""
 
 
 class InstanceView(msgspec.Struct):
     """An instance of a registered service with its checks, as the console's Services view shows it."""
 
-    id: str
-    node: str
-    address: str
+    id: Public[str]
+    node: Public[str]
+    address: Public[str]
     tags: list[str]
-    status: str
+    status: Public[str]
     """The worst status of the checks."""
     checks: list[CheckView]
 
@@ -166,10 +175,10 @@ class InstanceView(msgspec.Struct):
 class ServiceView(msgspec.Struct):
     """A service that clients have registered, as the console's Services view shows it. Its text is not encoded."""
 
-    name: str
+    name: Public[str]
     instances: list[InstanceView]
     """Up to `MAX_INSTANCES_PER_SERVICE` instances, the least healthy first."""
-    counts: dict[str, int]
+    counts: Public[dict[str, int]]
     """The number of instances with each status, including those that are not listed."""
 
 
@@ -185,11 +194,11 @@ class CatalogOverview(msgspec.Struct):
 class AgentView(msgspec.Struct):
     """A server or client agent, as the console's Agents view shows it. Its text is not encoded."""
 
-    name: str
-    address: str
+    name: Public[str]
+    address: Public[str]
     is_server: bool
     is_alive: bool
-    services: list[str] = []
+    services: Public[list[str]] = []
     """The IDs of up to `MAX_SERVICES_PER_AGENT` instances."""
     service_count: int = 0
     failing_checks: list[CheckView] = []
@@ -225,7 +234,7 @@ class DataBrowser(Protocol):
         """
         ...
 
-    async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
+    async def item(self, path: bytes) -> KeyDetails | None:
         """Return the details of the key at `path`, or `None` if it does not exist."""
         ...
 
@@ -263,11 +272,11 @@ class QueryBrowser(Protocol):
 class CatalogBrowser(Protocol):
     """The additional interface of a `DataBrowser` whose service has a catalog for service discovery."""
 
-    async def catalog(self, with_output: bool) -> CatalogOverview:
-        """Return the registered services. The output of their checks is included only if `with_output` is true."""
+    async def catalog(self) -> CatalogOverview:
+        """Return the registered services."""
         ...
 
-    async def agents(self, search: str, with_output: bool) -> AgentOverview:
+    async def agents(self, search: str) -> AgentOverview:
         """Return the agents whose name or address contains `search`, ignoring letter case."""
         ...
 
@@ -286,6 +295,29 @@ class KeyEditor(Protocol):
     async def update(self, path: bytes, value: bytes, revision: int) -> str | None:
         """Replace the value of a key if it was last changed at `revision`. Keep its lease, session, flags and ACL."""
         ...
+
+
+def hide_values(view: object) -> object:
+    """Return the part of a browser's result that an observer may see. Other fields become None or empty.
+
+    Structs are changed in place, because copying a large view would block the event loop.
+    """
+    if isinstance(view, list):
+        return [hide_values(each) for each in view if isinstance(each, msgspec.Struct)]
+    if not isinstance(view, msgspec.Struct):
+        return None
+    for name in _restricted_fields(type(view)):
+        setattr(view, name, hide_values(getattr(view, name)))
+    return view
+
+
+@cache
+def _restricted_fields(view_type: type) -> tuple[str, ...]:
+    return tuple(
+        name
+        for name, hint in get_type_hints(view_type, include_extras=True).items()
+        if hint not in (int, bool) and _PUBLIC not in getattr(hint, "__metadata__", ())
+    )
 
 
 def find_edit_obstacle(item: KeyDetails) -> Literal["truncated", "binary"] | None:

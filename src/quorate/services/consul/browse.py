@@ -120,7 +120,7 @@ class ConsulBrowser:
             await self._pace(4)
         return page
 
-    async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
+    async def item(self, path: bytes) -> KeyDetails | None:
         await self._pace()
         row = self._store.get(ENTRIES + path)
         if row is None:
@@ -134,7 +134,7 @@ class ConsulBrowser:
         }
         if entry.session:
             metadata["session"] = entry.session
-        value = as_text(entry.value[:MAX_VALUE_BYTES]) if with_value else None
+        value = as_text(entry.value[:MAX_VALUE_BYTES])
         return KeyDetails(as_text(path), len(entry.value), value, metadata, revision=str(row[0]))
 
     async def delete(self, path: bytes) -> str | None:
@@ -223,7 +223,7 @@ class ConsulBrowser:
 
     # --- the catalog -------------------------------------------------------------------------
 
-    async def catalog(self, with_output: bool) -> CatalogOverview:
+    async def catalog(self) -> CatalogOverview:
         """Count the instances of every service first, and then describe only those that are listed."""
         names: dict[str, str] = {}
         counts: dict[str, Counter[str]] = {}
@@ -231,7 +231,7 @@ class ConsulBrowser:
         """The rank and row key of each service's least healthy instances."""
         await self._pace()
         for key in (key for _, _, key in self._store.scan(catalog_rows.SERVICES_BY_NAME)):
-            if (described := await self._describe(key, with_output)) is not None:
+            if (described := await self._describe(key)) is not None:
                 name = names.setdefault(catalog_rows.fold_case(described[0]), described[0])
                 status = described[1].status
                 counts.setdefault(name, Counter())[status] += 1
@@ -239,11 +239,11 @@ class ConsulBrowser:
                 worst[name] = sorted(candidates)[:MAX_INSTANCES_PER_SERVICE]
         views = []
         for name in sorted(worst, key=lambda name: worst[name][0][0])[:MAX_SERVICES]:
-            instances = [each[1] for _, key in worst[name] if (each := await self._describe(key, with_output))]
+            instances = [each[1] for _, key in worst[name] if (each := await self._describe(key))]
             views.append(ServiceView(name, instances, dict(counts[name])))
         return CatalogOverview(views, len(worst))
 
-    async def _describe(self, key: bytes, with_output: bool) -> tuple[str, InstanceView] | None:
+    async def _describe(self, key: bytes) -> tuple[str, InstanceView] | None:
         """Return the service name and the view of an instance, or None if it no longer exists."""
         await self._pace(ITEM_WORK)
         if (row := self._store.get(key)) is None:
@@ -257,21 +257,21 @@ class ConsulBrowser:
         checks: list[CheckView] = []
         for owner in ("", service.id):
             for check in catalog_rows.scan_checks(self._store, node.name, owner):
-                insort(checks, _describe_check(check, with_output), key=_rank_check)
+                insort(checks, _describe_check(check), key=_rank_check)
                 del checks[MAX_DETAILS_PER_INSTANCE:]
                 await self._pace(4)
         tags = list(service.tags[:MAX_DETAILS_PER_INSTANCE])
         status = checks[0].status if checks else catalog_rows.PASSING
         return service.name, InstanceView(service.id, node.name, address, tags, status, checks)
 
-    async def agents(self, search: str, with_output: bool) -> AgentOverview:
+    async def agents(self, search: str) -> AgentOverview:
         """Rank every matching agent by its checks first, and then read the services of only those that are listed."""
         overview, search = AgentOverview(), search.lower()
         await self._pace()
         for _, _, data in self._store.scan(catalog_rows.NODE_PREFIX):
             node = catalog_rows.decode_node(data)
             if node.is_agent and (search in node.name.lower() or search in node.address.lower()):
-                agent = await self._describe_agent(node, with_output)
+                agent = await self._describe_agent(node)
                 overview.count += 1
                 overview.failed_count += not agent.is_alive
                 insort(overview.agents, agent, key=_rank_agent)
@@ -285,12 +285,12 @@ class ConsulBrowser:
                 await self._pace(4)
         return overview
 
-    async def _describe_agent(self, node: catalog_rows.Node, with_output: bool) -> AgentView:
+    async def _describe_agent(self, node: catalog_rows.Node) -> AgentView:
         """Return the view of an agent, without its services."""
         is_alive = catalog_rows.is_alive(self._store.table, node.name)
         agent = AgentView(node.name, node.address, not node.is_client, is_alive)
         for _, _, data in self._store.scan(catalog_rows.make_key(catalog_rows.CHECK_PREFIX, node.name)):
-            check = _describe_check(catalog_rows.decode_check(data), with_output)
+            check = _describe_check(catalog_rows.decode_check(data))
             if check.status != catalog_rows.PASSING:
                 agent.failing_check_count += 1
                 insort(agent.failing_checks, check, key=_rank_check)
@@ -299,8 +299,8 @@ class ConsulBrowser:
         return agent
 
 
-def _describe_check(check: catalog_rows.Check, with_output: bool) -> CheckView:
-    output = check.output[:MAX_OUTPUT_CHARS] if with_output else ""
+def _describe_check(check: catalog_rows.Check) -> CheckView:
+    output = check.output[:MAX_OUTPUT_CHARS]
     return CheckView(check.name or check.id, catalog_rows.worst_status([check]), output)
 
 

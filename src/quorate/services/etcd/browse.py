@@ -158,7 +158,7 @@ class EtcdBrowser:
             await self._scheduler.turn(Priority.BACKGROUND, self)
         return page
 
-    async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
+    async def item(self, path: bytes) -> KeyDetails | None:
         history = self._history(path)
         if not history:
             return None
@@ -172,8 +172,8 @@ class EtcdBrowser:
         }
         if latest.lease:
             metadata["lease"] = f"{latest.lease:x}"
-        value = as_text(latest.value[:MAX_VALUE_BYTES]) if with_value else None
-        past_versions = [self._describe_version(version, with_value) for version in history]
+        value = as_text(latest.value[:MAX_VALUE_BYTES])
+        past_versions = [self._describe_version(version) for version in history]
         return KeyDetails(as_text(path), len(latest.value), value, metadata, past_versions, str(latest.mod_revision))
 
     def _history(self, key: bytes) -> list[KeyVersion]:
@@ -191,8 +191,8 @@ class EtcdBrowser:
             revision = version.mod_revision - 1
         return versions
 
-    def _describe_version(self, version: KeyVersion, with_value: bool) -> PastVersion:
-        value = as_text(version.value[:MAX_PAST_VALUE_BYTES]) if with_value else None
+    def _describe_version(self, version: KeyVersion) -> PastVersion:
+        value = as_text(version.value[:MAX_PAST_VALUE_BYTES])
         return PastVersion(
             version.mod_revision, self._revision_times.time_ms_of(version.mod_revision), len(version.value), value
         )

@@ -145,10 +145,10 @@ class ObjectsBrowser:
         except ScanFailed as failure:
             raise DataUnavailable(str(failure)) from failure
 
-    async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
+    async def item(self, path: bytes) -> KeyDetails | None:
         target = _parse_path(path)
         if target.type_name in self._eventual_classes():
-            return await self._eventual_item(path, with_value)
+            return await self._eventual_item(path)
         key, slot = object_key(target), key_slot(target.key)
         size_bytes = (await self._scan(key, key + b"\0", range(slot, slot + 1))).sizes.get(key)
         if size_bytes is None:
@@ -156,16 +156,16 @@ class ObjectsBrowser:
         result = await self._frontend.read(target, LOCAL_READ)
         if result.problem is None:
             size_bytes = len(result.value)  # The console compares this with the value, to tell whether that was cut.
-        value = as_text(result.value[:MAX_VALUE_BYTES]) if with_value and result.problem is None else None
+        value = as_text(result.value[:MAX_VALUE_BYTES]) if result.problem is None else None
         return KeyDetails(as_text(path), size_bytes, value, {"revision": result.revision})
 
-    async def _eventual_item(self, path: bytes, with_value: bool) -> KeyDetails | None:
+    async def _eventual_item(self, path: bytes) -> KeyDetails | None:
         """Return one replica's view of an object. The size is that of its fields as JSON."""
         read = partial(self._frontend.eventual.submit_call, _parse_path(path), READ_FIELDS, ONE_REPLICA)
         result: EventualResult = await await_result(read)
         if result.problem is not None:
             raise DataUnavailable(result.problem.message)
-        value = as_text(result.value[:MAX_VALUE_BYTES]) if with_value else None
+        value = as_text(result.value[:MAX_VALUE_BYTES])
         return KeyDetails(as_text(path), len(result.value), value, {}) if result.revision else None
 
     async def wait_queues(self) -> list[WaitQueueView]:

@@ -436,8 +436,9 @@ def test_lost_leader_is_not_reported_during_shutdown(
     leaderless = Mock(leaders=dict, statuses=list)
     monkeypatch.setattr(local_cluster, "query_members", AsyncMock(side_effect=[healthy, leaderless, EOFError]))
     monkeypatch.setattr(local_cluster, "POLL_INTERVAL_S", 0)
-    for name in ("Credentials", "_is_startup_complete", "_format_startup_summary"):
+    for name in ("Credentials", "_is_startup_complete"):
         monkeypatch.setattr(local_cluster, name, Mock())
+    monkeypatch.setattr(local_cluster, "_format_startup_summary", AsyncMock(return_value=""))
     supervisor = Supervisor([], False, print)
     if stopping:
         supervisor.stop()

@@ -24,7 +24,7 @@ from quorate.node.monitoring.stall_detector import StallCause
 from quorate.node.replication.messages import StatusRequest, StatusResponse, TransferRequest
 from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
-from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessionSigner, create_login_code
+from quorate.node.security.browser_sessions import LINK_TTL_S, MAX_PER_TOKEN, SESSION_TTL_S, BrowserSessions
 from quorate.player.page import PLAYER_DIR
 from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.membership.commands import DropGroup
@@ -57,8 +57,8 @@ def token_dir(tmp_path: Path) -> Path:
 # --- browser sessions ------------------------------------------------------------------------------------
 
 
-def make_sessions(token_dir: Path, clock: Clock) -> BrowserSessionSigner:
-    return BrowserSessionSigner(
+def make_sessions(token_dir: Path, clock: Clock) -> BrowserSessions:
+    return BrowserSessions(
         {
             "operator": TokenFile("admin.operator_token_file", "operator", token_dir / "operators"),
             "observer": TokenFile("admin.observer_token_file", "observer", token_dir / "observers"),
@@ -70,18 +70,31 @@ def make_sessions(token_dir: Path, clock: Clock) -> BrowserSessionSigner:
 def test_login_link_is_single_use_and_expires(token_dir: Path) -> None:
     clock = Clock()
     sessions = make_sessions(token_dir, clock)
-    link = create_login_code("secret-of-ann-001", clock())
+    link, expired_link = (sessions.create_link("secret-of-ann-001") for _ in range(2))
+    assert link is not None and expired_link is not None and sessions.create_link("secret") is None
+    other_process = make_sessions(token_dir, clock)
+    assert other_process.log_in(link, "") is None
+    clock.now_s += LINK_TTL_S - 1
     login = sessions.log_in(link, "")
     assert login is not None
     assert [sessions.log_in(reused, "") for reused in (link, f"{link}!")] == [None, None]
-    assert make_sessions(token_dir, clock).authenticate(login.cookie, login.write_key) == ("operator", "ann", False), (
-        "the session must also be valid on another node"
-    )
-    expired_link = create_login_code("secret-of-ann-001", clock())
-    clock.now_s += LINK_TTL_S + 1
+    assert other_process.authenticate(login.cookie, login.write_key) is None
+    clock.now_s += 1
     assert sessions.log_in(expired_link, "") is None
-    clock.now_s += SESSION_TTL_S
+    clock.now_s += SESSION_TTL_S - 2
+    assert sessions.authenticate(login.cookie, login.write_key) == ("operator", "ann", False)
+    clock.now_s += 1
     assert sessions.authenticate(login.cookie, login.write_key) is None
+
+
+def test_token_evicts_only_its_own_oldest_links_and_sessions(token_dir: Path) -> None:
+    sessions = make_sessions(token_dir, Clock())
+    tokens = ["secret-of-ann-001", *["secret-of-observers"] * (MAX_PER_TOKEN + 1)]
+    links = [sessions.create_link(token) or "" for token in tokens]
+    logins = [login for token in tokens if (login := sessions.log_in("", token))]
+    expected = [True, False, *[True] * MAX_PER_TOKEN]
+    assert [sessions.authenticate(login.cookie, login.read_key) is not None for login in logins] == expected
+    assert [sessions.log_in(link, "") is not None for link in links] == expected
 
 
 def test_cookie_is_valid_only_with_its_own_key(token_dir: Path) -> None:
@@ -103,7 +116,7 @@ def test_cookie_is_valid_only_with_its_own_key(token_dir: Path) -> None:
     ] == [None] * 4
 
 
-def test_revoking_a_token_ends_its_browser_sessions(token_dir: Path) -> None:
+def test_revoking_a_token_ends_its_links_and_sessions_even_if_it_returns(token_dir: Path) -> None:
     authorizer = Authorizer(
         make_config(
             {
@@ -117,7 +130,9 @@ def test_revoking_a_token_ends_its_browser_sessions(token_dir: Path) -> None:
         )
     )
     login = authorizer.browser_sessions.log_in("", "secret-of-ann-001")
-    assert login is not None
+    link = authorizer.browser_sessions.create_link("secret-of-ann-001")
+    assert login is not None and link is not None
+    authorizer.refresh()
 
     def permission(key: str, port: int = 4181) -> Permission:
         headers = {"host": f"127.0.0.1:{port}", "cookie": f"x=1; quorate-4181={login.cookie}", "quorate-key": key}
@@ -128,9 +143,12 @@ def test_revoking_a_token_ends_its_browser_sessions(token_dir: Path) -> None:
         Permission.WRITE,
         Permission.NONE,
     )
-    (token_dir / "operators").write_text("another-secret-of-ann")
-    authorizer.refresh()
+    for content in ("another-secret-of-ann", "ann secret-of-ann-001"):
+        (token_dir / "operators").write_text(content)
+        authorizer.refresh()
     assert permission(login.write_key) is Permission.NONE
+    assert authorizer.browser_sessions.log_in(link, "") is None
+    assert authorizer.browser_sessions.log_in("", "secret-of-ann-001") is not None
 
 
 # --- event stream ----------------------------------------------------------------------------------------

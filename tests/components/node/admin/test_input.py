@@ -13,9 +13,8 @@ from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 HEADERS = {"host": "127.0.0.1:4181", "content-type": "application/json"}
 CONSOLE_ROUTES = [
-    ("POST", "/-/login"),
-    ("POST", "/-/logout"),
-    *(("GET", f"/-/{n}") for n in ("link", "stream", "data")),
+    *(("POST", f"/-/{n}") for n in ("link", "login", "logout")),
+    *(("GET", f"/-/{n}") for n in ("stream", "data")),
 ]
 
 

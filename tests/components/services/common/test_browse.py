@@ -9,11 +9,21 @@ from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
 import pytest
 from kazoo.client import KazooClient
 
 import quorate
-from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, PAGE_SIZE, DataBrowser, KeyEditor, WaitQueueView
+from quorate.services.common.browse import (
+    KEY_CHANGED,
+    KEY_EXISTS,
+    PAGE_SIZE,
+    DataBrowser,
+    KeyEditor,
+    Public,
+    WaitQueueView,
+    hide_values,
+)
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 
@@ -92,21 +102,19 @@ def test_keys_are_listed_as_a_paginated_tree(server: quorate.Server, client: quo
 def test_key_can_be_viewed_with_its_history_and_deleted(server: quorate.Server, client: quorate.Client) -> None:
     browsers = Browsers(server)
     revisions = [client.put("price", str(number)) for number in range(4)]
-    item = browsers.run(browsers.for_service("etcd").item(b"price", True))
+    item = browsers.run(browsers.for_service("etcd").item(b"price"))
     assert item is not None and item.value == "3" and item.metadata["version"] == 4
     assert [(version.revision, version.value) for version in item.history] == [*zip(revisions, "0123", strict=True)][
         ::-1
     ]
-    hidden = browsers.run(browsers.for_service("etcd").item(b"price", False))
-    assert hidden is not None and hidden.value is None and {version.value for version in hidden.history} == {None}
     assert browsers.run(browsers.for_service("etcd").delete(b"price")) is None
-    assert client.get("price") is None and browsers.run(browsers.for_service("etcd").item(b"price", True)) is None
+    assert client.get("price") is None and browsers.run(browsers.for_service("etcd").item(b"price")) is None
 
 
 def test_keys_keep_their_times_when_the_log_is_replayed(tmp_path: Path) -> None:
     def times_ms(server: quorate.Server) -> list[int | str]:
         browsers = Browsers(server)
-        items = [browsers.run(browsers.for_service("etcd").item(key, False)) for key in (b"old", b"new")]
+        items = [browsers.run(browsers.for_service("etcd").item(key)) for key in (b"old", b"new")]
         return [item.metadata["modified_ms"] for item in items if item is not None]
 
     with quorate.Server(tmp_path) as server, quorate.Client(server.address) as client:
@@ -127,7 +135,7 @@ def test_only_one_of_two_concurrent_edits_succeeds(server: quorate.Server, servi
     async def edit() -> None:
         assert isinstance(browser, KeyEditor)
         assert [await browser.create(key, value) for value in (b"0", b"1")] == [None, KEY_EXISTS]
-        shown = await browser.item(key, True)
+        shown = await browser.item(key)
         assert shown is not None and shown.value == "0"
         edits = [browser.update(key, value, int(shown.revision)) for value in (b"a", b"b")]
         assert {*await asyncio.gather(*edits)} == {None, KEY_CHANGED}
@@ -184,7 +192,7 @@ def test_znodes_and_their_locks_can_be_browsed(server: quorate.Server) -> None:
         assert len(browsers.names("zookeeper", b"/shop/")) == PAGE_SIZE + 5
         assert browsers.names("zookeeper", b"", b"inn") == [("shop/000/inner", 0)]
         browser = browsers.for_service("zookeeper")
-        item = browsers.run(browser.item(b"/shop/000/inner", True))
+        item = browsers.run(browser.item(b"/shop/000/inner"))
         assert item is not None and item.value == '{"a": 1}'
         with zookeeper.Lock("/locks/ledger", "accounts"):
             [wait_queue] = browsers.run(browser.wait_queues())
@@ -236,7 +244,26 @@ def test_objects_are_listed_under_their_class() -> None:
         assert browsers.names("objects", b"stock/") == [(f"{number:03}", 0) for number in range(PAGE_SIZE + 5)]
         assert browsers.names("objects", b"", b"/10") == [(f"stock/{number}", 0) for number in range(100, 105)]
         browser = browsers.for_service("objects")
-        item = browsers.run(browser.item(b"stock/007", True))
+        item = browsers.run(browser.item(b"stock/007"))
         assert item is not None and item.value is not None and json.loads(item.value)["items"] == 8
         assert browsers.run(browser.delete(b"stock/007")) is None
-        assert browsers.run(browser.item(b"stock/007", True)) is None
+        assert browsers.run(browser.item(b"stock/007")) is None
+
+
+class NewView(msgspec.Struct):
+    """A view whose author has thought only about the name."""
+
+    name: Public[str]
+    count: int
+    text: str = "value"
+    texts: list[str] = msgspec.field(default_factory=lambda: ["value"])
+    table: dict[str, int] = msgspec.field(default_factory=lambda: {"value": 1})
+    children: list[NewView] = []
+
+
+def test_fields_of_a_new_view_are_hidden_unless_declared_public() -> None:
+    hidden = {"text": None, "texts": [], "table": None}
+    assert msgspec.to_builtins(hide_values([NewView("a", 1, children=[NewView("b", 2)])])) == [
+        {"name": "a", "count": 1, **hidden, "children": [{"name": "b", "count": 2, **hidden, "children": []}]}
+    ]
+    assert hide_values({"name": "value"}) is None

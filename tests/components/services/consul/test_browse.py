@@ -36,8 +36,8 @@ def test_keys_are_listed_in_pages_and_deleted() -> None:
     start_of_second = cluster.run(0, browser.entries(b"app/", b"", b"")).next.encode()
     assert [entry.name for entry in cluster.run(0, browser.entries(b"app/", start_of_second, b"")).entries] == ["100"]
     assert [entry.path for entry in cluster.run(0, browser.entries(b"", b"", b"077")).entries] == ["app/077"]
-    item = cluster.run(0, browser.item(b"app", with_value=False))
-    assert item is not None and (item.value, item.size_bytes) == (None, 6)
+    item = cluster.run(0, browser.item(b"app"))
+    assert item is not None and (len(item.value or ""), item.size_bytes) == (6, 6)
     assert cluster.run(0, browser.delete(b"app")) is None and cluster.get("/v1/kv/app").status == 404
     assert cluster.run(0, browser.delete(b"\xff")) == "the key does not exist"
 
@@ -75,12 +75,11 @@ def test_least_healthy_instances_are_listed_and_output_is_hidden_from_observers(
         cluster.put(
             "/v1/catalog/register", {"Node": f"vm{number}", "Address": "::1", "Service": service, "Check": check}
         )
-    for with_output, output in ((True, "secret"), (False, "")):
-        web = cluster.run(0, browser.catalog(with_output)).services[0]
-        assert web.counts == {"passing": MAX_INSTANCES_PER_SERVICE, "warning": 1}
-        assert len(web.instances) == MAX_INSTANCES_PER_SERVICE
-        first = web.instances[0]
-        assert (first.node, first.address, first.checks[0].output) == ("vm9", "[::1]:80", output)
+    web = cluster.run(0, browser.catalog()).services[0]
+    assert web.counts == {"passing": MAX_INSTANCES_PER_SERVICE, "warning": 1}
+    assert len(web.instances) == MAX_INSTANCES_PER_SERVICE
+    first = web.instances[0]
+    assert (first.node, first.address, first.checks[0].output) == ("vm9", "[::1]:80", "secret")
 
 
 @pytest.mark.integration
@@ -99,11 +98,11 @@ def test_least_healthy_of_a_thousand_agents_are_listed_and_the_others_can_be_sea
         check = {"Name": f"check-{number}", "Status": "critical" if number == 9 else "warning"}
         body = {"Node": "Host-99", "Address": "::1", "Service": {"Service": f"web-{number}"}, "Check": check}
         cluster.put("/v1/catalog/register", body)
-    overview = cluster.run(0, browser.agents("", with_output=False))
+    overview = cluster.run(0, browser.agents(""))
     assert (len(overview.agents), overview.count, overview.failed_count) == (MAX_AGENTS, 1_000, 1)
     assert [agent.name for agent in overview.agents[:3]] == ["Host-999", "Host-99", "Host-0"]
     busy = overview.agents[1]
     assert (len(busy.services), len(busy.failing_checks)) == (MAX_SERVICES_PER_AGENT, MAX_CHECKS_PER_AGENT)
     assert (busy.service_count, busy.failing_check_count, busy.failing_checks[0].name) == (20, 20, "check-9")
     for search in ("hOST-777", "::777"):
-        assert [each.name for each in cluster.run(0, browser.agents(search, with_output=False)).agents] == ["Host-777"]
+        assert [each.name for each in cluster.run(0, browser.agents(search)).agents] == ["Host-777"]

@@ -3,7 +3,7 @@
 import { make } from "./base.js";
 import { choose, confirm, runAction } from "./dialogs.js";
 import { describeEvent, leaderPeriods, mergedEvents } from "./history.js";
-import { addressOf, openConsole, request } from "./node.js";
+import { addressOf, request } from "./node.js";
 import { plot, sparkline } from "./plot.js";
 import { canModify, localReport, scheduleRender, serversOf, services, shardedRouter, state } from "./state.js";
 import { bytes, duration, list, number, t, time } from "./words.js";
@@ -209,7 +209,7 @@ function menu(member) {
   const { node } = member;
   const choices = [];
   if (addressOf(member) && node !== state.hello.node)
-    choices.push({ label: t("open"), text: addressOf(member), run: () => openConsole(addressOf(member)) });
+    choices.push({ label: t("open"), text: addressOf(member), run: () => window.open(addressOf(member)) });
   if (canModify()) {
     for (const service of services()) {
       const leader = leaderOf(service);

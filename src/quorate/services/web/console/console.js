@@ -52,6 +52,7 @@ function header() {
       "div",
       { className: "tools" },
       state.hello &&
+        !state.needsLogin &&
         make(
           "span",
           { className: "who", title: t(canModify() ? "operator.title" : "observer.title") },
@@ -93,11 +94,20 @@ async function onLoginSubmit(event) {
   try {
     loginError = "";
     await logIn({ token: new FormData(event.target).get("token") });
-    followStream();
+    // A reload discards the data of the previous login, which may have had more permissions.
+    if (state.hello) location.reload();
+    else followStream();
   } catch {
     loginError = t("login.wrong");
   }
   scheduleRender();
+}
+
+/** Return the command that prints a link to this node. */
+function loginCommand() {
+  const isSecure = location.protocol === "https:";
+  const endpoint = `${location.hostname}:${location.port || (isSecure ? 443 : 80)}`;
+  return `quorate console --endpoint ${endpoint}${isSecure ? " --ca ca.pem --token-file FILE" : ""}`;
 }
 
 function loginForm() {
@@ -105,8 +115,9 @@ function loginForm() {
     "form",
     { className: "card login", onsubmit: onLoginSubmit },
     make("h1", {}, t("login")),
+    make("p", {}, t(localStorage.getItem("quorate-look") ? "login.ended" : "login.each")),
     make("p", {}, t("login.link")),
-    make("pre", { className: "command" }, "quorate console"),
+    make("pre", { className: "command" }, loginCommand()),
     make(
       "label",
       {},
@@ -147,7 +158,8 @@ if (mismatch) {
 } else {
   setRenderer(render);
   if (link) await logIn({ link }).catch(() => (loginError = t("login.old")));
-  addEventListener("hashchange", route);
+  // A link that is pasted into this tab changes only the fragment, which does not load the page.
+  addEventListener("hashchange", () => (LOGIN_LINK.test(location.hash) ? location.reload() : route()));
   route();
   followStream();
 }

@@ -4,7 +4,7 @@ import { make } from "./base.js";
 import { confirm, runAction } from "./dialogs.js";
 import { fetchView } from "./fresh.js";
 import { request } from "./node.js";
-import { canModify, scheduleRender, state } from "./state.js";
+import { canModify, scheduleRender, services, state } from "./state.js";
 import { readable } from "./values.js";
 import { duration, number, t } from "./words.js";
 
@@ -13,7 +13,7 @@ let filter = "";
 
 /** Return a claim's display name: the address of a service instance, the owner name, or the session ID. */
 function nameOf(claim) {
-  const owner = readable(claim.owner);
+  const owner = readable(claim.owner ?? "");
   return /^\{"address":"([^"]+)"/.exec(owner)?.[1] ?? (owner || t("session", { session: claim.session }));
 }
 
@@ -96,7 +96,7 @@ function card(service, recipe) {
 }
 
 export function showLocks() {
-  const byService = fetchView("locks");
+  const byService = fetchView("locks", services(), canModify() ? "change" : "look");
   const all = Object.entries(byService).flatMap(([service, recipes]) => recipes.map((recipe) => [service, recipe]));
   const kinds = [...new Set(all.map(([, recipe]) => recipe.kind))];
   if (filter && !kinds.includes(filter)) filter = "";

@@ -107,10 +107,3 @@ export async function findClusterMismatch() {
   const response = await fetch("/-/cluster", { headers: { "quorate-cluster": clusterId } });
   return response.status === 421 ? response.text() : "";
 }
-
-/** Open another node's console in a new tab, with a login link if one is available. */
-export async function openConsole(address) {
-  const page = window.open("about:blank");
-  const { link } = await request("/-/link", { right: "change" }).catch(() => ({ link: "" }));
-  page.location.href = link ? `${address}#${link}` : address;
-}

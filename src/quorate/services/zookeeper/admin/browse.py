@@ -42,7 +42,6 @@ from quorate.services.common.browse import (
 from quorate.services.zookeeper.admin.changes import close_session, create, delete, update
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.watches import WatchManager
-from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Permission
 from quorate.services.zookeeper.store.session import NO_OWNER
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.znode import CZXID_INDEX, Znode
@@ -132,7 +131,7 @@ class ZnodeBrowser:
                     await self._scheduler.turn(Priority.BACKGROUND, self._store)
         return nsmallest(PAGE_SIZE + 1, matches)
 
-    async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
+    async def item(self, path: bytes) -> KeyDetails | None:
         znode = self._store.tree.get(path)
         if znode is None:
             return None
@@ -148,7 +147,7 @@ class ZnodeBrowser:
         if owner:
             metadata["session"] = _format_session_id(owner)
         value = _data(znode)
-        shown_value = as_text(value[:MAX_VALUE_BYTES]) if with_value else None
+        shown_value = as_text(value[:MAX_VALUE_BYTES])
         return KeyDetails(as_text(path), len(value), shown_value, metadata, revision=str(mzxid))
 
     async def delete(self, path: bytes) -> str | None:
@@ -241,9 +240,7 @@ class ZnodeBrowser:
         for claim_path in paths[:MAX_CLAIMS_PER_QUEUE]:
             if (znode := self._store.tree.get(claim_path)) is not None:
                 zxid, _, created_ms, _, _, _, _, owner, _, _, _ = STAT.unpack(znode.stat)
-                # Observers see this view too, so it shows only data that every ZooKeeper client may read.
-                is_public = NO_IDENTITIES.allows(znode.acl, Permission.READ)
-                description = as_text(_owner_name(znode)) if is_public else ""
+                description = as_text(_owner_name(znode))
                 listed_claims.append(
                     ClaimView(description, as_text(claim_path), zxid, _format_session_id(owner), created_ms)
                 )

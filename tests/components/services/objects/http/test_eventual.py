@@ -521,10 +521,10 @@ def test_data_browser_lists_finds_shows_and_deletes(healthy: Site) -> None:
     async def scenario() -> None:
         assert "cart/shown" in [entry.path for entry in (await browser.entries(b"cart/", b"", b"")).entries]
         assert [entry.path for entry in (await browser.entries(b"", b"", b"t/show")).entries] == ["cart/shown"]
-        details = await browser.item(b"cart/shown", True)
+        details = await browser.item(b"cart/shown")
         assert details is not None and '"tea"' in str(details.value)
         assert await browser.delete(b"cart/shown") is None
-        assert await browser.item(b"cart/shown", True) is None
+        assert await browser.item(b"cart/shown") is None
 
     healthy.cluster.run(0, scenario())
 

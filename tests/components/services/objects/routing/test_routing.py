@@ -295,7 +295,7 @@ def test_listing_has_each_key_once_while_slots_move(cluster: TwoShards) -> None:
     assert cluster.run(node, list_all()) == [cell.key for cell in CELLS if cell != deleted]
     browser = cluster.frontend(node).data_browser()
     assert len(cluster.run(node, browser.entries(b"", b"", b"cell/")).entries) == len(CELLS) - 1
-    details = cluster.run(node, browser.item(f"cell/{cluster.moving[1].key}".encode(), True))
+    details = cluster.run(node, browser.item(f"cell/{cluster.moving[1].key}".encode()))
     assert details is not None and details.value is not None
     assert details.size_bytes == len(details.value)
 

@@ -39,7 +39,7 @@ def test_edit_keeps_a_znode_that_is_recreated_during_the_write(monkeypatch: pyte
 
             monkeypatch.setattr(cluster, "submit", recreate_before_the_edit)
             assert await browser.update(b"/key", b"mine", mzxid) == KEY_CHANGED
-            item = await browser.item(b"/key", True)
+            item = await browser.item(b"/key")
             assert item is not None and item.value == "theirs"
             assert await browser.update(b"/key", b"merged", int(item.revision)) is None
 

@@ -225,14 +225,14 @@ def test_restoring_watches_is_charged_for_long_acls() -> None:
     on_simulated_loop(scenario)
 
 
-def test_console_hides_protected_lock_owners_and_deletes_as_superuser() -> None:
+def test_console_reads_and_deletes_as_superuser() -> None:
     async def scenario() -> None:
         async with clients() as (cluster, owner, _):
             await write(owner, Create(b"/l", b"", PRIVATE), Create(b"/l/lock-", b"public", flags=3))
             await write(owner, Create(b"/l/lock-", b"private", PRIVATE, 3))
             browser = cluster.nodes[1].frontend.data_browser()
             (queue,) = await browser.wait_queues()
-            assert [claim.owner for claim in queue.claims] == ["public", ""]
+            assert [claim.owner for claim in queue.claims] == ["public", "private"]
             assert await browser.delete(b"/l/lock-0000000001") is None
 
     on_simulated_loop(scenario)
