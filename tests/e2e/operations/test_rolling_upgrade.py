@@ -1,7 +1,7 @@
 """Tests a rolling upgrade under load, and a rollback for as long as docs/operations/upgrade.md allows one.
 
-One test generates the next release from the current source. `CHANGES` contains everything that is needed to change the
-behavior of `apply` and the snapshot format without letting nodes of different releases diverge.
+The first test generates the next release from the current source. `CHANGES` contains everything that is needed to
+change the behavior of `apply` and the snapshot format without letting nodes of different releases diverge.
 
 The last test starts from the wheel at the path in QUORATE_EARLIER_WHEEL, or else builds one of `EARLIER_COMMIT`.
 """
@@ -107,17 +107,14 @@ def files_in(directory: Path) -> dict[Path, bytes]:
 
 
 def check_rollback_is_refused(cluster: Cluster, node: Node, release: Path | None) -> None:
-    """Check that an older release exits without changing the node's directory, and then start the node as before."""
-    version, source = node.require_status().raw["format"], node.source
+    """Stop a node, and check that an older release exits without changing its directory."""
+    version = node.require_status().raw["format"]
     assert node.stop(signal.SIGTERM) == 0
     node.source, before = release, files_in(node.data)
     cluster.start_node(node)
     assert node.exit_code() == EXIT_BAD_CONFIG
     assert files_in(node.data) == before
     node.wait_for_log(f"cannot start: identity.json has format {version}, but Quorate ")
-    node.source = source
-    cluster.start_node(node)
-    cluster.wait_ready()
 
 
 def restore_with(release: Path | None, backup: Path) -> None:
@@ -146,6 +143,9 @@ def test_rolling_upgrade_under_load_allows_rollback_until_complete(
         written = len(writer.acknowledged)
         eventually(lambda: len(writer.acknowledged) > written + 100, "the client continues writing")
         check_rollback_is_refused(cluster, third, None)  # ... until all nodes have been upgraded.
+        third.source = next_release
+        cluster.start_node(third)
+        cluster.wait_ready()
 
     stats = [stats_on(cluster, node) for node in cluster.nodes]
     assert stats[0] == stats[1] == stats[2], "the nodes differ"
@@ -202,8 +202,9 @@ def earlier_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
         options = ["--wheel", "--python", sys.executable, "--out-dir", str(directory)]
         uv("build", *options, directory / "source", QUORATE_COMPILE_WHEEL="no")
         [wheel] = directory.glob("*.whl")
-    uv_pip("install", "--target", directory / "installed", "--constraint", LOCK_FILE, wheel)
-    return directory / "installed"
+    target = directory / "site-packages"  # With another name, the workers would take the libraries for user code.
+    uv_pip("install", "--target", target, "--constraint", LOCK_FILE, wheel)
+    return target
 
 
 def test_earlier_wheel_reads_the_state_of_a_consul_agent(earlier_release: Path, tmp_path: Path) -> None:
@@ -261,9 +262,6 @@ def test_upgrade_from_an_earlier_wheel_loses_no_acknowledged_write(
         install(third, None)
         eventually(lambda: formats_of(cluster) == [NEWEST] * 3, "every node writes the newest format")
         load.wait_for_progress()
-        if earlier_format < NEWEST:
-            check_rollback_is_refused(cluster, third, earlier_release)
-            wait_until_healthy(cluster)
 
     batches.append(contents.write_batch(cluster, "after", task_delay_s=0))
     contents.check_batches(cluster, batches)
@@ -271,3 +269,5 @@ def test_upgrade_from_an_earlier_wheel_loses_no_acknowledged_write(
         load.check(node)
         check_credentials_are_required(node)
         assert not [word for word in ("Traceback", "corrupt", "quarantine") if word in node.log_text()]
+    if earlier_format < NEWEST:
+        check_rollback_is_refused(cluster, third, earlier_release)
