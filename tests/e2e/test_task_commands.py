@@ -109,7 +109,7 @@ def test_only_an_operator_sees_why_an_order_is_stuck(make_cluster: MakeCluster, 
     assert "unchanged" in succeed(cluster.command("object", "edit", "Order", "1001", "--file", str(shown)))
     with urlopen(f"http://{listen['objects']}/-/tasks?object=order/1001") as response:
         public = response.read().decode()
-    assert len(json.loads(public)["tasks"]) == 3 and "OSError" in public and "hunter2" not in public
+    assert len(json.loads(public)["tasks"]) == 3 and "ConnectionError" in public and "hunter2" not in public
     lines = re.findall(r".* quorate\.\S+: .*\b(?:charge|ship|notify|_failed)\b.*", node.log_text())
     assert lines and all(re.search(r"task \d+-\S+ \S+ of /order/100[12]", line) for line in lines)
     misspelled = cluster.command("task", "list", "--object", "Ordr/1001")

@@ -8,6 +8,7 @@ from pydantic import BaseModel, Field, FutureDatetime, SecretBytes, SecretStr
 import quorate
 from quorate.objects.model.loader import UserCode
 from quorate.values.type_codecs import SerializationError
+from tests.support.objects.http_api import operator_tasks
 from tests.support.objects.releases import load_source
 from tests.support.objects.typed_fields import echo, holder, receiver
 
@@ -175,7 +176,7 @@ def test_object_with_secrets_cannot_be_a_result() -> None:
 def test_secret_reaches_a_private_state_and_never_a_client() -> None:
     with quorate.Server(objects=[Vault]) as server, quorate.Objects(server.objects) as client:
         client.call(Vault.sign_up, "a", LOGIN)
-        assert "hunter2" not in repr([*client.tasks()])
+        assert "hunter2" not in repr(operator_tasks(server))
         server.advance_time(60)
         assert client.call(Vault.view, "a")
         with pytest.raises(quorate.ObjectError) as caught:

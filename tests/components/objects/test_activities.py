@@ -19,6 +19,7 @@ from quorate import Objects, Server
 from quorate.objects.model.loader import UserCode
 from quorate.testing import ScheduledTask, scheduled_tasks
 from tests.support.deadlines import scaled
+from tests.support.objects.http_api import operator_tasks
 
 
 class Declined(quorate.ObjectError):
@@ -243,7 +244,7 @@ def test_failed_callback_keeps_the_result(server: Server, shop: Objects) -> None
     shop.call(Order.set_broken, "1", True)
     shop.call(Order.place, "1")
     assert log_after_tasks(server, shop) == []
-    [dead] = shop.tasks(state="failed")
+    [dead] = operator_tasks(server, state="failed")
     assert (dead.target, dead.body) == ("/order/1/_paid", {"receipt": {"id": "r"}})
     shop.call(Order.set_broken, "1", False)
     shop.retry_task(dead.id)
@@ -270,7 +271,7 @@ def test_callback_does_not_recreate_its_object(server: Server, shop: Objects) ->
     shop.call(Order.place, "1", 3600)  # A timer that has not started is cancelled.
     shop.call(Order.start, "1", "deletion")
     server.advance_time(0)
-    [dead] = shop.tasks()
+    [dead] = operator_tasks(server)
     assert dead.state == "failed" and "was deleted" in str(dead.error)
     with pytest.raises(quorate.ObjectNotFound, match="create it before"):
         shop.retry_task(dead.id)

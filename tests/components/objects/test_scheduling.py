@@ -15,6 +15,7 @@ import quorate
 from quorate import Objects, Server
 from quorate.objects.protocol.messages import TaskSpec
 from quorate.testing import ScheduledTask, scheduled_tasks
+from tests.support.objects.http_api import operator_tasks
 from tests.support.objects.releases import Releases, refusal
 
 
@@ -123,7 +124,7 @@ def test_callbacks_receive_extra_arguments(server: Server, shop: Objects) -> Non
     shop.call(Order.notify, "a")
     server.advance_time(0)
     assert sorted(shop.get(Order, "a").log) == ["r-1 a ObjectError", "r5 a 5"]
-    [dead] = shop.tasks()
+    [dead] = operator_tasks(server)
     assert dead.error == "ObjectError: 7" and "hunter2" not in repr(dead)
 
 

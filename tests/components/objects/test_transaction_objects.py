@@ -11,6 +11,7 @@ import pytest
 
 import quorate
 from quorate.objects.model.errors import describe_cause
+from tests.support.objects.http_api import operator_tasks
 
 
 class Stock(quorate.Object):
@@ -66,9 +67,15 @@ async def number_orders(t: quorate.Transaction) -> None:
 
 
 @pytest.fixture(scope="module")
-def shop() -> Iterator[quorate.Objects]:
+def server() -> Iterator[quorate.Server]:
     served: list[Any] = [Stock, Order, forget, create_from_draft, check_out]
-    with quorate.Server(objects=served) as server, quorate.Objects(server.objects) as client:
+    with quorate.Server(objects=served) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def shop(server: quorate.Server) -> Iterator[quorate.Objects]:
+    with quorate.Objects(server.objects) as client:
         yield client
 
 
@@ -83,12 +90,13 @@ def test_local_instance_that_is_not_returned_is_allowed(shop: quorate.Objects) -
     assert shop.run(create_from_draft).key == "draft"
 
 
-def test_task_of_a_transaction_is_listed_under_its_own_order(shop: quorate.Objects) -> None:
+def test_task_of_a_transaction_is_listed_under_its_own_order(server: quorate.Server, shop: quorate.Objects) -> None:
     keys = ["1", "10", 'a/b "%41é', "2", "3", "4"]
     shop.run(check_out, [], True)  # creates the stock
     shop.run(check_out, keys, True)
     for key in keys:
-        assert [task.body["order"] for task in shop.tasks(Order, key)] == [key]
+        [task] = operator_tasks(server, object=f"order/{key}")
+        assert task.body["order"] == key and [each.id for each in shop.tasks(Order, key)] == [task.id]
         assert [*shop.tasks(key=key)] == [*shop.tasks(Order, key)]
     shop.run(check_out, ["unnamed"], False)
     [task] = shop.tasks(Order, "unnamed")
@@ -101,7 +109,7 @@ def test_task_is_found_by_a_numeric_key_and_through_a_scheduled_transaction() ->
     with quorate.Server(objects=[Order, notify, number_orders]) as server, quorate.Objects(server.objects) as shop:
         shop.run(number_orders)
         server.advance_time(0)
-        assert [task.body for task in shop.tasks(Order, "106")] == [106, None]
+        assert [task.body for task in operator_tasks(server, object="order/106")] == [106, None]
 
 
 def test_cause_of_a_task_group_is_its_first_error() -> None:

@@ -63,7 +63,7 @@ def with_inner(record, inner):
     (force_setattr if isinstance(record, Struct) else object.__setattr__)(record, "inner", inner)
     return record
 
-class Box(quorate.Object, indexes=["label"], version=1 if RELEASE < 3 else 2):
+class Box(quorate.Object, indexes=["label"], allow_delete=True, version=1 if RELEASE < 3 else 2):
     values: list[T] = []
     label: str = ""
     if RELEASE == 3:
@@ -75,7 +75,7 @@ class Box(quorate.Object, indexes=["label"], version=1 if RELEASE < 3 else 2):
     def first(self) -> T: return self.values[0]
     def myself(self) -> "dict[str, list[Box]]": return dict(boxes=[self])
 
-class Port(quorate.Object):
+class Port(quorate.Object, allow_delete=True):
     def take(self, value: T) -> None: ARRIVED[self.key] = value
     def give(self) -> T: return value()
     def fail(self) -> None: raise quorate.ObjectError(value())

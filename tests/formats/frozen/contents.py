@@ -253,4 +253,5 @@ def _check_objects(node: Node, batch: Batch) -> None:
         assert sorted(objects.get(shop.Workflow, batch.name).events) == events
         tasks = _tasks(objects, batch)
         assert (tasks["dead-letter"].state, tasks["dead-letter"].error) == ("failed", "ObjectError: rejected")
-        assert (tasks["webhook"].state, tasks["webhook"].body) == ("pending", {"key": batch.name})
+        [webhook] = [task for task in node.get_json("/tasks?limit=1000")["tasks"] if task["id"] == tasks["webhook"].id]
+        assert (webhook["state"], webhook["body"]) == ("pending", {"key": batch.name})

@@ -9,6 +9,8 @@ from urllib.parse import urlsplit
 
 import quorate
 from quorate.objects.model.reflection import MAX_STATE_BYTES
+from quorate.objects.protocol.task_info import TaskPage
+from quorate.services.objects.router import ObjectsRouter
 from tests.support.deadlines import scaled
 
 
@@ -69,3 +71,12 @@ class RawHttpClient:
         data = response.read()
         is_json = "json" in (response.getheader("content-type") or "")
         return response.status, json.loads(data) if is_json else data.decode(), dict(response.getheaders())
+
+
+def operator_tasks(server: quorate.Server, **query: str) -> list[quorate.TaskInfo]:
+    """Return the tasks as `quorate task list` shows them. A `Server` has no admin listener for that command."""
+    assert server._node is not None and server._thread is not None
+    [router] = [hosted.router for hosted in server._node.routers() if isinstance(hosted.router, ObjectsRouter)]
+    page = server._thread.call(router.list_tasks(query, scaled(10)))
+    assert isinstance(page, TaskPage), page
+    return page.tasks

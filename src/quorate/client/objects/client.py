@@ -682,7 +682,7 @@ class AsyncObjects:
             Whether the task existed.
 
         Raises:
-            InvalidCommand: The task is protected by `allow_delete=False`.
+            InvalidCommand: A class of the task is not declared with `allow_delete=True`.
             Refused: The task was not retried.
             OutcomeUnknown: The task may have been retried. It is safe to call this again.
         """
@@ -700,7 +700,7 @@ class AsyncObjects:
             Whether the task was cancelled. It is `False` if there is no such task, for example because it has run.
 
         Raises:
-            InvalidCommand: The task is protected by `allow_delete=False`.
+            InvalidCommand: A class of the task is not declared with `allow_delete=True`.
             Refused: The task was not cancelled.
             OutcomeUnknown: The task may have been cancelled. It is safe to call this again.
         """

@@ -64,7 +64,8 @@ class Object(KeyedBase):
       A subclass also has the indexes of its bases.
     - `allow_read` and `allow_list`: By default, any client can read and list objects without calling a method. Pass
       `False` to forbid that. Forbidding reads also forbids listing.
-    - `allow_delete`: Pass `True` to let clients delete objects. By default, only transactions and operators can.
+    - `allow_delete`: Pass `True` to let clients delete objects, and cancel and retry their tasks. By default, only
+      the objects' code and operators can.
       `False` also forbids clients to cancel or retry the tasks of the class.
 
     A subclass inherits the strictest `allow_` settings of its bases, unless it passes its own.
@@ -425,7 +426,7 @@ def _indexed_fields(cls: type[ObjectBase], indexes: object) -> tuple[str, ...]:
 def _disabled_operations(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> frozenset[str]:
     """Return the operations that a class or its bases disable. Raises TypeError for invalid class arguments."""
     disabled = {name for base in cls.__bases__ if issubclass(base, ObjectBase) for name in base._quorate_disabled}
-    # Unlike deletion, changing tasks is allowed by default. Only an explicit `allow_delete=False` forbids it.
+    # "delete" also governs tasks. "change_tasks" is part of the digests of stored schemas, which must not change.
     for name, is_allowed in [*allowed.items(), ("change_tasks", allowed["delete"])]:
         if is_allowed is True:
             disabled.discard(name)

@@ -556,8 +556,9 @@ class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Cat
     disabled: tuple[tuple[str, str], ...] = ()
     """The (class, operation) pairs that callers may not use.
 
-    The operations are "read", "list", "delete" and "change_tasks", which is to cancel or retry a task. The
-    operation `SHOW_ARGUMENTS` has a function's `SchemaPart.name` in place of the class.
+    The operations are "read", "list" and "delete", which includes cancelling and retrying tasks. "change_tasks" marks
+    an explicit `allow_delete=False`, and forbids nothing more. The operation `SHOW_ARGUMENTS` has a function's
+    `SchemaPart.name` in place of the class.
     """
     eventual: tuple[str, ...] = ()
     """The names in `type_names` that belong to eventually consistent classes."""

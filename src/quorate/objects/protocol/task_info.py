@@ -34,7 +34,10 @@ class TaskInfo(msgspec.Struct, frozen=True):
     target: str
     """`/CLASS/KEY/METHOD`, `/TRANSACTION`, `activity:NAME`, or only the scheme and host of an HTTP request."""
     body: Any
-    """The arguments or the request body, or `None` if they are larger than 4 KiB or contain a model's secrets."""
+    """The arguments or the request body, or `None` if they are larger than 4 KiB or contain a model's secrets.
+
+    Clients see only the arguments of public methods and transactions, and not those of a private task's callback.
+    """
     origin: str | None
     """The object that scheduled the task, as `/CLASS/KEY`, or `None` if a transaction function did."""
     name: str | None
@@ -44,7 +47,10 @@ class TaskInfo(msgspec.Struct, frozen=True):
     attempts: int
     """The number of failed attempts. Retrying a dead letter resets it."""
     error: str | None
-    """The error of the latest failed attempt. Only operators see the message of an unexpected exception."""
+    """The error of the latest failed attempt. Only operators see the message of an unexpected exception.
+
+    If a function's arguments are private, clients get only the error's name, because the message may quote them.
+    """
     failed_at: datetime | None
     """The time of the latest failed attempt."""
     is_running: bool = False

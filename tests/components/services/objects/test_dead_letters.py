@@ -86,7 +86,7 @@ def test_retry_does_not_start_a_timer_early() -> None:
     ],
 )
 def test_access_follows_the_classes_of_both_ends(origin: str, url: str, may_see: bool, may_change: bool) -> None:
-    disabled = (("secret", "read"), ("durable", "change_tasks"))
+    disabled = (("secret", "read"), ("durable", "delete"))
     access = TaskAccess(Catalogue("", ("open", "secret", "durable"), (), b"", disabled))
     task = Task(TaskSpec(0, url, b""), f"{origin}\0a".encode() if origin else b"")
     assert (access.may_see(task), access.may_change(task)) == (may_see, may_change)

@@ -166,7 +166,7 @@ class SchemaRegistrar:
         """Return the rules that await confirmation, unless they make no difference to clients."""
         declared = self._registry.declared_rules()
         # The rule of a class that is gone still applies to the tasks that get the strictest rules of any class.
-        redundant = {"delete", SHOW_ARGUMENTS, *(operation for _, operation in declared)}
+        redundant = {"change_tasks", SHOW_ARGUMENTS, *(operation for _, operation in declared)}
         return tuple(
             (name, operation)
             for name, operation in sorted({*self._registry.disabled} - declared)

@@ -7,7 +7,8 @@ An id does not reveal the task's slot. A change therefore looks the task up in a
 the slot's owner. If the task is no longer there, it may have moved, so the change begins again.
 
 A task reveals keys and arguments, and cancelling it removes an effect of a method. `TaskAccess` therefore applies the
-access rules of the classes to clients. Operators are exempt, as in the console. Nobody can read a task's headers.
+access rules of the classes to clients. They also never see the arguments of a function that they cannot call.
+Operators are exempt, as in the console. Nobody can read a task's headers.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ class TaskAccess:
         return self._allows(task, "read") and self._allows(task, "list")
 
     def may_change(self, task: Task) -> bool:
-        return self._allows(task, "change_tasks")
+        return self._allows(task, "delete")
 
     def _allows(self, task: Task, operation: str) -> bool:
         restricted = [name for name, disabled in self._disabled if disabled == operation]
@@ -199,7 +200,10 @@ class TaskManager:
             if (task := scanned.tasks.get(key)) is None or not access.may_see(task):
                 raise TaskRequestError(_not_found(task_id, in_doubt))
             if not access.may_change(task):
-                message = f"allow_delete=False protects task {task_id}: an operator can run `quorate task {action}`"
+                message = (
+                    f"clients can {action} task {task_id} only if its classes have allow_delete=True; "
+                    f"an operator can run `quorate task {action}`"
+                )
                 raise TaskRequestError(Problem("forbidden", "BadRequest", message))
             shard = self._client.owner(slot := task_slot(task))
             try:
@@ -274,12 +278,22 @@ def _as_unknown(result: RequestResult) -> Problem:
     return Problem("unknown", "OutcomeUnknown", message, result.problem.details)
 
 
+def _is_public(url: str) -> bool:
+    """Return whether a task calls a method or a transaction that clients can call as well."""
+    return url.startswith("/") and not url.rpartition("/")[2].startswith("_")
+
+
 def _describe(key: bytes, task: StoredTask, is_operator: bool) -> TaskInfo:
     spec, failure = task.spec, task.failure
+    # The arguments of a callback contain the result or the error of another task.
+    is_shown = is_operator or (_is_public(spec.url) and _is_public(spec.callback_of or spec.url))
     try:
-        body = msgspec.json.decode(spec.body)
+        body = msgspec.json.decode(spec.body) if is_shown else None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         body = None
+    error = None if failure is None else (is_operator and failure.operator_error) or failure.error
+    if error and not is_shown and called_function(spec.url) and spec.body != b"{}":
+        error = error.partition(": ")[0]  # A function's message may quote its arguments in any form.
     return TaskInfo(
         id=key.decode(),
         state="failed" if is_dead_letter(task) else "pending",
@@ -289,7 +303,7 @@ def _describe(key: bytes, task: StoredTask, is_operator: bool) -> TaskInfo:
         name=spec.name or None,
         due_at=None if is_dead_letter(task) else _to_datetime(spec.due_ms),
         attempts=task.attempts,
-        error=None if failure is None else (is_operator and failure.operator_error) or failure.error,
+        error=error,
         failed_at=None if failure is None else _to_datetime(failure.time_ms),
         is_running=bool(task.attempt_id),
         outcome_unknown=task.outcome_unknown,

@@ -28,7 +28,7 @@ FAILURE_PROBABILITY: Final = 0.6
 UNDONE_PREFIX: Final = "undone-"
 
 
-class ChoreLog(Object):
+class ChoreLog(Object, allow_delete=True):
     """A test object that stores the ids of the chores that have run on it."""
 
     log: list[str] = []  # noqa: RUF012, each object gets its own copy

@@ -52,7 +52,7 @@ class Receipt:
     revision: int | None
 
 
-class Journal(Object):
+class Journal(Object, allow_delete=True):
     """A test object with an append-only log and one named timer."""
 
     log: list[str] = []  # noqa: RUF012, each object gets its own copy

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -23,6 +23,7 @@ from quorate.services.objects.store.task_index import CALL_QUEUE, position_ms, t
 from quorate.services.objects.store.task_table import TaskTable
 from quorate.services.objects.store.two_phase import Decisions
 from quorate.services.objects.tasks.clock_correction import CLOCK_WAS_AHEAD
+from quorate.simulation.harness.cluster import SimulatedCluster
 from quorate.simulation.invariants.shards import ShardInvariants
 from quorate.simulation.invariants.state_hash import StateHashChecker, checksum_of
 from quorate.simulation.workloads.etcd.observed_store import COMMAND_COUNT, CountedChunks, CountedLoader
@@ -209,3 +210,10 @@ class ObservedStore(ObjectsStore):
         )
         slots = self.ownership.version, self.ownership.ranges()
         self._checker.check_state(self._node, self.applied_count, checksum_of(state, slots))
+
+
+def stored_arguments(cluster: SimulatedCluster, task_id: str) -> Any:
+    """Return the arguments of a task that a running replica has."""
+    stores = [group.store for node in cluster.nodes.values() for group in node.groups()]
+    tasks = [store.tasks.find(task_id.encode()) for store in stores if isinstance(store, ObservedStore)]
+    return msgspec.json.decode(next(task for task in tasks if task is not None).spec.body)

@@ -95,7 +95,7 @@ def _make_versioned(version: int) -> tuple[Callable[..., Any], ...]:
     That class has no fields. If it were the cell's own, every release would change the return type.
     """
 
-    class Versioned(Object, version=version):
+    class Versioned(Object, version=version, allow_delete=True):
         pass
 
     def touch_versioned(self: CellBase, id: str) -> Any:

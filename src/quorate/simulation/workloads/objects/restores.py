@@ -32,7 +32,7 @@ from quorate.simulation.runtime.scheduler import Simulation, UnhandledError
 from quorate.simulation.runtime.violation import Violation, format_error
 from quorate.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.simulation.workloads.objects.client import HISTORY_KEY, read_log
-from quorate.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.simulation.workloads.objects.observed_store import ObservedStore, stored_arguments
 from quorate.simulation.workloads.objects.transport import RETRY_DELAY_S, SimulatedObjects
 from quorate.simulation.workloads.objects.workflows.client import find_workflow_violation
 from quorate.storage.backup import CorruptBackupError
@@ -179,6 +179,7 @@ class _RestoredCluster:
 
         self._checker.on_report, workflows.advance_clocks = workflows.on_attempt, advance_clock
         workflows.resume_activities = partial(resume_activities, self._cluster, self._random)
+        workflows.stored_arguments = partial(stored_arguments, self._cluster)
         return self._simulation.run(self._simulation.boot(client_host(2)), asyncio.wait_for(finish(), TIMEOUT_S))
 
     def close(self) -> None:

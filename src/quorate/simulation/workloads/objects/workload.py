@@ -24,7 +24,7 @@ from quorate.simulation.runtime.loop import SimulatedLoop
 from quorate.simulation.tracing.labels import describe_http
 from quorate.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.simulation.workloads.objects.client import HISTORY_KEY, WorkloadClient, check_final_state, run_client
-from quorate.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.simulation.workloads.objects.observed_store import ObservedStore, stored_arguments
 from quorate.simulation.workloads.objects.probes import probe_objects
 from quorate.simulation.workloads.objects.releases import load_release, migrated_cell
 from quorate.simulation.workloads.objects.restores import find_restore_violations
@@ -70,6 +70,7 @@ def _create_scenario(workload: Workload) -> Scenario:
     if (world := workload.world) is not None:
         history.workflows.advance_clocks = world.shards.synchronize_clocks
         history.workflows.resume_activities = partial(resume_activities, world.cluster, Random(f"{plan.seed}/resume"))
+        history.workflows.stored_arguments = partial(stored_arguments, world.cluster)
         history.losses = world.shards.invariants.losses
         history.served_release = lambda: world.cluster.served_release
         history.migrated_cell = partial(migrated_cell, world.cluster)

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import product
 
 import pytest
 
 import quorate
 from tests.support.e2e.cluster import eventually
-from tests.support.objects.http_api import RawHttpClient
+from tests.support.objects.http_api import RawHttpClient, operator_tasks
 
 
-class Bill(quorate.Object):
+class Bill(quorate.Object, allow_delete=True):
     """An object whose task fails until it has funds."""
 
     funds: int = 0
@@ -31,6 +32,55 @@ class KeptBill(Bill, allow_delete=False):
 
 class SecretBill(Bill, allow_read=False):
     """Its tasks are hidden."""
+
+
+@quorate.activity(attempts=1)
+def verify(code: str) -> str:
+    if code.startswith("bad"):
+        raise quorate.ObjectError(f"{code.upper()} is wrong")
+    return code
+
+
+@quorate.transaction
+async def _settle(t: quorate.Transaction, code: str) -> None:
+    raise quorate.ObjectError(f"{code} is wrong")
+
+
+class Seat(quorate.Object):
+    """An object with the default rules, which passes a code to each kind of private task."""
+
+    def hold(self, code: str) -> None:
+        self.later().call(Seat._release, self.key, code)
+        self.later().run(_settle, code)
+        self.later().run(verify, f"bad {code}")
+        self.later().run(verify, code).then(Seat.confirm)
+        self.later(3600).post(f"http://127.0.0.1:1/{code}", {"code": code}, {"x-code": code})
+        self.later().call(Seat._refund, self.key)
+
+    def confirm(self, result: str) -> None:
+        self._release(result)
+
+    def _release(self, code: str) -> None:
+        raise quorate.ObjectError(f"{code!r} is wrong")
+
+    def _refund(self) -> None:
+        raise quorate.ObjectError("nothing to refund")
+
+
+def test_by_default_clients_neither_read_nor_change_private_tasks() -> None:
+    with quorate.Server(objects=[Seat, verify, _settle]) as server, quorate.Objects(server.objects) as seats:
+        seats.call(Seat.hold, "a", "hunter2")
+        eventually(lambda: len([*seats.tasks(state="failed")]) == 5, "all tasks but the request fail")
+        tasks = [*seats.tasks()]
+        assert len(tasks) == 6 and "hunter2" not in repr(tasks).lower()
+        assert {task.error for task in tasks} == {None, "ObjectError", "ObjectError: nothing to refund"}
+        for task, change in product(tasks, (seats.retry_task, seats.cancel_task)):
+            with pytest.raises(quorate.InvalidCommand, match="allow_delete=True"):
+                change(task.id)
+        assert [*seats.tasks()] == tasks
+        shown = operator_tasks(server)
+        assert ["hunter2" in repr(task.body) for task in shown].count(True) == 5
+        assert "ObjectError: BAD HUNTER2 is wrong" in [task.error for task in shown]
 
 
 @pytest.fixture(scope="module")

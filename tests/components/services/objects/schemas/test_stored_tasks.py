@@ -18,7 +18,7 @@ FIRST = """
 class Refund:
     amount: int = 0
 
-class Order(quorate.Object):
+class Order(quorate.Object, allow_delete=True):
     refunded: int = 0
 
     def cancel(self) -> None:
@@ -58,7 +58,8 @@ def test_dead_letters_refuse_a_renamed_field_and_keep_their_defaults(tmp_path: P
     assert "dead letters call Order._refund," in str(refused.value)
     assert "dead letters call _refund_later," in str(refused.value)
 
-    compatible = FIRST.replace("Refund", "OldRefund").replace("fee: int = 1", "fee: int = 2").replace("True", "False")
+    compatible = FIRST.replace("Refund", "OldRefund").replace("fee: int = 1", "fee: int = 2")
+    compatible = compatible.replace("IS_CLOSED = True", "IS_CLOSED = False")
     with serve(tmp_path, compatible) as (shop, order):
         for task in [*shop.tasks()]:
             shop.retry_task(task.id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Any, Final
 
 from quorate.services.objects.tasks.activity_runner import MAX_POSTS_PER_HOST
 from quorate.simulation.workloads.objects.workflows.fixtures import (
@@ -74,6 +74,8 @@ class WorkflowHistory:
         """Advances the clocks of all nodes to at least this time."""
         self.resume_activities: Callable[[], None] = lambda: None
         """Lets an operator try to resume the activities that a restore or a shard recovery has paused."""
+        self.stored_arguments: Callable[[str], Any] = lambda task_id: None
+        """Reads the arguments of a task from a replica, because clients cannot see those of private callbacks."""
         self._running: list[ExternalAttempt] = []
         self._over_limit: set[str] = set()
         self._is_restored = False

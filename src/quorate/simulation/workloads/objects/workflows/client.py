@@ -144,7 +144,7 @@ async def find_workflow_violation(
     for key, record in history.records.items():
         reads = [until_done(partial(objects.get, Workflow, each)) for each in (key, witness_of(key))]
         workflow, witness = await asyncio.gather(*reads)
-        dead_letters = [_as_event(task) for task in tasks if workflow_of(task) == key]
+        dead_letters = [_as_event(task, history) for task in tasks if workflow_of(task) == key]
         state = FinalState(
             witness.log or workflow.log, workflow.log if witness.log else None, witness.effects, dead_letters
         )
@@ -153,9 +153,9 @@ async def find_workflow_violation(
     return None
 
 
-def _as_event(dead_letter: TaskInfo) -> Event:
+def _as_event(dead_letter: TaskInfo, history: WorkflowHistory) -> Event:
     if dead_letter.target.endswith("/_succeeded"):
-        return Event(RESULT, dead_letter.body["result"])
+        return Event(RESULT, history.stored_arguments(dead_letter.id)["result"])
     if dead_letter.target.endswith("/_failed"):
-        return Event(FAILURE, outcome_unknown=dead_letter.body["failure"]["outcome_unknown"])
+        return Event(FAILURE, outcome_unknown=history.stored_arguments(dead_letter.id)["failure"]["outcome_unknown"])
     return Event(FAILURE, outcome_unknown=dead_letter.outcome_unknown)

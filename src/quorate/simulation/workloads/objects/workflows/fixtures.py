@@ -71,7 +71,7 @@ def witness_of(key: str) -> str:
     return f"{key}-witness"
 
 
-class Workflow(Object):
+class Workflow(Object, allow_delete=True):
     """A test object that schedules one task and logs its callbacks, or the witness of such an object."""
 
     log: list[Event] = []  # noqa: RUF012, each object gets its own copy
