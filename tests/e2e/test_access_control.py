@@ -28,7 +28,8 @@ from quorate.cli.main import main
 from quorate.common.security.ca import CertificateAuthority
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.net.port_reservation import loopback_ports
-from quorate.node.config.config import listener_protections, load_config, make_config
+from quorate.node.config.access import listener_protections
+from quorate.node.config.config import load_config, make_config
 from quorate.services.etcd.gateway.routes import make_routes
 from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
 from tests.support.e2e.up_command import UpCommand

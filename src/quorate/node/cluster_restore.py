@@ -33,7 +33,7 @@ from quorate.node.groups.metadata import initial_metadata
 from quorate.node.revision_bump import RevisionBump, advance
 from quorate.node.sharding.local_log import LOCAL_SERVICE, local_group_of
 from quorate.services.common.shard_map import ShardId
-from quorate.services.membership.commands import Member, NodeLabels, Recover
+from quorate.services.membership.commands import Member, NodeLabels, Recover, RequireCredentials
 from quorate.services.membership.directory import ReplicaSet
 from quorate.services.membership.placement import Layout, PlacementError, place_new_shards
 from quorate.services.membership.sharding import replica_sets
@@ -60,6 +60,7 @@ def plan_cluster(
     if not len(members) == len({member.node for member in members}) == len({member.address for member in members}):
         raise RecoveryError("two members have the same ID or address")
     store = apply_recovery(source, Recover(cluster_id, core[0], [], source.membership_version() + 1))
+    store.execute(RequireCredentials(source.required_credentials()))
     store.members = {member.node: member for member in sorted(members, key=lambda member: member.node)}
     labels = {node: labels[node] for node in store.members}
     state = store.sharding = replace(store.sharding, labels=labels, balanced=tuple(labels))

@@ -75,15 +75,16 @@ from quorate.node.config.protocols import (
     parse_stored_protocols,
     strip_quorum_sizes,
 )
+from quorate.node.config.security import CREDENTIAL_SETTINGS
 from quorate.node.groups.metadata import initial_metadata
 from quorate.node.replication.decode_check import apply_entries, check_log, decoding, effective_entries, load_snapshot
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
 from quorate.node.revision_bump import RevisionBump, advance
 from quorate.node.sharding.local_log import LOCAL_SERVICE, first_group_of, is_local_group, local_group_of
-from quorate.services.api import RestorableStore, Store
+from quorate.services.api import RestorableStore, Store, stored_credentials
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
-from quorate.services.membership.commands import Member, Recover, encode
+from quorate.services.membership.commands import Member, Recover, RequireCredentials, encode
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
@@ -128,6 +129,8 @@ class RecoveryOptions:
     """How far revisions, zxids and log indexes are advanced."""
     accepts_partial_transactions: bool = False
     """Whether to recover a survivor for which `RecoverySource.may_have_partial_transactions` is true."""
+    required_credentials: tuple[str, ...] = ()
+    """What the new cluster requires in addition to `RecoverySource.required_credentials`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,6 +221,13 @@ class RecoverySource:
         groups = {*self.groups, *self.members.groups}
         names = {record.service for group, record in self.records().items() if group in groups}
         return tuple(name for name in SERVICES if name in names)
+
+    def required_credentials(self) -> tuple[str, ...]:
+        """Return the credentials that the old cluster required. Before format 27, only the stores recorded any."""
+        stored = {
+            name for each in self.stores.values() if each.shard is None for name in stored_credentials(each.store)
+        }
+        return self.members.credentials.after_recovery().with_required(stored & CREDENTIAL_SETTINGS.keys()).required
 
     def membership_version(self) -> int:
         """Return the highest version that any group has reached, or that the membership store tells it to reach."""
@@ -662,10 +672,9 @@ async def _rebuild_data_dir(
     revision = source.restored_revision(options.revision_bump)
     command = Recover(options.cluster_id, survivor, records, source.membership_version() + 1, revision)
     members = apply_recovery(source, command)
-    new_entries, metadata = (
-        _recovery_entries(source, command, members.groups),
-        initial_metadata(members, members.groups),
-    )
+    required = RequireCredentials((*source.required_credentials(), *options.required_credentials))
+    new_entries = _recovery_entries(source, command, required, members.groups)
+    metadata = initial_metadata(members, members.groups)
     archive_dir = rebuild_data_dir(
         disk, recovered, new_entries, identity, reason, metadata=metadata, unpacked=(*staged, *prepared)
     )
@@ -698,7 +707,9 @@ def _peer_address(source: RecoverySource, node: NodeId) -> str:
     return address
 
 
-def _recovery_entries(source: RecoverySource, command: Recover, groups: Iterable[int]) -> dict[int, list[Entry]]:
+def _recovery_entries(
+    source: RecoverySource, command: Recover, required: RequireCredentials, groups: Iterable[int]
+) -> dict[int, list[Entry]]:
     """Return the entries to append to each group's log to make the survivor the only member."""
     node = command.member.node
     configuration = Configuration.make(command.version, {node: command.member.incarnation}).encode()
@@ -707,7 +718,9 @@ def _recovery_entries(source: RecoverySource, command: Recover, groups: Iterable
         group = source.groups.get(group_id)
         index, term = (group.last_index, group.next_term()) if group is not None else (0, 1)
         new_entries[group_id] = [Entry(index + 1, term, configuration)]
-    payload = PayloadCodec().encode(Payload(0, [Batch(node, 0, 0, [encode(command)])], format_version.NEWEST))
+    payload = PayloadCodec().encode(
+        Payload(0, [Batch(node, 0, 0, [encode(command), encode(required)])], format_version.NEWEST)
+    )
     last = new_entries[CLUSTER_GROUP][-1]
     new_entries[CLUSTER_GROUP].append(Entry(last.index + 1, last.term, payload))
     return new_entries

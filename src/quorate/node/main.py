@@ -18,8 +18,9 @@ from quorate.common.runtime.background_loop import loop_factory
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.runtime.log_config import configure_logging
 from quorate.net.server.connection_budget import ConnectionBudget
+from quorate.node.config.access import enable_problem
 from quorate.node.config.address import format_addresses, wildcard_mismatch
-from quorate.node.config.config import NodeConfig, enable_problem
+from quorate.node.config.config import NodeConfig
 from quorate.node.groups.catalog import HostedService
 from quorate.node.host.allocator import disable_protobuf_trim, tune_allocator
 from quorate.node.host.environment import NodeEnvironment

@@ -42,6 +42,7 @@ from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.stages import AdminStage, BaseStage, PeerStage, ReplicationStage
 from quorate.node.storage.snapshotter import CorruptDataError
 from quorate.services.api import FrontendConfig, Group
+from quorate.services.membership.commands import CredentialReport
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.disk.api import DiskFullError
@@ -118,6 +119,7 @@ class Node:
         self.loop_lag = base.monitor.loop_lag
         self._runtime = base.runtime
         self._security = base.security
+        self._credential_rule = base.credential_rule
         self._catalog = base.catalog
         self._monitor = base.monitor
         self._groups = base.groups
@@ -214,8 +216,17 @@ class Node:
             runs_groups=self.peer_status.runs_groups,
             poll_drain=self._service_operations.poll_drain,
             best_successors=self._best_successors,
+            due_credential_report=self._due_credential_report,
             metrics=self._monitor.metrics,
         )
+
+    def _due_credential_report(self) -> CredentialReport | None:
+        self._update_credentials()
+        return self._credential_rule.due_report()
+
+    def _update_credentials(self) -> None:
+        served = (hosted.service.name for hosted in self._group_manager.served() if hosted.host)
+        self._credential_rule.update([*served])
 
     def _create_cluster_frontend(self, store: ClusterStore, group: Group, config: FrontendConfig) -> ClusterFrontend:
         frontend = self.cluster_frontend = ClusterFrontend(store, group, config)
@@ -227,6 +238,7 @@ class Node:
         connections = budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare()
         if self._security.audit is not None and hosted.host:
             self._security.audit.add_service(hosted.service.name, connections)
+        self._credential_rule.guard(hosted.service.name, connections)
         return FrontendConfig(
             host=hosted.host,
             port=hosted.port,
@@ -247,6 +259,7 @@ class Node:
             quota=self.quotas.quota_of(hosted.service.name),
             connections=connections,
             credentials=self._security.credentials(hosted.service.name),
+            required_credentials=self._credential_rule.required,
             reload_credentials=self._security.reload,
             outbound_policy=self.cluster_listeners.policy,
             audit=self._security.audit,
@@ -394,6 +407,8 @@ class Node:
             if now_ms >= self._next_link_update_ms:
                 self._next_link_update_ms = now_ms + LINK_UPDATE_INTERVAL_MS
                 self._forget_recovered_members()
+                if self._environment.process_id:  # A simulated node has no files of its own.
+                    self._security.authorizer.provide_local_token()
                 if not self.failed.done():
                     self._admission.review_exclusion()
                 self.peer_status.update_links()
@@ -455,6 +470,7 @@ class Node:
 
     def _on_members_changed(self) -> None:
         """Persist the new membership and update the components that depend on it."""
+        self._update_credentials()
         self._admission.on_membership_change()
         self.peer_status.fence(self.members.sharding.lost_incarnations)
         self._quiescence.wake_all()

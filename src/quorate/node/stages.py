@@ -72,6 +72,7 @@ from quorate.node.runtime import NodeRuntime
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.cluster_listeners import ClusterListeners
 from quorate.node.security.context import SecurityContext
+from quorate.node.security.credential_rule import CredentialRule
 from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import RouterEnvironment
 from quorate.node.sharding.local_log import HostedLocalLog, LocalStorage
@@ -120,6 +121,8 @@ class BaseStage:
         self.groups: dict[int, ReplicatedGroup] = {}
         self.local_logs: dict[int, HostedLocalLog] = {}
         self.data_dir = open_data_dir(environment.disk, config, catalog.seeds.keys(), self._random_hex)
+        self.credential_rule = CredentialRule(config, members, self.groups)
+        self.security.authorizer.protected_listeners = self.credential_rule.protected_listeners
         self.quotas = QuotaTracker(config, environment.memory_limit_bytes, self.groups)
 
     def service_of(self, group_id: int) -> str | None:
@@ -165,6 +168,7 @@ class PeerStage:
             cluster_leader=cluster_leader,
             has_fixed_services=base.catalog.has_fixed_services,
             is_disk_hung=base.monitor.stall_detector.is_disk_hung,
+            credential_rule=base.credential_rule,
         )
         secret_auth = (
             SharedSecret(base.security.secret, base.environment.random) if base.security.secret is not None else None
@@ -385,6 +389,7 @@ class ReplicationStage:
             factory=factory,
             runner=runner,
             collect_reports=collect_reports,
+            on_members_recovered=lambda members: base.credential_rule.on_recovered(members.credentials),
         )
 
 
@@ -502,6 +507,7 @@ class AdminStage:
             cluster_id=lambda: base.data_dir.identity.cluster_id,
             is_leader=is_cluster_leader,
             open_backup=partial(operations.backup, None),
+            protections=base.credential_rule.recorded_protections,
             wall_ms=runtime.wall_ms,
             random=base.environment.random,
         )
@@ -523,6 +529,7 @@ class AdminStage:
             router_set=replication.router_set,
             backup_schedule=backup_schedule,
             security=base.security,
+            credential_rule=base.credential_rule,
             monitor=base.monitor,
             started_s=base.started_s,
         )

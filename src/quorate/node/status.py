@@ -14,6 +14,7 @@ from msgspec.structs import asdict, replace
 from quorate._version import __version__
 from quorate.common.runtime import format_version
 from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.security.required_credentials import ADMIN_LOGIN
 from quorate.consensus.api.replica import Leadership
 from quorate.net.wire.admin import (
     ConsoleStatus,
@@ -25,7 +26,8 @@ from quorate.net.wire.admin import (
     RouterStatus,
 )
 from quorate.node.backup.schedule import BackupSchedule
-from quorate.node.config.config import NodeConfig, listener_protections, redacted_settings
+from quorate.node.config.access import listener_protections
+from quorate.node.config.config import NodeConfig, redacted_settings
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.data_dir import DataDirectory
 from quorate.node.groups.catalog import ServiceCatalog
@@ -43,6 +45,7 @@ from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.runtime import NodeRuntime
 from quorate.node.security.context import SecurityContext
+from quorate.node.security.credential_rule import CredentialRule
 from quorate.node.storage.disk_space import DiskSpace
 from quorate.node.storage.space_policy import SpaceState
 from quorate.services.membership.store import ClusterStore
@@ -84,6 +87,7 @@ class StatusReporter:
         router_set: RouterSet,
         backup_schedule: BackupSchedule,
         security: SecurityContext,
+        credential_rule: CredentialRule,
         monitor: NodeMonitor,
         started_s: float,
     ) -> None:
@@ -104,6 +108,7 @@ class StatusReporter:
         self._router_set = router_set
         self._backup_schedule = backup_schedule
         self._security = security
+        self._credential_rule = credential_rule
         self._monitor = monitor
         self._connection_limits = ConnectionLimitMonitor(
             environment.connections, config.limits.max_connections, runtime.now_ms
@@ -196,7 +201,9 @@ class StatusReporter:
         services = directory.filter_services(SERVICES) or config.services
         if config.is_data_node:
             services = config.services
-        protections = listener_protections(dataclasses.replace(config, services=services))
+        credentials = self._credential_rule.describe()
+        required = credentials.required if self._security.authorizer.is_open else {*credentials.required, ADMIN_LOGIN}
+        protections = listener_protections(dataclasses.replace(config, services=services), required)
         # A node without groups only performs handshakes, and gets no heartbeats.
         connected = {config.node, *self._connectivity.reachable} if groups else self._peer_status.connected_nodes()
         return NodeStatus(
@@ -246,6 +253,7 @@ class StatusReporter:
             backup=self._backup_schedule.describe(),
             settings=self._settings,
             protections={listener: tuple(mechanisms) for listener, mechanisms in protections.items()},
+            credentials=credentials,
             trusted_cas={listener: tuple(files.trusted_cas) for listener, files in tls.items()},
             crls=self._security.crl_status(),
             certificate_expiry_s={listener: files.expiry_s for listener, files in tls.items()},

@@ -17,7 +17,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, cast, runtime_checkable
 
 import msgspec
 
@@ -27,6 +27,7 @@ from quorate.common.runtime.random_source import RandomSource
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.common.security.principal import Principal
+from quorate.common.security.required_credentials import RequiredCredentials
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.request_metrics import RequestMetrics
@@ -181,6 +182,22 @@ class ShrinkableStore(Protocol):
         The result must depend only on the command, which may be malformed.
         """
         ...
+
+
+class ProtectableStore(Protocol):
+    """A store that holds its own access control, such as users or ACLs, which the admin listener must not bypass."""
+
+    def stored_credentials(self) -> tuple[str, ...]:
+        """Return a name of the form `LISTENER.KIND` for each kind of access control that is in force.
+
+        A restored cluster keeps requiring those that `common.security.required_credentials` defines.
+        """
+        ...
+
+
+def stored_credentials(store: Store) -> tuple[str, ...]:
+    """Return the result of `ProtectableStore.stored_credentials`, or nothing for any other store."""
+    return cast(ProtectableStore, store).stored_credentials() if hasattr(type(store), "stored_credentials") else ()
 
 
 class SnapshotChunks(Protocol):
@@ -754,8 +771,12 @@ class ClusterAdmin(Protocol):
         ```
     """
 
-    def is_authorized(self, principal: Principal) -> bool:
-        """Return whether `principal` may change the membership and transfer leadership."""
+    def is_authorized(self, principal: Principal, *, is_checked_by_service: bool = False) -> bool:
+        """Return whether `principal` may change the membership and transfer leadership.
+
+        `is_checked_by_service` says that the service's own users or ACLs restrict the request. That is enough as long
+        as the node has no admin credentials, and the cluster protects no other data.
+        """
         ...
 
     def operator_by_token(self, token: str) -> Principal | None:
@@ -907,6 +928,8 @@ class FrontendConfig:
     """Cluster administration. It is None only in tests of frontends that do not use it."""
     credentials: TlsCredentials | None = None
     """The TLS credentials, or None if clients connect in plaintext."""
+    required_credentials: RequiredCredentials = field(default_factory=RequiredCredentials, kw_only=True)
+    """The credentials that the node requires at the moment. If it cannot check one, `connections` admits nobody."""
     reload_credentials: Callable[[], list[str]] = list
     """Reloads the node's certificates and token files immediately, and returns the errors."""
     outbound_policy: Callable[[], OutboundPolicy] = OutboundPolicy

@@ -41,6 +41,10 @@ class ServiceConfig:
         """Return the file of bearer tokens that the node loads for `ServiceContext.authenticate`, if there is one."""
         return None
 
+    def credentials(self) -> tuple[str, ...]:
+        """Return the credentials that this section asks of clients (see `common.security.required_credentials`)."""
+        return ()
+
     def required_schemes(self) -> tuple[str, ...]:
         """Return the authentication schemes of which the service requires one from each client, if there are any."""
         return ()

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from types import TracebackType
@@ -19,6 +19,7 @@ from quorate.common.duration import convert_settings
 from quorate.common.forks import temporary_directory
 from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.common.runtime.loop_thread import LoopThread
+from quorate.common.security.local_token import read_local_token
 from quorate.common.user_files import absolute_path
 from quorate.errors import CannotStart
 from quorate.net.port_reservation import loopback_ports
@@ -361,20 +362,22 @@ class _NodeProcess:
 
         Raises `CannotStart` if its first worker process cannot load the object code.
         """
-        address = self.config.listen.admin
+        address, headers = self.config.listen.admin, {}
+        with suppress(OSError):  # The node writes a token once the cluster protects any data.
+            headers["Authorization"] = f"Bearer {read_local_token(self.config.data, *address)}"
         try:
             with closing(HTTPConnection(address.host, address.port, timeout=TIMEOUT_S)) as connection:
-                connection.request("GET", "/status")
+                connection.request("GET", "/status", headers=headers)
                 status = json.load(connection.getresponse())
         except (OSError, HTTPException, ValueError):
             return {}
-        for router in status["routers"]:
+        for router in status.get("routers", ()):
             if router["frontend"].get("code_hash") == 0 and not router["schemas"]["refusal"]:
                 if router["frontend"]["workers_failing"]:
                     reason = find_start_failure(self._log_path)
                     raise CannotStart(f"node {self.config.node} cannot start a worker process:\n{reason}")
                 return {}
-        return {group["service"]: group for group in status["groups"]}
+        return {group["service"]: group for group in status.get("groups", ())}
 
     @property
     def _log_path(self) -> Path:

@@ -41,7 +41,7 @@ class FakeClusterAdmin:
         self.change_error: ClusterChangeError | None = None
         """If set, every change fails with this error."""
 
-    def is_authorized(self, principal: Principal) -> bool:
+    def is_authorized(self, principal: Principal, *, is_checked_by_service: bool = False) -> bool:
         return not self._cluster.only_operators
 
     def operator_by_token(self, token: str) -> Principal | None:

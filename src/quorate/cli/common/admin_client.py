@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import errno
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
@@ -21,6 +23,7 @@ import msgspec
 from quorate.cli.common.credentials import Credentials
 from quorate.common.docs_links import docs_link
 from quorate.common.security.ip_addresses import is_loopback
+from quorate.common.security.local_token import LOCAL_TOKEN_FILE, read_local_token
 from quorate.common.security.principal import principal_of
 from quorate.net.http1.client import EmptyResponseError, HttpConnection, ServerBusyError
 from quorate.net.http1.cluster_check import WrongClusterError
@@ -86,6 +89,12 @@ class StatusResponse(msgspec.Struct, frozen=True):
 
     status: NodeStatus
     raw: dict[str, Any]
+
+
+class _Refusal(msgspec.Struct, frozen=True):
+    """The part of a response with status 401 that a node without admin credentials adds for its own machine."""
+
+    token_file: str
 
 
 class AdminRequestError(Exception):
@@ -263,6 +272,8 @@ async def fetch_backup(
 def _check_authorized(status: int, response: bytes) -> None:
     """Raise `AccessDeniedError` if the HTTP status means that the caller is not allowed to make the request."""
     if status == 401:
+        if LOCAL_TOKEN_FILE.encode() in response and (problem := _problem_in(response)):
+            raise AccessDeniedError(problem)
         raise AccessDeniedError(
             "authentication failed. Pass the credentials of an operator or observer (not a client) with "
             "--token-file, or with --cert, --key and --ca. For a cluster started by `quorate up`, run this command "
@@ -440,9 +451,24 @@ async def _http_request(
                 )
         on_connected()
         response = await connection.exchange(method, path, headers, body, on_data)
-        return response.status, response.body
     finally:
         connection.close()
+    if (
+        response.status == 401
+        and (credentials.is_local or not token)
+        and (token := _local_token(address, response.body))
+    ):
+        credentials = dataclasses.replace(credentials, read_token=token, write_token=token, is_local=False)
+        return await _http_request(address, credentials, method, path, body, on_data=on_data)
+    return response.status, response.body
+
+
+def _local_token(address: Address, response: bytes) -> str:
+    """Return the token that a node on this machine has written to the directory that its refusal names, or ""."""
+    try:
+        return read_local_token(Path(msgspec.json.decode(response, type=_Refusal).token_file).parent, *address)
+    except (msgspec.DecodeError, OSError, ValueError):
+        return ""
 
 
 async def _connect(address: Address, credentials: Credentials) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

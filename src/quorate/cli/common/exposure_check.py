@@ -13,14 +13,15 @@ from typing import Final
 from quorate.cli.common.cluster_status import ClusterView, format_nodes
 from quorate.net.wire.admin import NodeStatus
 
-_CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "authentication", "login"})
+_CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "user", "login"})
 _CONSEQUENCES: Final = MappingProxyType(
     {
         "certificate": "accepts connections without a certificate (see tls.client_ca, tls.ca and insecure)",
         "secret": "accepts peers without the cluster secret (see secret_file)",
-        "token": "accepts callers without a token (see objects.token_file)",
-        "authentication": "serves clients that have not authenticated (see zookeeper.require_authentication)",
-        "login": "accepts requests without credentials (see tls.ca and admin.operator_token_file)",
+        "token": "accepts callers without a token (see objects.token_file and consul.acl_enabled)",
+        "user": "serves applications while authentication is off (see etcd.require_users)",
+        "login": "accepts requests without credentials (see tls.ca, admin.operator_token_file and "
+        "zookeeper.require_authentication)",
         "tls": "accepts unencrypted connections (see [tls] and insecure)",
         "loopback": "accepts unauthenticated connections from other machines (see [listen])",
     }

@@ -154,11 +154,13 @@ def render_host_config(cluster: str, node: int, members: Mapping[int, Address]) 
         "members": {str(member): str(address) for member, address in sorted(members.items())},
         "listen": {name: str(Address(host, defaults[name].port)) for name in ("peer", "admin", "etcd", "zookeeper")},
         "tls": {"cert": "node.pem", "key": "node.key", "ca": "ca.pem", "client_ca": "ca.pem", "crl": "crl.pem"},
+        "etcd": {"require_users": True},
         "backup": {"destination": "/var/lib/quorate-backups"},
     }
     comments = {
         "join": "never form a new cluster, except in `install.sh --bootstrap`",
         "zookeeper": "closed until the service is enabled",
+        "require_users": "serve only operators until `quorate auth enable`",
         "destination": "prefer a shared directory or s3://BUCKET/PREFIX",
     }
     return "\n".join(_toml_lines(settings, comments)).replace("\n[", "\n\n[") + "\n"

@@ -17,6 +17,7 @@ from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import echo
 from quorate.cli.ops.config_template import read_template
 from quorate.cli.ops.member import NODE_ID_TYPE, parse_peer_address
+from quorate.cli.ops.restored_credentials import describe_credentials
 from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
 from quorate.cli.ops.snapshot import (
     create_recovery_options,
@@ -132,7 +133,8 @@ def _recover_from_directory(data: Path, options: RecoveryOptions, yes: bool, tem
             click.confirm(f"Create a new cluster from {directory}?", abort=True)
         recovery = asyncio.run(recover_directory(disk, source, options, "a new cluster was made by quorate recover"))
     echo(f"recovered {directory}; its previous contents are in {directory / recovery.archive_dir}\n")
-    echo(describe_bump(recovery.services, options.revision_bump) + format_next_steps(recovery, directory, template))
+    bump, credentials = describe_bump(recovery.services, options.revision_bump), describe_credentials(source, template)
+    echo(bump + credentials + format_next_steps(recovery, directory, template))
 
 
 def find_data_dir(directory: Path) -> Path:

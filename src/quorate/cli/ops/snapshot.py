@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import re
 import secrets
@@ -40,6 +41,7 @@ from quorate.cli.ops.member import NODE_ID_TYPE, parse_peer_address
 from quorate.cli.ops.migration import etcd_snapshot
 from quorate.cli.ops.migration.etcd_snapshot import is_etcd_file, load_etcd_file
 from quorate.cli.ops.migration.zookeeper_data_dir import load_zookeeper_dir
+from quorate.cli.ops.restored_credentials import added_credentials, describe_credentials
 from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
 from quorate.common.text import split_list
 from quorate.node.config.address import Address, parse_address
@@ -522,6 +524,7 @@ def _restore_members(
     """Write a data directory and a configuration for each member, and return the instructions. Raises `CliError`."""
     from quorate.node.cluster_restore import plan_cluster, restore_cluster
     from quorate.node.disaster_recovery import RecoveryError
+    from quorate.services.membership.commands import RequireCredentials
     from quorate.storage.backup import CorruptBackupError, DataDirNotEmptyError
     from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
 
@@ -532,6 +535,7 @@ def _restore_members(
         with spinner(sys.stderr, f"restoring to {directory} ..."), ExitStack() as stack:
             source.check_clock(revision_bump)
             plan, sizes = plan_cluster(file, source, secrets.token_hex(16), [member for member, _ in members], labels)
+            plan.execute(RequireCredentials(added_credentials(source, template)))
             fullest = max(sizes, key=sizes.__getitem__)
             if quota_bytes is not None and sizes[fullest] >= quota_bytes:
                 raise CliError(
@@ -554,7 +558,7 @@ restored cluster {name} to {directory}, with the new id {plan.cluster_id}
 
 {render_table(["node", "role", "peer", "objects quota needed"], rows)}
 
-{describe_bump(source.services(), revision_bump)}{_describe_missing_auth(source)}\
+{describe_bump(source.services(), revision_bump)}{describe_credentials(source, template)}\
 Move each directory node-ID and its node-ID.toml to that node's machine, and keep no copy of the directory.
 Check the paths in the file, and start the node with: {start_command(source.services(), settings)}{note}
 
@@ -627,6 +631,7 @@ def run_restore(
             if (recovery := resume_recovery(disk)) is not None:
                 return describe_resumed_recovery(recovery, data_dir, template)
             if isinstance(source, RecoverySource):
+                options = dataclasses.replace(options, required_credentials=added_credentials(source, template))
                 recovery = asyncio.run(restore_backup(disk, file, source, options))
             else:
                 reason = f"restored from the {source.kind} {file.name}"
@@ -640,21 +645,8 @@ def run_restore(
     except OSError as error:
         raise CliError(f"cannot restore to {error.filename or data_dir}: {error.strerror or error}") from error
     bump = describe_bump(recovery.services, options.revision_bump)
-    auth = _describe_missing_auth(source) if isinstance(source, RecoverySource) else ""
+    auth = describe_credentials(source, template) if isinstance(source, RecoverySource) else ""
     return f"restored {location} to {data_dir}\n\n{bump}{auth}{format_next_steps(recovery, data_dir, template)}"
-
-
-def _describe_missing_auth(source: RecoverySource) -> str:
-    """Return a paragraph if etcd's authentication is off, as it is in every cluster's first scheduled backup."""
-    from quorate.services.etcd.store.store import EtcdStore
-
-    stores = [each.store for each in source.stores.values() if each.shard is None]
-    if not any(isinstance(store, EtcdStore) and not store.auth_store.enabled for store in stores):
-        return ""
-    return (
-        "Authentication is OFF in this backup's etcd data, so every client that may connect can use all keys.\n"
-        "If you enabled it after the backup, run `quorate auth enable` again before applications connect.\n\n"
-    )
 
 
 def create_recovery_options(
@@ -690,7 +682,7 @@ def format_next_steps(recovery: RecoveryResult, data_dir: Path, template: NodeCo
         security_note = (
             "These settings require client certificates."
             if "tls" in settings
-            else "WARNING: with these settings, every user of this machine can read and change all data."
+            else "WARNING: with these settings, every user of this machine can use the data that needed no credentials."
         )
         note = (
             f"{security_note}\nThe data does not record how the old nodes were configured. Copy their [listen], [tls] "

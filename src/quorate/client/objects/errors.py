@@ -31,7 +31,7 @@ from quorate.errors import (
     VersionRefused,
 )
 from quorate.net.http1.client import ClientResponse
-from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
+from quorate.net.http1.messages import is_connection_refusal
 from quorate.objects.debugging import find_exception
 from quorate.objects.model.json_values.undeclared import describe_classes, restore_classes
 from quorate.objects.model.reflection import result_decoder
@@ -97,7 +97,7 @@ def parse_problem(response: ClientResponse) -> ProblemBody:
                 "raise the proxy's limit (`large_client_header_buffers` in nginx), or list without a session",
             )
         # A proxy also returns 503 when it loses a node that has already received the request.
-        may_have_executed = response.status >= 500 and response.body != TOO_MANY_CONNECTIONS.body
+        may_have_executed = response.status >= 500 and not is_connection_refusal(response.status, response.body)
         return ProblemBody(
             "unknown" if may_have_executed else "unavailable",
             f"HTTP status {response.status} without a Quorate error body",

@@ -16,7 +16,7 @@ import msgspec
 from quorate.net.failover import AbandonedError
 from quorate.net.http1.cluster_check import CLUSTER_HEADER, CLUSTER_PATH, WrongClusterError
 from quorate.net.http1.fast_path import encode_head, parse_simple_response
-from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
+from quorate.net.http1.messages import is_connection_refusal
 from quorate.net.resolver import AddressRotation, connect_by_name
 
 MAX_RESPONSE_BYTES: Final = 64 << 20
@@ -54,7 +54,7 @@ def is_proxy_error(response: ClientResponse) -> bool:
     return (
         response.status in (502, 503, 504)
         and response.headers.get("content-type") != "application/problem+json"
-        and response.body != TOO_MANY_CONNECTIONS.body
+        and not is_connection_refusal(response.status, response.body)
     )
 
 
@@ -253,8 +253,8 @@ class BaseConnection(ABC):
     async def confirm_cluster(self, host: str) -> bool:
         """Ask without credentials whether the next request will reach `cluster_id`. Raises like `exchange`."""
         response = await self.exchange("GET", CLUSTER_PATH, {"host": host}, b"")
-        if response.body == TOO_MANY_CONNECTIONS.body:
-            raise ServerBusyError("too many connections")
+        if is_connection_refusal(response.status, response.body):
+            raise ServerBusyError(response.body.decode("utf-8", "replace").strip())
         return self.is_reusable and bool(self.cluster_id) and response.headers.get(CLUSTER_HEADER) == self.cluster_id
 
     async def exchange(

@@ -19,7 +19,7 @@ from quorate.common.backoff import RetryDelays
 from quorate.net.failover import REQUEST_PROBE_TICKS, STAGGER_S, Failover, Health, Node
 from quorate.net.http1.client import ClientResponse, HttpClient, ServerBusyError, is_proxy_error
 from quorate.net.http1.cluster_check import WrongClusterError
-from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
+from quorate.net.http1.messages import is_connection_refusal
 
 MAX_SILENCE_S: Final = 1.0
 """After this long without data from a node, a probe precedes a retry or a write that cannot be repeated."""
@@ -74,7 +74,7 @@ class HttpNode(Node):
             response = await self.client.probe(path, headers)
         if is_proxy_error(response):
             raise ConnectionError(f"HTTP status {response.status} without a Quorate error body")
-        return None if response.body == TOO_MANY_CONNECTIONS.body else response
+        return None if is_connection_refusal(response.status, response.body) else response
 
     async def probe(self) -> bool:
         loop = asyncio.get_running_loop()

@@ -169,4 +169,17 @@ def bad_request(error: BadRequestError) -> Response:
 
 
 TOO_MANY_CONNECTIONS: Final = text_response("too many connections; try again\n", HTTPStatus.SERVICE_UNAVAILABLE)
-"""Sent without processing the request, so it is safe to retry."""
+_REFUSAL_PREFIX: Final = "connection refused: "
+
+
+def refuse_connection(reason: str | None) -> Response:
+    """Return the response to a connection that is not admitted. Without a `reason`, the listener is full."""
+    if reason is None:
+        return TOO_MANY_CONNECTIONS
+    return text_response(f"{_REFUSAL_PREFIX}{reason}\n", HTTPStatus.SERVICE_UNAVAILABLE)
+
+
+def is_connection_refusal(status: int, body: bytes) -> bool:
+    """Return whether a response is from `refuse_connection`. The request was not processed, so it is safe to retry."""
+    is_refusal = body == TOO_MANY_CONNECTIONS.body or body.startswith(_REFUSAL_PREFIX.encode())
+    return status == HTTPStatus.SERVICE_UNAVAILABLE and is_refusal

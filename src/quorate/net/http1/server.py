@@ -27,7 +27,6 @@ from quorate.net.http1.cluster_check import CLUSTER_PATH, check_cluster
 from quorate.net.http1.fast_path import SimpleRequestParser, encode_chunk, encode_chunked_head, encode_simple_response
 from quorate.net.http1.messages import (
     CONNECTION_CLOSE,
-    TOO_MANY_CONNECTIONS,
     AnyResponse,
     BadRequestError,
     DeferredResponse,
@@ -37,6 +36,7 @@ from quorate.net.http1.messages import (
     StreamingResponse,
     bad_request,
     json_response,
+    refuse_connection,
     text_response,
 )
 from quorate.net.listener import Listener
@@ -313,7 +313,7 @@ class HttpConnection(asyncio.Protocol):
         if isinstance(local := transport.get_extra_info("sockname"), tuple):
             self._server_host = str(local[0])
         if not self._server.admit(self, self._principal):
-            self._send(TOO_MANY_CONNECTIONS)
+            self._send(refuse_connection(self._server.share.refusal(self._principal)))
             return
         self._set_deadline(self._options.request_timeout_s, self._on_request_timeout)
 

@@ -81,6 +81,7 @@ class LocalIdentity:
     is_data_node: bool = False
     configured_founders: Sequence[int] = ()
     listeners: Mapping[str, str] = field(default_factory=dict)
+    credentials: tuple[str, ...] = ()
     services: tuple[str, ...] = ()
     release: str = __version__
     formats: tuple[int, int] = (OLDEST, NEWEST)

@@ -78,6 +78,8 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     """The comma-separated addresses that each of the sender's listeners binds, or will bind once it is enabled."""
     is_data_node: bool = False
     """Whether the sender is configured as a data node, which joins without having been added."""
+    credentials: tuple[str, ...] = ()
+    """The credentials that the sender requires of clients (see `common.security.required_credentials`)."""
 
 
 class Hello(PeerIdentity, frozen=True, kw_only=True, tag="Hello"):

@@ -83,6 +83,8 @@ class ConnectionShare:
         self._by_peer: dict[str, LimitedConnection] = {}
         self.has_authentication: Callable[[], bool] = lambda: False
         """Returns whether clients can log in after they have connected. A frontend that calls `identify` sets it."""
+        self.refusal: Callable[[Principal], str | None] = lambda principal: None
+        """Returns why a client may not connect at all, or None."""
 
     def count(self) -> int:
         return len(self._connections)
@@ -98,6 +100,8 @@ class ConnectionShare:
 
     def admit(self, connection: LimitedConnection, principal: Principal, configured_limit: int) -> bool:
         """Register a connection, and evict another one if necessary. Return False if the caller must close it."""
+        if self.refusal(principal) is not None:
+            return False
         client = ClientId(principal.verified_name, host_of(connection.peer))
         if self.count() >= (limit := self.limit(configured_limit)):
             self.on_overflow(limit)
@@ -146,6 +150,10 @@ class ConnectionShare:
         if (connection := self._by_peer.get(peer)) is not None:
             self.remove(connection)
             connection.evict()
+
+    def evict_all(self) -> None:
+        for peer in [*self._by_peer]:
+            self.evict(peer)
 
 
 def _first_idle(connections: Iterable[LimitedConnection]) -> LimitedConnection | None:

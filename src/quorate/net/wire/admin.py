@@ -464,6 +464,19 @@ class QuotaStatus(msgspec.Struct, frozen=True):
         return self.used_bytes >= self.limit_bytes
 
 
+class CredentialStatus(msgspec.Struct, frozen=True):
+    """The credentials that a node requires of its callers, by names such as `objects.token`."""
+
+    required: tuple[str, ...] = ()
+    """Those that the node's configuration or the cluster requires."""
+    missing: Mapping[str, str] = {}
+    """Those that the node cannot check, each with the remedy. It refuses all callers of their listeners."""
+    optional: tuple[str, ...] = ()
+    """Those that the node's configuration declares to be optional."""
+    is_recorded: bool = True
+    """False while the cluster has yet to learn that the node's credential settings have changed."""
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status document of one node, which is the response to `GET /status`.
 
@@ -539,6 +552,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The node's configuration, in the shape of the TOML file. It holds paths of secrets, never secrets."""
     protections: Mapping[str, tuple[str, ...]] = {}
     """Maps each listener to the mechanisms that restrict access to it."""
+    credentials: CredentialStatus = CredentialStatus()
     trusted_cas: Mapping[str, tuple[str, ...]] = {}
     """Maps each listener to the SHA-256 fingerprints of the CAs that it trusts."""
     crls: Mapping[str, CrlStatus] = {}

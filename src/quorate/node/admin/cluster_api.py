@@ -78,8 +78,8 @@ class ClusterApi:
         self._snapshotter = snapshotter
         self._operations = operations
 
-    def is_authorized(self, principal: Principal) -> bool:
-        return self._authorizer.is_operator(principal, self._service)
+    def is_authorized(self, principal: Principal, *, is_checked_by_service: bool = False) -> bool:
+        return self._authorizer.is_operator(principal, self._service, is_checked_by_service=is_checked_by_service)
 
     def operator_by_token(self, token: str) -> Principal | None:
         return self._authorizer.operator_by_token(token)

@@ -29,6 +29,7 @@ from msgspec.structs import replace
 
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
+from quorate.common.security.ip_addresses import is_loopback
 from quorate.net.http1.messages import (
     AnyResponse,
     BadRequestError,
@@ -207,12 +208,16 @@ class AdminRouter:
         if method == "GET" and path in PROBE_PATHS and not caller.permission:
             read_query(request)
             return self._anonymous_probe(path)
+        is_monitoring = method == "GET" and path in OBSERVER_PATHS and self._authorizer.allows_anonymous_monitoring
+        if is_monitoring and not caller.permission:
+            caller = Caller(caller.principal, Permission.READ)
         needs_operator = method != "GET" or ((method, path) in self._routes and path not in OBSERVER_PATHS)
         if (rejection := self._authorize(request, caller, needs_operator)) is not None:
             return rejection
         self.connections.identify(request.peer, caller.principal.verified_name)
         required = caller.permission if needs_operator else Permission.READ
-        request.require_while_open(lambda: self._authorizer.authenticate(request).permission >= required)
+        if not is_monitoring:
+            request.require_while_open(lambda: self._authorizer.authenticate(request).permission >= required)
         if (
             self._console is not None
             and (console_response := self._console.handle_authenticated(request, caller)) is not None
@@ -235,7 +240,7 @@ class AdminRouter:
         """Return None if the caller may make this request. Otherwise audit the denial and return an error response."""
         rejection: Response | None = None
         if not caller.permission:
-            rejection = UNAUTHORIZED_RESPONSE
+            rejection = self._unauthorized_response(request)
         elif needs_operator:
             is_allowed = caller.permission >= Permission.WRITE or self._is_own_removal(request, caller)
             rejection = self._authorizer.check_origin(request) if is_allowed else FORBIDDEN_RESPONSE
@@ -243,6 +248,20 @@ class AdminRouter:
             operation, reason = f"{request.method} {request.path}", rejection.status.phrase.lower()
             self._audit.record_denial("admin", caller.principal, request.client_host, operation, reason)
         return rejection
+
+    def _unauthorized_response(self, request: Request) -> Response:
+        """Return the response with status 401. A caller on this machine learns where the local token is."""
+        self._authorizer.provide_local_token()
+        if (path := self._authorizer.local_token_file) is None:
+            return UNAUTHORIZED_RESPONSE
+        is_local = is_loopback(request.client_host)
+        problem = (
+            "authentication required, because the cluster protects its data: send the token in "
+            f"{path if is_local else f'the file {path.name} in the data directory of this node'} with --token-file or "
+            'as `Authorization: Bearer TOKEN`, or add `operator_token_file = "FILE"` to [admin] on every node'
+        )
+        body = {"problem": problem, **({"token_file": str(path)} if is_local else {})}
+        return replace(UNAUTHORIZED_RESPONSE, body=json_response(body).body)
 
     def _is_own_removal(self, request: Request, caller: Caller) -> bool:
         """Return whether a data node asks to be drained and removed, subject to all safety checks."""

@@ -54,8 +54,17 @@ class BackupSchedule:
         open_backup: Callable[[], Awaitable[AnyResponse]],
         wall_ms: Callable[[], int],
         random: RandomSource,
+        protections: Callable[[], set[str]] = set,
     ) -> None:
-        """`cluster_id` is empty until the node is a member. `open_backup` is the handler of `GET /backup`."""
+        """`cluster_id` is empty until the node is a member. `open_backup` is the handler of `GET /backup`.
+
+        `protections` names the access controls in force. A new one makes a backup due, so that the newest backup does
+        not undo it.
+        """
+        self._protections = protections
+        self._known_protections: set[str] | None = None
+        self._protected_s = -1
+        """The time at which a protection last appeared, in Unix seconds."""
         self._config = config
         self._settings = config.backup
         self._cluster_id = cluster_id
@@ -88,6 +97,7 @@ class BackupSchedule:
         backoff = RetryDelays(FIRST_RETRY_DELAY_S, check_interval_s, self._random)
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
+            self._note_protections()
             delay_s = retry_delay_s if self._should_save() else check_interval_s
             if not self._cluster_id() or loop.time() < checked_at_s + delay_s:
                 continue
@@ -100,9 +110,16 @@ class BackupSchedule:
                 retry_delay_s = 0.0
                 backoff.reset()
 
+    def _note_protections(self) -> None:
+        protections, known = self._protections(), self._known_protections
+        if known is not None and not protections <= known:
+            self._protected_s = self._wall_ms() // 1000
+        self._known_protections = protections.union(known or ())
+
     def _should_save(self) -> bool:
-        age_s = self._wall_ms() // 1000 - self._newest_s
-        return self._is_leader() and not -MAX_CLOCK_SKEW_S <= age_s < self._settings.interval_s
+        now_s = self._wall_ms() // 1000
+        is_recent = -MAX_CLOCK_SKEW_S <= now_s - self._newest_s < self._settings.interval_s
+        return self._is_leader() and (not is_recent or self._newest_s <= self._protected_s < now_s)
 
     async def _check(self) -> None:
         """Find the newest backup, and save another one if that is this node's duty."""

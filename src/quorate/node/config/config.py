@@ -30,6 +30,7 @@ from quorate.common.runtime.log_config import LogConfig
 from quorate.common.runtime.memory import MIN_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.common.security.ip_addresses import addresses_conflict, is_loopback
 from quorate.common.security.outbound_policy import NETWORK_RULE, parse_destination
+from quorate.common.security.required_credentials import listener_of
 from quorate.common.text import split_list
 from quorate.common.user_files import read_text
 from quorate.node.config.address import (
@@ -45,11 +46,11 @@ from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_qu
 from quorate.node.config.reader import SettingsReader, keys_of, render_section, toml_value
 from quorate.node.config.security import (
     LISTENERS,
+    OPTIONAL_CREDENTIAL_NAMES,
     TLS_LISTENERS,
     AdminConfig,
     AuditConfig,
     OutboundConfig,
-    exposure_problem,
     read_insecure,
     read_tls,
 )
@@ -332,6 +333,11 @@ class NodeConfig:
     `etcd`, `objects`, `consul` and `dns`, or `true` for all. Otherwise a listener on a non-loopback address requires
     TLS, which `dns` does not support.
     """
+    optional_credentials: tuple[str, ...] = field(default=(), metadata={"choices": OPTIONAL_CREDENTIAL_NAMES})
+    """The listeners on which clients need no credentials, such as `etcd`, or single credentials that they may omit,
+    such as `objects.token`. A cluster keeps requiring a credential until every member lists it here. A TLS listener
+    that other machines can reach must require a credential, or be listed.
+    """
     disable_protobuf_trim: bool = field(default=False, metadata={"expected": "true or false"})
     """Whether to stop the protobuf library from calling glibc's `malloc_trim`, which can stall a node with a large etcd
     store. The node then patches that library in its own memory at startup, and logs a warning if it cannot. Set this if
@@ -398,63 +404,14 @@ class NodeConfig:
         tls = self.tls_overrides.get(listener, self.tls)
         return None if listener == "peer" and (tls is None or tls.ca is None) else tls
 
+    def has_admin_credentials(self) -> bool:
+        """Return whether a token file or a CA is configured for the callers of the admin listener."""
+        tls = self.tls_for("admin")
+        return self.admin.has_tokens or (tls is not None and tls.ca is not None)
 
-def check_exposed_listeners(config: NodeConfig, source: str) -> None:
-    """Raise ConfigError if a listener is open to other machines without protection and is not listed in `insecure`."""
-    problems = [problem for name in config.listeners() if (problem := listener_exposure(config, name))]
-    if problems:
-        raise ConfigError(source, problems)
-
-
-def listener_exposure(config: NodeConfig, listener: str) -> str | None:
-    """Return the error message for a listener that other machines could use without protection, or None."""
-    if config.listen.is_loopback_only(listener) or listener in config.insecure:
-        return None
-    problem = exposure_problem(listener, config.tls_for(listener), config.admin)
-    return problem and f"listen.{listener} = {toml_value(listen_value(config.listen.addresses(listener)))}: {problem}"
-
-
-def enable_problem(config: NodeConfig, service: str) -> str | None:
-    """Return why the configuration does not allow the node to serve a service that is enabled later, or None."""
-    if service in config.services:
-        return None  # It is checked when the configuration is loaded.
-    missing = config.service_configs[service].missing_settings()
-    problems = "; ".join(f"{service}.{key} is not set: {hint}" for key, hint in missing.items())
-    names = listeners_of([service])
-    conflicts = _listener_conflicts({name: config.listen.addresses(name) for name in names})
-    return (
-        problems
-        or "; ".join(f'{key} = "{value}": {problem}' for key, value, problem in conflicts)
-        or "; ".join(problem for name in names if (problem := listener_exposure(config, name)))
-        or None
-    )
-
-
-def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
-    """Return what restricts access to each listener, so that `quorate status` can compare the nodes.
-
-    The values are "loopback" (only this machine can connect), "tls" (plaintext is rejected), and the credentials that
-    are required: "certificate", "secret", "token", "authentication" (within the service's protocol), or for the admin
-    listener "login" (a certificate or a token).
-    """
-    result = {}
-    for name, address in config.listeners().items():
-        if address == NO_ADDRESS:
-            continue
-        tls = config.tls_for(name)
-        needs_tls = tls is not None and name not in config.insecure
-        applies = {"loopback": config.listen.is_loopback_only(name), "tls": needs_tls}
-        if name == "admin":
-            applies["login"] = config.admin.has_tokens or (tls is not None and tls.ca is not None)
-        elif name == "peer":
-            applies |= {"certificate": needs_tls, "secret": config.secret_file is not None}
-        else:
-            applies["certificate"] = needs_tls and tls is not None and tls.client_ca is not None
-            applies["token"] = name in SERVICES and config.service_configs[name].caller_token_file() is not None
-            schemes = config.service_configs[name].required_schemes() if name in SERVICES else ()
-            applies["authentication"] = bool(schemes) and "digest" not in schemes  # Any password gives a digest.
-        result[name] = [protection for protection, is_set in applies.items() if is_set]
-    return result
+    def is_optional(self, credential: str) -> bool:
+        """Return whether `optional_credentials` lists a credential or its listener."""
+        return credential in self.optional_credentials or listener_of(credential) in self.optional_credentials
 
 
 def config_to_dict(config: NodeConfig) -> dict[str, Any]:
@@ -593,6 +550,7 @@ def render_config(config: NodeConfig, listeners: Collection[str] = ()) -> str:
         *([f"join = {str(config.join).lower()}"] if config.join is not None else []),
         *([f"secret_file = {toml_value(config.secret_file)}"] if config.secret_file is not None else []),
         *([f"insecure = {toml_value(config.insecure)}"] if config.insecure else []),
+        *([f"optional_credentials = {toml_value(config.optional_credentials)}"] if config.optional_credentials else []),
         *(["disable_protobuf_trim = true"] if config.disable_protobuf_trim else []),
         "",
         "[members]",
@@ -854,7 +812,7 @@ class _NodeConfigReader(SettingsReader):
             if not addresses[name]:
                 return None
         in_use = {name: addresses[name] for name in ("peer", "admin", *listeners_of(services))}
-        for conflict in _listener_conflicts(in_use):
+        for conflict in listener_conflicts(in_use):
             self.report_invalid(*conflict)
         primary = {name: each[0] for name, each in addresses.items()}
         secondary = {name: each[1:] for name, each in addresses.items() if each[1:]}
@@ -967,7 +925,7 @@ def parse_services(names: object) -> tuple[str, ...]:
     return tuple(name for name in SERVICES if name in names)
 
 
-def _listener_conflicts(addresses: Mapping[str, Iterable[Address]]) -> Iterator[tuple[str, str, str]]:
+def listener_conflicts(addresses: Mapping[str, Iterable[Address]]) -> Iterator[tuple[str, str, str]]:
     """Yield the key, value and problem of each listener that would bind the same port as an earlier one."""
     named = [(name, address) for name, each in addresses.items() for address in each]
     for (other, other_address), (name, address) in itertools.combinations(named, 2):

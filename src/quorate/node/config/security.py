@@ -21,6 +21,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
+from quorate.common.security import required_credentials as credentials
 from quorate.common.text import split_list
 from quorate.node.config.reader import SettingsReader
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES
@@ -31,6 +32,30 @@ LISTENERS: Final = ("peer", "admin", *CLIENT_LISTENERS)
 TLS_LISTENERS: Final = ("peer", "admin", *SERVICES)
 """The listeners that can use TLS."""
 AUDIT_REQUEST_TYPES: Final = ("reads", "writes")
+
+
+def _setting(key: str, value: str) -> str:
+    section, _, name = key.partition(".")
+    return f"{key} (`{name} = {value}` in [{section}])"
+
+
+CREDENTIAL_SETTINGS: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        credentials.ADMIN_LOGIN: "tls.ca, or " + _setting("admin.operator_token_file", '"FILE"'),
+        **{credentials.certificate_on(service): _setting("tls.client_ca", '"FILE"') for service in SERVICES},
+        credentials.CONSUL_ACL: _setting("consul.acl_enabled", "true"),
+        credentials.CONSUL_TOKEN: _setting("consul.acl_enabled", "true") + ' with the default policy "deny"',
+        credentials.ETCD_USER: _setting("etcd.require_users", "true"),
+        credentials.OBJECTS_TOKEN: _setting("objects.token_file", '"FILE"'),
+        credentials.ZOOKEEPER_LOGIN: _setting("zookeeper.require_authentication", '["sasl"]'),
+    }
+)
+"""Every credential that a cluster can require, with the setting that makes a node require it."""
+ENFORCEABLE_WITHOUT_SETTING: Final = frozenset(
+    (credentials.ADMIN_LOGIN, credentials.CONSUL_ACL, credentials.CONSUL_TOKEN, credentials.ETCD_USER)
+)
+"""The credentials that every node can check, because they are replicated or the node creates its own."""
+OPTIONAL_CREDENTIAL_NAMES: Final = ("admin", *CLIENT_LISTENERS, *sorted(CREDENTIAL_SETTINGS))
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +72,7 @@ class TlsConfig:
     """The path of the certificate's private key. The file must be unencrypted and not world-readable."""
     client_ca: Path | None = path_setting("PEM file")
     """The path of the CA certificates for service clients. If set, clients must present a certificate signed by one of
-    these CAs. If unset, clients need no certificate.
+    these CAs, unless it is in `optional_credentials`.
     """
     ca: Path | None = path_setting("PEM file")
     """The path of the CA certificates that sign the certificates of nodes, operators and observers. Connections between
@@ -63,7 +88,8 @@ class TlsConfig:
 class AdminConfig:
     """The `[admin]` section: access to the admin API, in addition to certificates signed by `tls.ca`.
 
-    Without a token file and without `tls.ca`, every client that can connect is an operator.
+    Without a token file and without `tls.ca`, every client that can connect is an operator, until the cluster protects
+    any data. The node then requires the token that it writes to `operator.token` in its data directory.
     """
 
     operator_token_file: Path | None = path_setting("file with one token per line")
@@ -147,24 +173,3 @@ def read_insecure(reader: SettingsReader) -> tuple[str, ...]:
         reader.report_invalid("insecure", value, f"must be true, false, or a list of {', '.join(LISTENERS)}")
         return ()
     return tuple(name for name in LISTENERS if name in value)
-
-
-def exposure_problem(listener: str, tls: TlsConfig | None, admin: AdminConfig) -> str | None:
-    """Return why it is unsafe to expose this listener to other machines, or None if it is protected."""
-    if listener in CLIENT_LISTENERS and listener not in TLS_LISTENERS:
-        return (
-            f'other machines can connect, and this listener cannot use TLS. Set insecure = ["{listener}"] if you '
-            "trust every machine that can connect"
-        )
-    if tls is None:
-        required_keys = "tls.cert, tls.key and tls.ca" if listener == "peer" else "tls.cert and tls.key"
-        return (
-            f"other machines can connect, and the traffic is not encrypted. Set {required_keys} (`quorate certs` "
-            f'creates the files), or insecure = ["{listener}"] if you trust every machine that can connect'
-        )
-    if listener == "admin" and tls.ca is None and not admin.has_tokens:
-        return (
-            "any client that connects could change the cluster. Set tls.ca to require operator certificates, "
-            'admin.operator_token_file to require tokens, or insecure = ["admin"]'
-        )
-    return None

@@ -19,12 +19,12 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
+from quorate.node.config.access import check_exposed_listeners
 from quorate.node.config.config import (
     SETTING_KEYS,
     ConfigError,
     NodeConfig,
     SettingValue,
-    check_exposed_listeners,
     load_config,
     make_config,
 )

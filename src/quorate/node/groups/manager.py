@@ -63,7 +63,9 @@ class GroupManager:
         factory: ReplicaFactory,
         runner: ReplicaRunner,
         collect_reports: Callable[[int], Awaitable[Mapping[int, ServiceReport | None]]],
+        on_members_recovered: Callable[[ClusterStore], None],
     ) -> None:
+        """`on_members_recovered` receives the cluster store as of the end of the recovered log."""
         self._config = config
         self._runtime = runtime
         self._data_dir = data_dir
@@ -76,6 +78,7 @@ class GroupManager:
         self._factory = factory
         self._runner = runner
         self._collect_reports = collect_reports
+        self._on_members_recovered = on_members_recovered
         self._node_id = config.node
         self._groups: Mapping[int, ReplicatedGroup] = runner.groups
         self._cluster_record = GroupRecord(CLUSTER_GROUP, CLUSTER_SERVICE, data_dir.protocols[CLUSTER_SERVICE])
@@ -95,7 +98,9 @@ class GroupManager:
         cluster = await self._factory.load(self._cluster_record)
         if metadata.topology is not None:
             self._admission.fence(metadata.topology.lost_incarnations)
-        self._check_role()
+        latest_members = data_dir.latest_members(self._members)
+        self._check_role(latest_members)
+        self._on_members_recovered(latest_members)
         records = self._first_records() if metadata.is_first_start else metadata.sorted_records()
         if self._catalog.has_fixed_services and records:
             self._check_fixed_services(records)
@@ -108,7 +113,7 @@ class GroupManager:
         ]
         await router_set.load(data_dir.local_logs, first_shards)
         if router_set.routers:
-            self._admission.set_recovered_members(data_dir.latest_members(self._members))
+            self._admission.set_recovered_members(latest_members)
         # Modify the data directory only after everything has loaded successfully.
         data_dir.enable_writes()
         if metadata.is_first_start:
@@ -131,9 +136,9 @@ class GroupManager:
             if name != CLUSTER_SERVICE
         ]
 
-    def _check_role(self) -> None:
+    def _check_role(self, members: ClusterStore) -> None:
         """Raise `IdentityMismatchError` if the configuration has another role than this data directory joined with."""
-        member = self._data_dir.latest_members(self._members).member(self._node_id)
+        member = members.member(self._node_id)
         is_current = member is not None and member.incarnation == self._data_dir.identity.incarnation
         if member is not None and is_current and member.is_data_node != self._config.is_data_node:
             raise IdentityMismatchError(describe_role_mismatch(member))

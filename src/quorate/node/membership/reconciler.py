@@ -26,11 +26,13 @@ from quorate.node.storage.disk_space import DiskSpace
 from quorate.services.membership.commands import (
     AnyCommand,
     BindIncarnation,
+    CredentialReport,
     FormCluster,
     JoinDataNode,
     Member,
     NodeLabels,
     Promote,
+    ReportCredentials,
     Resync,
     SetLabels,
     Swap,
@@ -57,6 +59,7 @@ STALE_MEMBERSHIP_TIMEOUT_MS = 5_000
 """The membership is stale after this long without a cluster group leader, if peers report a newer one."""
 JOIN_REQUEST_TTL_MS = 5_000
 """A join request expires if the node has not repeated it for this long."""
+_UNLOGGED_COMMANDS = (VersionReached, UpdateAddresses, SetLabels, ReportCredentials)
 
 
 class MembershipReconciler:
@@ -80,6 +83,7 @@ class MembershipReconciler:
         runs_groups: Callable[[NodeId, Collection[int]], bool],
         poll_drain: Callable[[NodeId], bool],
         best_successors: Callable[[ReplicatedGroup, Collection[NodeId]], list[NodeId]],
+        due_credential_report: Callable[[], CredentialReport | None],
         metrics: NodeMetrics,
     ) -> None:
         self._driver = driver
@@ -100,6 +104,7 @@ class MembershipReconciler:
         self._poll_drain = poll_drain
         """Pauses a member's activities, and returns whether the running ones have ended."""
         self._best_successors = best_successors
+        self._due_credential_report = due_credential_report
         self._metrics = metrics
         self._next_step_ms = 0
         self._submitted_at_ms: dict[bytes, int] = {}
@@ -268,7 +273,7 @@ class MembershipReconciler:
     # --- this node's own record --------------------------------------------------------------
 
     def _publish_own_record(self, now_ms: int) -> None:
-        """Publish this node's addresses, name and labels, so that they are known even while it is down."""
+        """Publish this node's addresses, name, labels and credentials, so that they are known even while it is down."""
         member = self._store.member(self._config.node)
         if member is None or member.incarnation != self._identity.incarnation:
             return
@@ -287,6 +292,8 @@ class MembershipReconciler:
         labels = NodeLabels(config.placement.host, config.placement.zone)
         if self._store.sharding.labels.get(config.node, NodeLabels()) != labels:
             self._submit(SetLabels(config.node, self._identity.incarnation, labels), now_ms)
+        if (report := self._due_credential_report()) is not None:
+            self._submit(ReportCredentials(config.node, self._identity.incarnation, report), now_ms)
 
     def _submit(self, command: AnyCommand, now_ms: int) -> None:
         """Submit a command to the cluster group, unless it was submitted recently or there is no leader."""
@@ -307,7 +314,7 @@ class MembershipReconciler:
             if result.problem != self._last_rejection:
                 self._last_rejection = result.problem
                 _log.warning("the cluster group rejected %s: %s", type(command).__name__, result.problem)
-        elif result.changed and not isinstance(command, VersionReached | UpdateAddresses | SetLabels):
+        elif result.changed and not isinstance(command, _UNLOGGED_COMMANDS):
             self._metrics.member_resyncs += isinstance(command, Resync)
             _log.info("membership version %d: %s", result.version, _describe_command(command))
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from quorate.common.docs_links import docs_link
+from quorate.common.security.required_credentials import listener_of
 from quorate.net.wire.admin import Condition, GroupStatus, HealthCheck, NodeStatus, Severity
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.readiness import is_isolated, replica_duty, replica_states
@@ -112,6 +113,14 @@ SERVICE_FAILING: Final = ConditionType(
     "The node cannot serve an enabled service, for example because its port is in use.",
     "fix the error in the node's log, then restart it if needed",
 )
+CREDENTIALS_MISSING: Final = ConditionType(
+    "credentials_missing",
+    Severity.CRITICAL,
+    (HealthCheck.READY, HealthCheck.READY_EVENTUAL, HealthCheck.HEALTH),
+    "The cluster requires a credential that the node has no setting for, so it refuses all clients of that service. "
+    "The node stays ready if its configuration declares the credential to be optional.",
+    "add the setting that the message names, and restart the node",
+)
 SERVICE_STARTING: Final = ConditionType(
     "service_starting", Severity.WARNING, _NOT_SERVING, "The listener of a service is not open yet.", _LAG_ADVICE
 )
@@ -195,6 +204,7 @@ CONDITION_TYPES: Final = (
     ISOLATED,
     NO_SERVICE,
     SERVICE_FAILING,
+    CREDENTIALS_MISSING,
     SERVICE_STARTING,
     QUOTA_REACHED,
     NO_LEADER,
@@ -307,6 +317,11 @@ def _service_conditions(status: NodeStatus) -> Iterator[Condition]:
         yield NO_SERVICE.report(f"no service runs on {node}: {cause}")
     for service, problem in status.service_problems.items():
         yield SERVICE_FAILING.report(f"{node} cannot serve {service}: {problem}", service)
+    credentials = status.credentials
+    for name, message in credentials.missing.items():
+        yield CREDENTIALS_MISSING.report(message, listener_of(name), stays_ready=name in credentials.optional)
+    if not credentials.is_recorded:
+        yield CATCHING_UP.report(f"{node} has not reported its credential settings to the cluster yet")
     for service in is_open:
         if not is_open[service] and service not in status.service_problems:
             yield SERVICE_STARTING.report(f"{node} is still starting {service}", service)

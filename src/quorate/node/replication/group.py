@@ -238,7 +238,7 @@ class ReplicatedGroup:
         """The current entry is applied only once the data directory has this format; 0 if it does not wait."""
         self.opened = asyncio.Event()
         """Set once the frontend serves clients."""
-        self._has_applied_read_index = False
+        self.has_applied_read_index = False
         """Whether the replica has caught up since it started. The frontend opens earlier if there is no leader."""
         self._next_read_id = 1
         self._queued_reads: list[Callable[[bool], None]] = []
@@ -365,7 +365,7 @@ class ReplicatedGroup:
             term_label=self.protocol.describe_term(status.term),
             ready=status.ready and self.opened.is_set(),
             serving=self.opened.is_set(),
-            has_applied_read_index=self._has_applied_read_index,
+            has_applied_read_index=self.has_applied_read_index,
             asleep=self.is_asleep,
             protocol_state=status.protocol_state,
             voters=tuple(status.voters),
@@ -694,7 +694,7 @@ class ReplicatedGroup:
 
     def _request_first_read_index(self) -> None:
         """Keep one read index pending until the replica has caught up. No client reads from a node that is unready."""
-        if self._has_applied_read_index or self.leadership.leader is None:
+        if self.has_applied_read_index or self.leadership.leader is None:
             return
         if not (self._queued_reads or self._in_flight_reads or self._confirmed_reads):
             self.read_index(lambda is_confirmed: None)
@@ -792,7 +792,7 @@ class ReplicatedGroup:
         ready = [item for item in self._confirmed_reads if item[0] <= self.applied_index]
         if not ready:
             return
-        self._has_applied_read_index = True
+        self.has_applied_read_index = True
         self._confirmed_reads = [item for item in self._confirmed_reads if item[0] > self.applied_index]
         for _, callbacks in ready:
             for callback in callbacks:

@@ -13,25 +13,31 @@ from __future__ import annotations
 
 import contextlib
 import enum
-from collections.abc import Mapping
+import logging
+from collections.abc import Callable, Collection, Mapping
 from http import HTTPStatus
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from quorate.common.security.certificate_identity import IdentityKind
+from quorate.common.security.local_token import write_local_token
 from quorate.common.security.principal import AuthMethod, Principal
+from quorate.common.security.required_credentials import ADMIN_LOGIN
 from quorate.net.http1.messages import (
     Request,
     Response,
     json_response,
 )
 from quorate.net.http1.rebinding import HostPolicy, normalize_host
+from quorate.node.config.address import NO_ADDRESS
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.reader import keys_of
 from quorate.node.security.bearer_tokens import SingleTokenFile, TokenFile
 from quorate.node.security.browser_sessions import BrowserSessions
 from quorate.node.security.password_file import PasswordFile
+
+_log = logging.getLogger(__name__)
 
 
 class Permission(enum.IntEnum):
@@ -98,10 +104,13 @@ class Authorizer:
             if "token" in key.metadata and (path := getattr(service_config, key.name)) is not None
         }
         self._cluster = config.cluster
-        self.is_open = not self._tokens and (tls is None or tls.ca is None)
-        """True if no authentication is configured, so that every caller is an operator. Such a listener is open to
-        other machines only if it is listed in `insecure`.
-        """
+        self._config = config
+        self._has_credentials = config.has_admin_credentials()
+        self.protected_listeners: Callable[[], Collection[str]] = tuple
+        """Returns the listeners that need credentials for any of their data (see `CredentialRule`)."""
+        self.local_token_file: Path | None = None
+        """The file that `provide_local_token` has written."""
+        self._local_token_error = ""
         self._cert_path = tls.cert if tls is not None else None
         self._configured_hosts = {normalize_host(host) for host in config.hosts() if host}
         self._hosts = HostPolicy("admin.allowed_hosts", config.admin.allowed_hosts, self.is_own_host)
@@ -112,6 +121,32 @@ class Authorizer:
             name: service_tls.client_ca if service_tls is not None else None
             for name, service_tls in clients_tls.items()
         }
+
+    @property
+    def is_open(self) -> bool:
+        """Whether every caller is an operator, because the node has no admin credentials and nothing is protected."""
+        return not (self._has_credentials or self.protected_listeners())
+
+    @property
+    def allows_anonymous_monitoring(self) -> bool:
+        """Whether callers without credentials may read the status and the metrics."""
+        return self._config.is_optional(ADMIN_LOGIN)
+
+    def provide_local_token(self) -> None:
+        """Create an operator token in the data directory, if the admin listener needs credentials and has none."""
+        config = self._config
+        if self._has_credentials or self.local_token_file or config.listen.admin == NO_ADDRESS or self.is_open:
+            return
+        try:
+            path = write_local_token(config.data, *config.listen.admin)
+            self._tokens["operator"] = TokenFile("the local operator token", "operator", path)
+        except OSError as error:
+            if str(error) != self._local_token_error:
+                _log.error("cannot write an operator token, so set admin.operator_token_file: %s", error)
+            self._local_token_error = str(error)
+        else:
+            self.local_token_file = path
+            _log.info("the cluster is protected, so the admin listener requires the token in %s", path)
 
     def refresh(self) -> list[str]:
         """Reload the token and password files and the certificate's host names. Return the files' errors."""
@@ -169,12 +204,15 @@ class Authorizer:
             ROLE_PERMISSIONS[holder.kind] if holder is not None and holder.cluster == self._cluster else Permission.NONE
         )
 
-    def is_operator(self, principal: Principal, service: str) -> bool:
+    def is_operator(self, principal: Principal, service: str, *, is_checked_by_service: bool = False) -> bool:
         """Return whether a connection to a client port has an operator's permissions.
 
         A client port never grants more than the admin listener does. A certificate counts only if the same CA signs for
         both listeners, because a separate client CA could issue operator certificates at will.
+        See `ClusterAdmin.is_authorized` for `is_checked_by_service`.
         """
+        if is_checked_by_service and not self._has_credentials and {*self.protected_listeners()} <= {service}:
+            return True
         client_ca = self._client_cas.get(service)
         return self.is_open or (
             client_ca is not None

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from quorate.common.security.required_credentials import listener_of
 from quorate.consensus.api.replica import Message
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication import messages
 from quorate.services.common.schema_registry import RunSchema, SetRetirement
 from quorate.services.common.shard_map import FIRST_SHARD
 from quorate.services.membership import commands
+from quorate.services.membership.credentials import DATA_NODE_LISTENER
 from quorate.services.membership.store import ClusterStore
 
 _STATUS_MESSAGES: Final = (
@@ -64,6 +66,9 @@ def _may_submit(node: int, encoded: bytes, members: ClusterStore) -> bool:
     match command:
         case commands.UpdateAddresses() | commands.SetLabels():
             return command.node == node
+        case commands.ReportCredentials(report=report):
+            is_about_objects = all(listener_of(name) in ("admin", DATA_NODE_LISTENER) for name in report.required)
+            return command.node == node and is_about_objects
         case commands.VersionReached(group=group):
             return members.replica_set(group) is not None or members.directory.is_dropped(group)
         case commands.FinishSlotMove():

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from quorate.common.security.certificate_identity import CertificateIdentity
+from quorate.common.security.required_credentials import certificate_on
 from quorate.common.user_files import read_bytes
 from quorate.net.tls.contexts import EncryptedKeyError, check_handshake, peer_client_context, server_context
 from quorate.net.tls.credentials import TlsCredentials
@@ -87,6 +88,7 @@ def load_tls_files(config: NodeConfig, listener: str) -> TlsFiles | None:
         listener,
         tls,
         ClientCertPolicy.ADMINS if listener == "admin" else ClientCertPolicy.CLIENTS,
+        is_certificate_optional=config.is_optional(certificate_on(listener)),
         allows_plaintext=is_local_admin or listener in config.insecure,
         protocols=SERVICES[listener].alpn if listener in SERVICES else (),
         node=node,
@@ -120,6 +122,7 @@ class TlsFiles:
         tls: TlsConfig,
         policy: ClientCertPolicy,
         *,
+        is_certificate_optional: bool = False,
         allows_plaintext: bool = False,
         protocols: tuple[str, ...] = (),
         node: NodeRequirements | None = None,
@@ -128,6 +131,7 @@ class TlsFiles:
         self.listener = listener
         self._tls = tls
         self._policy = policy
+        self._is_certificate_optional = is_certificate_optional or policy is ClientCertPolicy.ADMINS
         self._protocols = protocols
         self._node = node
         self._file_stats = self._stat_files()
@@ -233,7 +237,7 @@ class TlsFiles:
     def _load_contexts(self, loaded: Certificates) -> tuple[ssl.SSLContext, ssl.SSLContext | None]:
         """Return the server context and, for the peer listener, the client context. Raises OSError."""
         tls, ca_path = self._tls, self._ca_path
-        verify_mode = ssl.CERT_OPTIONAL if self._policy is ClientCertPolicy.ADMINS else ssl.CERT_REQUIRED
+        verify_mode = ssl.CERT_OPTIONAL if self._is_certificate_optional else ssl.CERT_REQUIRED
         try:
             context = server_context(tls.cert, tls.key, ca_path, verify_mode=verify_mode, protocols=self._protocols)
             is_node = self._policy is ClientCertPolicy.NODES and ca_path is not None

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quorate.common.security.outbound_policy import NETWORK_RULE, AllowList
+from quorate.common.security.required_credentials import CONSUL_ACL, CONSUL_TOKEN
 from quorate.services.config import ServiceConfig
 from quorate.services.consul.dns_settings import (
     DEFAULT_UDP_BYTES,
@@ -85,7 +86,9 @@ class ConsulConfig(ServiceConfig):
     limit shortens has the TC flag. HAProxy does not repeat such a query over TCP, so set 8192 for it.
     """
     acl_enabled: bool = False
-    """Whether requests are checked against ACL tokens. All nodes enforce ACLs as long as one of them enables them."""
+    """Whether requests are checked against ACL tokens. All nodes enforce ACLs as soon as one of them enables them,
+    and until every member lists `consul.acl` and `consul.token` in `optional_credentials`.
+    """
     acl_default_policy: str = "deny"
     """Whether to `allow` or `deny` a request that no ACL rule covers. If nodes differ, all of them deny it."""
     acl_management_token_file: Path | None = token_setting("UUID", UUID.pattern)
@@ -99,8 +102,10 @@ class ConsulConfig(ServiceConfig):
     is unusable, the ACLs permit no query.
     """
 
-    def required_schemes(self) -> tuple[str, ...]:
-        return ("token",) if self.acl_enabled and self.acl_default_policy == "deny" else ()
+    def credentials(self) -> tuple[str, ...]:
+        if not self.acl_enabled:
+            return ()
+        return (CONSUL_ACL, CONSUL_TOKEN) if self.acl_default_policy == "deny" else (CONSUL_ACL,)
 
     def agent_name(self, node: int) -> str:
         return self.node_name or ("quorate" if self.shared_agent else f"node-{node}")

@@ -19,6 +19,7 @@ from typing import Final
 from quorate.common.runtime.memory import WATCHES
 from quorate.common.runtime.scheduler import Priority, Worker
 from quorate.common.runtime.steps import TURN_WORK, Steps
+from quorate.common.security.required_credentials import ETCD_USER
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.grpc.api import Call, Method, ServerOptions, StreamingMethod, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
@@ -46,13 +47,13 @@ from quorate.services.etcd.rpc.audit_interceptor import with_audit
 from quorate.services.etcd.rpc.auth import AuthServer
 from quorate.services.etcd.rpc.auth_interceptor import AuthInterceptor
 from quorate.services.etcd.rpc.auto_compaction import AutoCompactor
+from quorate.services.etcd.rpc.caller_interceptor import restrict_callers
 from quorate.services.etcd.rpc.cluster import ClusterServer
 from quorate.services.etcd.rpc.health import HealthServer
 from quorate.services.etcd.rpc.kv import KvServer, limit_txn_size
 from quorate.services.etcd.rpc.lock_election import LockElectionServer
 from quorate.services.etcd.rpc.maintenance import ETCD_VERSION, MaintenanceServer
 from quorate.services.etcd.rpc.member_info import MemberDirectory
-from quorate.services.etcd.rpc.observer_interceptor import restrict_observers
 from quorate.services.etcd.rpc.require_leader import RequireLeaderInterceptor
 from quorate.services.etcd.rpc.revision_times import RevisionTimes
 from quorate.services.etcd.store.result import Result
@@ -99,6 +100,7 @@ class EtcdFrontend:
         self._header = HeaderWriter(etcd_cluster_id(cluster_id), etcd_member_id(cluster_id, node_id))
         self._header.set_term(group.leadership.term)
         self._tokens = tokens
+        self._is_awaiting_users = False
         self._authenticator = Authenticator(store, tokens, group.now_ms(), config.connections.identify)
         assert config.cluster is not None
         self._auth_interceptor = AuthInterceptor(self._authenticator, group, config.cluster)
@@ -292,8 +294,13 @@ class EtcdFrontend:
             **methods,
             **{path: StreamingMethod(require_leader.streaming(open_stream)) for path, open_stream in elections.items()},
         }
-        # Without TLS no client has a certificate, so requests skip the check.
-        return methods if self._config.credentials is None else restrict_observers(methods, self._config.audit)
+        return restrict_callers(methods, self._must_wait_for_users, self._config.audit)
+
+    def _awaits_users(self) -> bool:
+        return ETCD_USER in self._config.required_credentials.names and not self._store.auth_store.enabled
+
+    def _must_wait_for_users(self, call: Call) -> bool:
+        return self._awaits_users() and not self._auth_interceptor.is_operator(call)
 
     # --- called by the node --------------------------------------------------------------------
 
@@ -320,6 +327,9 @@ class EtcdFrontend:
         return self._server.listener.port
 
     def tick(self, now_ms: int) -> None:
+        was_awaiting_users, self._is_awaiting_users = self._is_awaiting_users, self._awaits_users()
+        if self._is_awaiting_users and not was_awaiting_users:
+            self._config.connections.evict_all()  # Without authentication, their open streams could use every key.
         self._authenticator.tick(now_ms)
         self._write_queue.tick(now_ms)
         self._read_queue.tick(now_ms)
@@ -348,6 +358,7 @@ class EtcdFrontend:
             "watches": self._watch_manager.watcher_count(),
             "tracked_leases": self.lessor.expiry.tracked_count(),
             "raised_alarms": len(self._store.alarms),
+            "awaits_users": int(self._awaits_users()),
         }
 
     def data_browser(self) -> EtcdBrowser:

@@ -61,6 +61,18 @@ class NodeLabels(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     zone: str = ""
 
 
+class CredentialReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A member's account of its credentials. The names are those of `common.security.required_credentials`, sorted."""
+
+    required: tuple[str, ...] = ()
+    optional: tuple[str, ...] = ()
+    """Those that its configuration declares to be optional, as opposed to merely lacking them."""
+    unchecked: tuple[str, ...] = ()
+    """Those without which it has served callers since the cluster last required them."""
+    protected_services: tuple[str, ...] = ()
+    """The services in which clients have stored users or ACLs. A data node has no replica to learn that from."""
+
+
 class Command(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The base class of all membership commands."""
 
@@ -310,6 +322,20 @@ class ChangeSchemas(Command, frozen=True, tag="ChangeSchemas"):
     change: SchemaChange
 
 
+class ReportCredentials(Command, frozen=True, tag="ReportCredentials"):
+    """Records a member's credentials, from format 27."""
+
+    node: int
+    incarnation: str
+    report: CredentialReport
+
+
+class RequireCredentials(Command, frozen=True, tag="RequireCredentials"):
+    """Makes a restored cluster require credentials that its backup does not record, from format 27."""
+
+    names: tuple[str, ...]
+
+
 AnyCommand: TypeAlias = (
     FormCluster
     | Add
@@ -339,6 +365,8 @@ AnyCommand: TypeAlias = (
     | StartEpoch
     | FinishRecovery
     | ChangeSchemas
+    | ReportCredentials
+    | RequireCredentials
 )
 
 _DECODER: Final = msgspec.msgpack.Decoder(AnyCommand)

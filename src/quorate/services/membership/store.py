@@ -15,7 +15,8 @@ The store also holds the group directory (see `group_registry`). A change of one
 other groups or the membership version. A member cannot leave while an explicit replica set lists it, and a
 membership change waits only for the explicit sets that contain a changed member. Shards are in `sharding`, and
 their recovery, which does not wait for a pending change, is in `recovery`.
-The schemas of the user's code are in `quorate.services.common.schema_registry`.
+The schemas of the user's code are in `quorate.services.common.schema_registry`, and the credentials that the
+cluster requires are in `credentials`.
 
 A rejected command changes nothing.
 """
@@ -60,6 +61,8 @@ from quorate.services.membership.commands import (
     Rebalance,
     Recover,
     Remove,
+    ReportCredentials,
+    RequireCredentials,
     Resync,
     SetLabels,
     SetLeaderZone,
@@ -71,6 +74,7 @@ from quorate.services.membership.commands import (
     VersionReached,
     decode,
 )
+from quorate.services.membership.credentials import CredentialState
 from quorate.services.membership.directory import (
     GroupDirectory,
     GroupRecord,
@@ -115,7 +119,14 @@ class _MembershipState(msgspec.Struct, frozen=True, array_like=True):
     schemas: SchemaRegistry
 
 
+class _StateWithCredentials(_MembershipState, frozen=True):
+    """The layout from the first report of credentials onward. A release that would ignore them refuses it."""
+
+    credentials: CredentialState = CredentialState()
+
+
 _FORMAT: Final = 2
+_FORMAT_WITH_CREDENTIALS: Final = 3
 
 
 class ClusterStore:
@@ -140,6 +151,7 @@ class ClusterStore:
         """The permanently retired incarnations, each with the ID of the node that it belonged to."""
         self.sharding = ShardingState()
         self.schemas = SchemaRegistry()
+        self.credentials = CredentialState()
         shards = self._shards = ShardingCommands(self)
         registry = GroupRegistry(self, self._finish_change_if_complete, shards.on_service_dropped)
         self.group_registry: GroupRegistry = registry
@@ -173,6 +185,8 @@ class ClusterStore:
             StartEpoch: recovery.start_epoch,
             FinishRecovery: recovery.finish_recovery,
             ChangeSchemas: self._change_schemas,
+            ReportCredentials: self._report_credentials,
+            RequireCredentials: self._require_credentials,
         }
 
     # --- queries -----------------------------------------------------------------------------
@@ -335,12 +349,12 @@ class ClusterStore:
         if self.version != version:
             self.group_registry.advance_unaffected_groups(version, members)
         self._prune_schemas()
+        self.credentials = self.credentials.settled(self.members)
         return MembershipResult(self.version, None, self.serialize() != before, group)
 
     def serialize(self) -> bytes:
         """Encode the whole state. Equal states produce equal bytes."""
-        state = _MembershipState(
-            _FORMAT,
+        fields = (
             self.cluster_id,
             self.version,
             [self.members[node] for node in sorted(self.members)],
@@ -351,7 +365,9 @@ class ClusterStore:
             self.sharding,
             self.schemas,
         )
-        return msgspec.msgpack.encode(state)
+        if self.credentials == CredentialState():
+            return msgspec.msgpack.encode(_MembershipState(_FORMAT, *fields))
+        return msgspec.msgpack.encode(_StateWithCredentials(_FORMAT_WITH_CREDENTIALS, *fields, self.credentials))
 
     @classmethod
     def deserialize(cls, data: bytes, cluster_format: int = format_version.FIRST) -> Self:
@@ -368,16 +384,16 @@ class ClusterStore:
             ValueError: The data is malformed.
             UnknownFormatError: This release cannot read the data's format.
         """
-        format_version.check_array_item("the list of members", data, 0, _FORMAT)
+        format_version.check_array_item("the list of members", data, 0, _FORMAT, _FORMAT_WITH_CREDENTIALS)
         try:
-            state = msgspec.msgpack.decode(data, type=_MembershipState)
+            state = msgspec.msgpack.decode(data, type=_StateWithCredentials)
         except (msgspec.DecodeError, ValueError) as error:
             raise ValueError(f"invalid membership state: {error}") from error
         self.cluster_id, self.version = state.cluster_id, state.version
         self.members = {member.node: member for member in state.members}
         self.leaving = {member.node: member for member in state.leaving}
         self.removed, self.sharding = state.removed, state.sharding
-        self.schemas = state.schemas
+        self.schemas, self.credentials = state.schemas, state.credentials
         self.group_registry.reset(state.directory, state.group_versions)
 
     def snapshot(self) -> SnapshotChunks:
@@ -557,6 +573,15 @@ class ClusterStore:
             client_addresses=command.client_addresses,
         )
 
+    def _report_credentials(self, command: ReportCredentials) -> None:
+        if command.incarnation != self.require_member(command.node).incarnation:
+            raise InvalidChangeError(f"node {command.node} is registered with a different data directory")
+        self.credentials = self.credentials.with_report(command.node, command.report)
+
+    def _require_credentials(self, command: RequireCredentials) -> None:
+        self.check_formed()
+        self.credentials = self.credentials.with_required(command.names)
+
     def _change_schemas(self, command: ChangeSchemas) -> None:
         change = command.change
         if command.registry_version != self.schemas.version:
@@ -598,6 +623,7 @@ class ClusterStore:
         version = max(self.version + 1, command.version)
         self._reset_members(command.cluster_id, [survivor], command.founding_records, version)
         self.removed |= removed
+        self.credentials = self.credentials.after_recovery()
         # The new cluster may be started with any code. Its shards have no fence, so they must log it again.
         self.schemas = self.schemas.with_only_members(()).after_recovery()
         self._shards.on_recovered(max(self.sharding.revision_floor, command.revision_floor))

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from quorate.common.security.outbound_policy import NETWORK_RULE, AllowList
+from quorate.common.security.required_credentials import OBJECTS_TOKEN
 from quorate.services.config import ServiceConfig
 from quorate.services.settings import host_names_setting, int_setting, path_setting
 
@@ -26,7 +27,7 @@ class ObjectsConfig(ServiceConfig):
     """
     token_file: Path | None = path_setting("file with one token per line")
     """The path of a file of bearer tokens, with `TOKEN` or `NAME TOKEN` on each line. If set, callers must present one
-    of the tokens. If unset, any client that can connect may call objects. Methods see NAME as `self.caller`.
+    of the tokens. Methods see NAME as `self.caller`.
     """
     call_timeout_ms: int = int_setting(5_000, 100, 600_000)
     """Milliseconds that a method call may run. A call that takes longer is aborted, and its worker process is
@@ -76,6 +77,9 @@ class ObjectsConfig(ServiceConfig):
         except ValueError:
             requirement = f"must list addresses, networks or host names, without a scheme or port; {NETWORK_RULE}"
             yield "objects.outbound_allow_list", list(self.outbound_allow_list), requirement
+
+    def credentials(self) -> tuple[str, ...]:
+        return () if self.token_file is None else (OBJECTS_TOKEN,)
 
     def caller_token_file(self) -> Path | None:
         return self.token_file

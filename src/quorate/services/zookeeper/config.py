@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from quorate.common.security.required_credentials import ZOOKEEPER_LOGIN
 from quorate.services.config import ServiceConfig
 from quorate.services.settings import REDACTED, int_setting, path_setting, secret_setting
 
@@ -74,6 +75,10 @@ class ZooKeeperConfig(ServiceConfig):
     """Whether superusers may change the cluster's members with `reconfig` (ZooKeeper's `reconfigEnabled`). It also
     adds the client addresses to `/zookeeper/config`, and Curator then connects to those.
     """
+
+    def credentials(self) -> tuple[str, ...]:
+        # Any password gives a digest.
+        return (ZOOKEEPER_LOGIN,) if self.require_authentication and "digest" not in self.require_authentication else ()
 
     def required_schemes(self) -> tuple[str, ...]:
         return self.require_authentication

@@ -91,7 +91,7 @@ class ZooKeeperFrontend:
         store.on_events = self._on_events
         self.group = group
         self.config = config
-        auth_policy = AuthPolicy(settings, find_password, group.random)
+        auth_policy = AuthPolicy(settings, find_password, group.random, config.required_credentials)
         self.context: ServerContext[Connection] = ServerContext(store, group, config, auth_policy)
         self.watches = self.context.watches
         store.delivery_estimator = self.watches.delivery_estimator

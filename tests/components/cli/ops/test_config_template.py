@@ -32,14 +32,9 @@ from quorate.cli.ops.config_template import (
 )
 from quorate.cli.run.node import EPILOG
 from quorate.common.security.ip_addresses import is_loopback
+from quorate.node.config.access import check_exposed_listeners, listener_protections
 from quorate.node.config.address import Address, parse_address
-from quorate.node.config.config import (
-    NodeConfig,
-    check_exposed_listeners,
-    config_to_dict,
-    listener_protections,
-    make_config,
-)
+from quorate.node.config.config import NodeConfig, config_to_dict, make_config
 from tests.support.cli.fake_admin_servers import fake_cluster, make_node_status
 from tests.support.paths import ROOT
 

@@ -9,14 +9,8 @@ import pytest
 
 from quorate.common.security.ca import CertificateAuthority
 from quorate.common.security.outbound_policy import DestinationRefused, OutboundPolicy
-from quorate.node.config.config import (
-    ConfigError,
-    NodeConfig,
-    check_exposed_listeners,
-    config_to_dict,
-    listener_protections,
-    make_config,
-)
+from quorate.node.config.access import check_exposed_listeners, listener_protections
+from quorate.node.config.config import ConfigError, NodeConfig, config_to_dict, make_config
 from quorate.node.security.cluster_listeners import _advertised_listener
 from quorate.node.security.tls_reloader import load_tls_files
 

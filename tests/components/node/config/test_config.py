@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorate.node.config.access import check_exposed_listeners, enable_problem
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.config import (
     ConfigError,
@@ -22,8 +23,6 @@ from quorate.node.config.config import (
     StorageConfig,
     TimingConfig,
     TlsConfig,
-    check_exposed_listeners,
-    enable_problem,
     load_config,
     make_config,
     render_config,

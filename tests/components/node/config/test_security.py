@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from quorate.node.config.config import ConfigError, NodeConfig, check_exposed_listeners, make_config, render_config
+from quorate.node.config.access import check_exposed_listeners
+from quorate.node.config.config import ConfigError, NodeConfig, make_config, render_config
 from quorate.node.config.security import AdminConfig, TlsConfig
 
 TLS = {"cert": "a.pem", "key": "a.key"}

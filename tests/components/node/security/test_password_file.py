@@ -6,14 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.node.config.config import (
-    ConfigError,
-    NodeConfig,
-    config_to_dict,
-    listener_protections,
-    make_config,
-    redacted_settings,
-)
+from quorate.node.config.access import listener_protections
+from quorate.node.config.config import ConfigError, NodeConfig, config_to_dict, make_config, redacted_settings
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.password_file import PasswordFile
 

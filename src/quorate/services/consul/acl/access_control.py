@@ -4,8 +4,8 @@ Tokens are resolved against this node's store, and nothing is cached across a ch
 index before it authorizes a request, so a revoked token works only for stale reads on a node that lags.
 
 One node with ACLs disabled would expose all data. Each node therefore records its own `Mode` in the store, and
-enforces the strictest one that any member has recorded. ACLs are in force as soon as one node enables them, and until
-the last node disables them. `acl.Unchecked` covers the writes through a node that has yet to learn of the change.
+enforces the strictest one that any member has recorded. ACLs are in force as soon as one node enables them, and for as
+long as the cluster requires them. `acl.Unchecked` covers the writes through a node that has yet to learn of the change.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from quorate.common.security.required_credentials import CONSUL_ACL, CONSUL_TOKEN, certificate_on
 from quorate.services.consul.acl.management_token import ManagementTokenFile
 from quorate.services.consul.acl.permissions import RuleAuthorizer, rules_of
 from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
@@ -71,8 +72,7 @@ class AccessControl(TokenResolver):
 
     def __init__(self, backend: Backend, read_token: Callable[[str], str | None]) -> None:
         super().__init__(backend)
-        settings = backend.settings
-        self._own_mode = Mode[settings.acl_default_policy.upper()] if settings.acl_enabled else Mode.DISABLED
+        self._own_mode = self._required_mode()
         self.mode = self._own_mode
         """The mode that this node enforces."""
         self._modes: dict[int, Mode] = {}
@@ -84,6 +84,11 @@ class AccessControl(TokenResolver):
         self._is_open = False
         self._is_proposing = False
         self._next_proposal_ms = 0
+
+    def _required_mode(self) -> Mode:
+        """Return the stricter of the configured mode and the one that the cluster requires."""
+        names = self.backend.config.required_credentials.names.union(self.backend.settings.credentials())
+        return Mode.DENY if CONSUL_TOKEN in names else Mode.ALLOW if CONSUL_ACL in names else Mode.DISABLED
 
     def find_token(self, secret: str) -> Token | None:
         """Return the valid token with this secret, or the anonymous token if the secret is empty."""
@@ -134,9 +139,15 @@ class AccessControl(TokenResolver):
         return token is not None and not any(token.links)
 
     def dns_authorizer(self) -> Authorizer:
-        """Return the permissions of DNS queries. An unknown token or an unusable token file allows nothing."""
+        """Return the permissions of DNS queries. An unknown token or an unusable token file allows nothing.
+
+        DNS has no certificates. If those are all that protects the catalog, it answers only if it is named as open.
+        """
+        required = self.backend.config.required_credentials
         uses_file = self.mode and self.backend.settings.dns_token_file is not None
-        if (secret := self._read_token("consul.dns_token_file") if uses_file else "") is not None:
+        is_bypass = certificate_on("consul") in required.names and self.mode is not Mode.DENY and not uses_file
+        secret = self._read_token("consul.dns_token_file") if uses_file else ""
+        if secret is not None and (not is_bypass or "dns" in required.open_listeners):
             with suppress(ConsulError):
                 return self.resolve(secret)
         return RuleAuthorizer((), allows_by_default=False)
@@ -148,6 +159,7 @@ class AccessControl(TokenResolver):
     def _reload(self) -> None:
         self._clear_cache()
         self._management.reload()
+        self._own_mode = self._required_mode()
         self._modes = acl_rows.get_modes(self.backend.store)
         others = {node: mode for node, mode in self._modes.items() if node != self.backend.group.node_id}
         mode = max([self._own_mode, *others.values()])
@@ -194,6 +206,8 @@ class AccessControl(TokenResolver):
         self._reload()
 
     def tick(self, now_ms: int) -> None:
+        if self._is_open and self._own_mode != self._required_mode():
+            self._reload()
         can_propose = self._is_open and not self._is_proposing and now_ms >= self._next_proposal_ms
         if can_propose and (command := self._due_command()) is not None:
             self._is_proposing = True

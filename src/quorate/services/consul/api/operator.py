@@ -21,6 +21,7 @@ from quorate.services.consul.agent.liveness import CONSUL_VERSION, Liveness, age
 from quorate.services.consul.agent.protocol import AGENT_HEADER
 from quorate.services.consul.api.discovery.members import leader_address
 from quorate.services.consul.api.request import EMPTY, Request, Route
+from quorate.services.consul.authorizer import ALLOW_ALL
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import NO_LEADER, PERMISSION_DENIED, ConsulError, ServerError
 
@@ -38,7 +39,8 @@ def require_operator(request: Request, action: str) -> Principal:
     """Return the operator of the cluster who sent the request. Raise `ConsulError` if there is none."""
     http, config = request.http, request.backend.config
     principal = ANONYMOUS if AGENT_HEADER in http.headers else http.principal  # That certificate is not the caller's.
-    if config.cluster is not None and not config.cluster.is_authorized(principal):
+    has_acls = request.authorizer is not ALLOW_ALL
+    if config.cluster is not None and not config.cluster.is_authorized(principal, is_checked_by_service=has_acls):
         scheme, _, token = http.headers.get("authorization", "").partition(" ")
         operator = config.cluster.operator_by_token(token.strip() if scheme.lower() == "bearer" else request.token)
         if operator is None:

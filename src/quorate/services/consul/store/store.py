@@ -13,6 +13,7 @@ import msgspec
 
 from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.common.runtime.steps import STEP_ITEMS, Steps
+from quorate.common.security.required_credentials import CONSUL_ACL, CONSUL_TOKEN
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
 from quorate.services.consul.store import (
@@ -217,6 +218,11 @@ class ConsulStore(State):
         It omits the overhead of tombstones, so that a deletion always frees space. `TombstoneCollector` bounds them.
         """
         return self.table.memory_bytes() - kv_rows.TOMBSTONE_OVERHEAD_BYTES * kv_rows.TOMBSTONES.count(self)
+
+    def stored_credentials(self) -> tuple[str, ...]:
+        """Implement `ProtectableStore`."""
+        mode = max(acl_rows.get_modes(self).values(), default=acl_rows.Mode.DISABLED)
+        return ((), (CONSUL_ACL,), (CONSUL_ACL, CONSUL_TOKEN))[mode]
 
     def stats(self) -> dict[str, int]:
         pause = self.get(restore.PROBES_PAUSED)

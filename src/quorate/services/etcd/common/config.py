@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Self
 
+from quorate.common.security.required_credentials import ETCD_USER
 from quorate.common.text import split_list
 from quorate.common.user_files import absolute_path
 from quorate.services.config import ServiceConfig
@@ -42,6 +43,10 @@ class EtcdConfig(ServiceConfig):
     To prevent DNS rebinding, requests for unknown names get status 421.
     An empty list allows all names, like etcd's `--host-whitelist`. gRPC requests are not checked.
     """
+    require_users: bool = False
+    """Whether the service admits only operators while authentication is off, as it is in a new cluster and after the
+    restore of an early backup. `quorate auth enable` then opens it to the applications.
+    """
     auth_token: str = "simple"
     """The type of auth token that users receive when they authenticate: `simple`, or `jwt,...` with the options of
     etcd's `--auth-token`. Relative key paths are resolved against the configuration file's directory. A node
@@ -76,6 +81,9 @@ class EtcdConfig(ServiceConfig):
     """The number of rounds for which a bulk fan-out waits for its clients to read. Watchers that are still waiting then
     catch up separately.
     """
+
+    def credentials(self) -> tuple[str, ...]:
+        return (ETCD_USER,) if self.require_users else ()
 
     def resolve_paths(self, directory: Path) -> Self:
         options = (

@@ -15,6 +15,13 @@ ALARM_RAISED: Final = ConditionType(
     "A client has raised an etcd alarm, so etcd rejects requests.",
     "find out why the alarm was raised, and disarm it",
 )
+USERS_NOT_ENABLED: Final = ConditionType(
+    "users_not_enabled",
+    Severity.WARNING,
+    (),
+    "The cluster requires etcd users, but authentication is off, so etcd serves only operators.",
+    'run `quorate auth enable`, or add "etcd.user" to optional_credentials on every member',
+)
 
 
 def _find_conditions(status: NodeStatus) -> Iterator[Condition]:
@@ -22,6 +29,12 @@ def _find_conditions(status: NodeStatus) -> Iterator[Condition]:
         if group.frontend.get("raised_alarms"):
             cause = "a client raised an alarm (etcdctl alarm list, etcdctl alarm disarm)"
             yield ALARM_RAISED.report(f"{group.name} is rejecting requests: {cause}", group.name)
+        if group.frontend.get("awaits_users"):
+            yield USERS_NOT_ENABLED.report(
+                f"{group.name} serves only operators until `quorate auth enable`", group.name
+            )
 
 
-ETCD_MONITORING: Final = ServiceMonitoring(condition_types=(ALARM_RAISED,), find_conditions=_find_conditions)
+ETCD_MONITORING: Final = ServiceMonitoring(
+    condition_types=(ALARM_RAISED, USERS_NOT_ENABLED), find_conditions=_find_conditions
+)

@@ -159,6 +159,11 @@ class AuthInterceptor:
         """Return the principal under which an administrative request is audited."""
         return self._operator(call) or self._authenticator.principal(call)
 
+    def is_operator(self, call: Call, *, is_root_checked: bool = False) -> bool:
+        """Return whether the caller is an operator of the cluster. See `ClusterAdmin.is_authorized`."""
+        is_authorized = self._cluster.is_authorized(call.principal, is_checked_by_service=is_root_checked)
+        return is_authorized or self._operator(call) is not None
+
     def _operator(self, call: Call) -> Principal | None:
         """Return the operator whose admin token the request carries, if any."""
         scheme, _, token = call.metadata.get("authorization", "").partition(" ")
@@ -166,11 +171,12 @@ class AuthInterceptor:
 
     def _authorize(self, path: str, requirement: Requirement, call: Call, message: bytes) -> bool:
         """Return whether the caller may make this call, and fail the call if not."""
-        if path in _OPERATOR_METHODS and not (self._cluster.is_authorized(call.principal) or self._operator(call)):
+        is_enabled = self._authenticator.auth_store.enabled
+        if path in _OPERATOR_METHODS and not self.is_operator(call, is_root_checked=is_enabled):
             # Being root is not enough: while authentication is off, any client can enable it and make itself root.
             call.fail(Code.PERMISSION_DENIED, OPERATOR_REQUIRED_MESSAGE)
             return False
-        if not self._authenticator.auth_store.enabled:
+        if not is_enabled:
             return True
         try:
             requirement(self._authenticator.permissions(call), message)

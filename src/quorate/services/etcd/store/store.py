@@ -381,6 +381,10 @@ class EtcdStore:
             data = encode_data(self._keyspace, self.compacted_revision, decoded)
         return crc32(data, crc32(msgspec.msgpack.encode(counters)))
 
+    def stored_credentials(self) -> tuple[str, ...]:
+        """Implement `ProtectableStore`."""
+        return ("etcd.login",) if self.auth_store.enabled else ()
+
     def stats(self) -> dict[str, int]:
         return {
             "keys": len(self._keyspace.live_keys),

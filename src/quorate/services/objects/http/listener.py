@@ -50,6 +50,7 @@ from urllib.parse import quote, unquote
 from msgspec.structs import replace
 
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
+from quorate.common.security.required_credentials import OBJECTS_TOKEN
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.batch import BATCH_PATH
 from quorate.net.http1.messages import (
@@ -448,10 +449,12 @@ class HttpListener:
         if problem := self._hosts.host_problem(request):
             raise RequestError("misdirected", problem)
         if self._authenticate is not None and request.path not in self._pages:
-            if (owner := self._token_owner(request)) is None:
+            if (owner := self._token_owner(request)) is not None:
+                user = owner or request.principal.name or AuthMethod.TOKEN.value
+                self._config.connections.identify(request.peer, user)
+                request.require_while_open(lambda: self._token_owner(request) is not None)
+            elif OBJECTS_TOKEN not in self._config.required_credentials.waived:
                 raise RequestError("unauthorized", "a valid token is required: -H 'authorization: Bearer TOKEN'")
-            self._config.connections.identify(request.peer, owner or request.principal.name or AuthMethod.TOKEN.value)
-            request.require_while_open(lambda: self._token_owner(request) is not None)
         content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
         if request.method == "POST" and content_type != "application/json":
             raise RequestError("unsupported", "the content type must be JSON: -H 'content-type: application/json'")

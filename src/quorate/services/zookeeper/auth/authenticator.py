@@ -24,6 +24,7 @@ from typing import Final
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal, Transport, principal_of
+from quorate.common.security.required_credentials import ZOOKEEPER_LOGIN, RequiredCredentials
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import AuthPacket, Op
@@ -51,8 +52,13 @@ class AuthPolicy:
     """The superusers, SASL users and required schemes that apply to all ZooKeeper connections of a node."""
 
     def __init__(
-        self, settings: ZooKeeperConfig, find_password: Callable[[str], str | None] | None, random: RandomSource
+        self,
+        settings: ZooKeeperConfig,
+        find_password: Callable[[str], str | None] | None,
+        random: RandomSource,
+        credentials: RequiredCredentials | None = None,
     ) -> None:
+        self.credentials: Final = credentials or RequiredCredentials()
         self.required_schemes: Final = frozenset(scheme.encode() for scheme in settings.require_authentication)
         self.find_password: Final = find_password or (lambda user: None)
         self._super_digest = settings.super_digest.encode()
@@ -98,7 +104,7 @@ class Authenticator:
         """The user that the audit log names: the SASL user, otherwise the certificate's, otherwise a digest user."""
         self.sasl_login: tuple[str, str | None] | None = None
         """The connection's entry in `AuthPolicy.logins`."""
-        self.is_admitted = not policy.required_schemes
+        self.is_admitted = not policy.required_schemes or ZOOKEEPER_LOGIN in policy.credentials.waived
         """Whether the connection satisfies `zookeeper.require_authentication`."""
 
     def trust_as_operator(self) -> None:

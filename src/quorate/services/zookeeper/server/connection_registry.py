@@ -40,8 +40,10 @@ class ConnectionRegistry:
         """Register a new connection, and abort it or another one if it exceeds the connection limit."""
         self._connections[connection] = None
         limit = self._context.config.limits.max_connections
-        if not (connection.is_console or self._share.admit(connection, connection.authenticator.principal, limit)):
-            connection.fail("connections", f"exceeds the limit of {self._share.limit(limit)} connections")
+        principal = connection.authenticator.principal
+        if not (connection.is_console or self._share.admit(connection, principal, limit)):
+            reason = self._share.refusal(principal) or f"exceeds the limit of {self._share.limit(limit)} connections"
+            connection.fail("connections", reason)
             return
         self._handshaking[connection] = self._context.group.now_ms()
 

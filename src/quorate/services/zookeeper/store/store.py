@@ -521,6 +521,10 @@ class ZooKeeperStore:
                 fields += (path, kind, node.data_buffer, node.stat, node.acl)
         return crc32(b"".join(fields))
 
+    def stored_credentials(self) -> tuple[str, ...]:
+        """Implement `ProtectableStore`."""
+        return ("zookeeper.acl",) if self.acls.has_restriction else ()
+
     def stats(self) -> dict[str, int]:
         """Return the counts that the status output and the metrics report."""
         return {

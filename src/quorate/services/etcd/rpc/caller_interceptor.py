@@ -1,0 +1,72 @@
+"""Limits some callers to the RPCs that monitoring needs.
+
+These are the clients with an observer certificate, and all but operators while users are required but not enabled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from quorate.common.docs_links import docs_link
+from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE
+from quorate.net.grpc.api import Call, Method, StreamHandler, StreamingMethod, UnaryMethod
+from quorate.net.grpc.status import Code
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.services.api import AuditSink
+from quorate.services.etcd.common.config import ADMIN_METHOD
+from quorate.services.etcd.rpc.require_leader import EndedStream
+
+MONITORING_METHODS: Final = frozenset(
+    {
+        ADMIN_METHOD,
+        "/etcdserverpb.Cluster/MemberList",
+        "/etcdserverpb.Maintenance/Status",
+        "/grpc.health.v1.Health/Check",
+        "/grpc.health.v1.Health/Watch",
+    }
+)
+"""An allowlist, so that a new RPC is denied by default."""
+USERS_REQUIRED_MESSAGE: Final = (
+    "quorate: permission denied: this cluster requires users, but authentication is off, so only operators have access "
+    f"until one runs `quorate auth enable` ({docs_link('operations/access-control.md#etcd-users-and-roles')})"
+)
+
+
+def restrict_callers(
+    methods: Mapping[str, Method], must_wait_for_users: Callable[[Call], bool], audit: AuditSink | None
+) -> Mapping[str, Method]:
+    """Wrap every method except `MONITORING_METHODS`, so that it fails with PERMISSION_DENIED for those callers."""
+    return {
+        path: method if path in MONITORING_METHODS else _restrict(path, method, must_wait_for_users, audit)
+        for path, method in methods.items()
+    }
+
+
+def _restrict(
+    path: str, method: Method, must_wait_for_users: Callable[[Call], bool], audit: AuditSink | None
+) -> Method:
+    def deny(call: Call) -> None:
+        reason = OBSERVER_DENIED_MESSAGE if call.principal.is_observer else USERS_REQUIRED_MESSAGE
+        if audit is not None:
+            audit.record_denial("etcd", call.principal, call.peer, path.rpartition(".")[2], reason)
+        # etcd clients recognize errors by their exact text, so only the audit log has an observer's reason.
+        call.fail(Code.PERMISSION_DENIED, EtcdError.PERMISSION_DENIED.message if call.principal.is_observer else reason)
+
+    if isinstance(method, UnaryMethod):
+
+        def handle(call: Call, message: bytes) -> None:
+            if call.principal.is_observer or must_wait_for_users(call):
+                deny(call)
+            else:
+                method.handle(call, message)
+
+        return UnaryMethod(handle)
+
+    def open_stream(call: Call) -> StreamHandler:
+        if call.principal.is_observer or must_wait_for_users(call):
+            deny(call)
+            return EndedStream()
+        return method.open(call)
+
+    return StreamingMethod(open_stream)
