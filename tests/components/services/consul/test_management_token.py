@@ -68,13 +68,15 @@ def test_old_secret_works_until_the_last_member_has_replaced_it(cluster: ConsulC
     assert [statuses(cluster, secret) for secret in (OLD, NEW, clone)] == [NOWHERE, EVERYWHERE, EVERYWHERE]
 
 
-def test_removing_the_setting_spares_a_bootstrap_token() -> None:
+def test_removing_the_setting_spares_tokens_from_the_api() -> None:
     cluster = ConsulCluster(settings=ENFORCED)
     bootstrapped = cluster.put("/v1/acl/bootstrap").json["SecretID"]
+    body = {"Description": "Initial Management Token", "Policies": [{"Name": "global-management"}]}
+    created = cluster.put(f"/v1/acl/token?token={bootstrapped}", body).json["SecretID"]
     change_files(cluster, TOKENS, 1)
     assert statuses(cluster, OLD) == EVERYWHERE
     change_files(cluster, {}, 1)
-    assert (statuses(cluster, OLD), statuses(cluster, bootstrapped)) == (NOWHERE, EVERYWHERE)
+    assert [statuses(cluster, secret) for secret in (OLD, bootstrapped, created)] == [NOWHERE, EVERYWHERE, EVERYWHERE]
     assert acl_rows.token_by_secret(cluster.store(0), OLD) is None
 
 
