@@ -326,7 +326,7 @@ def test_jwt_of_a_replaced_password_has_no_rights(tmp_path: Path, changes: list[
         ):
             assert [ann.at_node(node).call(request) for node in (0, 1)] == [EtcdError.AUTH_REVISION_OLD] * 2, request
         with pytest.raises(grpc.RpcError, match="revision in header is old"):
-            nodes.channel(0).unary_unary("/etcdserverpb.Maintenance/Hash")(b"", metadata=[("token", ann.token)])
+            nodes.call("/etcdserverpb.Maintenance/Hash", b"", pb.HashResponse, token=ann.token)
 
 
 def test_unauthenticated_requests_are_not_appended_to_log(frontends: ClusterHarness, anonymous: AuthClient) -> None:
