@@ -262,7 +262,7 @@ class NewView(msgspec.Struct):
 
 
 def test_fields_of_a_new_view_are_hidden_unless_declared_public() -> None:
-    hidden = {"text": None, "texts": [], "table": None}
+    hidden: dict[str, object] = {"text": None, "texts": [], "table": None}
     assert msgspec.to_builtins(hide_values([NewView("a", 1, children=[NewView("b", 2)])])) == [
         {"name": "a", "count": 1, **hidden, "children": [{"name": "b", "count": 2, **hidden, "children": []}]}
     ]
