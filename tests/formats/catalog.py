@@ -373,7 +373,7 @@ STORED_TYPES: dict[str, Any] = {
     "log entry": Payload,
     "snapshot header": SnapshotHeader,
     "cluster command": cluster_commands.AnyCommand,
-    "cluster snapshot": cluster_store._MembershipState,
+    "cluster snapshot": cluster_store._StateWithCredentials,
     "etcd snapshot": etcd_snapshot.SnapshotHeader | etcd_snapshot._Chunk,
     "zookeeper snapshot": zookeeper_snapshot.HeaderChunk | zookeeper_snapshot._Chunk,
     "objects command": objects_commands.Command,

@@ -283,6 +283,12 @@ def cluster_commands(version: int) -> list[bytes]:
         cluster.Drain(4),
         cluster.JoinDataNode(5, incarnation_of(5), address(5), ""),
     ]
+    if version >= 27:
+        report = cluster.CredentialReport(("etcd.user", "objects.token"), ("consul.acl",), ("admin.login",), ("etcd",))
+        commands += [
+            cluster.RequireCredentials(("consul.acl", "zookeeper.login")),
+            *(cluster.ReportCredentials(node, incarnation_of(node), report) for node in (3, 4)),
+        ]
     return [cluster.encode(command) for command in commands]
 
 
@@ -291,6 +297,7 @@ def apply_cluster(store: ClusterStore, commands: Sequence[bytes]) -> object:
 
 
 def describe_cluster(store: ClusterStore) -> object:
+    credentials = {"credentials": msgspec.to_builtins(store.credentials)} if store.credentials.reports else {}
     return {
         "directory": msgspec.to_builtins(store.directory),
         "sharding": msgspec.to_builtins(store.sharding),
@@ -303,6 +310,7 @@ def describe_cluster(store: ClusterStore) -> object:
         "leaving": sorted(store.leaving),
         "removed": sorted(store.removed.items()),
         "reached": sorted(store.group_versions.items()),
+        **credentials,
     }
 
 

@@ -44,7 +44,7 @@ from quorate.services.etcd.store import auth_records
 from quorate.services.etcd.store import auth_store as auth_store
 from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.membership import commands as cluster_commands
-from quorate.services.membership import directory, sharding
+from quorate.services.membership import credentials, directory, sharding
 from quorate.services.membership import store as cluster_store
 from quorate.services.objects.eventual import messages as eventual_messages
 from quorate.services.objects.eventual import records as eventual_records
@@ -214,6 +214,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         formats=(15, 16),
         is_replacement=False,
         format=17,
+        credentials=("s18",),
     ),
     handshake_messages.HelloAck(
         release="s1",
@@ -227,6 +228,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         configured_founders=[9],
         formats=(10, 11),
         format=12,
+        credentials=("s13",),
     ),
     handshake_messages.HelloReject(reason="s1", code=handshake_messages.RejectionCode.INCOMPATIBLE, cluster_id="s2"),
     handshake_messages.NodeInfo(
@@ -705,6 +707,25 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         sharding=sharding.ShardingState(5),
         schemas=schema_registry.SchemaRegistry(6),
     ),
+    cluster_store._StateWithCredentials(
+        format=1,
+        cluster_id="s2",
+        version=3,
+        members=[],
+        leaving=[],
+        removed={"s4": 5},
+        group_versions={6: 7},
+        directory=directory.GroupDirectory(8),
+        sharding=sharding.ShardingState(9),
+        schemas=schema_registry.SchemaRegistry(10),
+        credentials=credentials.CredentialState(("s11",)),
+    ),
+    credentials.CredentialState(required=("s1",), reports={2: cluster_commands.CredentialReport(("s3",))}),
+    cluster_commands.CredentialReport(
+        required=("s1",), optional=("s2",), unchecked=("s3",), protected_services=("s4",)
+    ),
+    cluster_commands.ReportCredentials(node=1, incarnation="s2", report=cluster_commands.CredentialReport(("s3",))),
+    cluster_commands.RequireCredentials(names=("s1",)),
     auth_store.AuthState(enabled=True, revision=1, enabled_revision=2),
     auth_records.Permission(kind=1, key=b"b2", range_end=b"b3"),
     auth_records.Role(name="s1", permissions=(auth_records.Permission(kind=2, key=b"b3", range_end=b"b4"),)),
