@@ -65,6 +65,14 @@ groups:
           summary: "{{ $labels.instance }} cannot serve {{ $labels.service }}"
           description: "Its listener or its worker processes cannot start. Run `quorate doctor`, and read the node's log."
           runbook: docs/operations/troubleshoot.md#a-node-cannot-serve-a-service
+      - alert: QuorateCredentialsMissing
+        expr: quorate_condition{code="credentials_missing"} > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses all {{ $labels.subject }} clients"
+          description: "The cluster requires a credential that this node has no setting for. `quorate status` shows the line to add."
+          runbook: docs/operations/troubleshoot.md#a-node-lacks-a-required-credential
       - alert: QuorateShardNoLeader
         expr: |
           max by (cluster, service, shard) (quorate_shard_known)
@@ -214,6 +222,14 @@ groups:
           summary: "{{ $labels.instance }} in cluster {{ $labels.cluster }} is not ready"
           description: "Do not restart another node. The metric quorate_condition and `quorate doctor` give the reason."
           runbook: docs/operations/troubleshoot.md#a-node-is-not-ready
+      - alert: QuorateUsersNotEnabled
+        expr: max by (cluster) (quorate_condition{code="users_not_enabled"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "etcd in cluster {{ $labels.cluster }} serves only operators"
+          description: "The cluster requires users, but authentication is off. Run `quorate auth enable`."
+          runbook: docs/operations/troubleshoot.md#etcd-serves-only-operators
       - alert: QuorateConnectionLimitReached
         expr: quorate_condition{code="connection_limit_reached"} > 0
         for: 2m

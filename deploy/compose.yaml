@@ -13,6 +13,7 @@ x-settings: &settings
   QUORATE_LISTEN_ETCD: 0.0.0.0:2379
   QUORATE_LISTEN_ZOOKEEPER: 0.0.0.0:2181
   QUORATE_INSECURE: "true"
+  QUORATE_OPTIONAL_CREDENTIALS: admin  # The status and the metrics need no token, even after `etcdctl auth enable`.
 
 x-node: &node
   image: quorate

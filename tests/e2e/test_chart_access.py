@@ -76,6 +76,9 @@ def check_access(directory: Path, has_tls: bool = False) -> None:
     assert status(f"other.example{OBJECTS_PATH}") != 200
     assert status(f"quorate{OBJECTS_PATH}", bearer="") == 401
     assert status("quorate:4181/status", bearer="") == (401 if has_tls else 200)
+    assert status("quorate:4181/backup", bearer="") == 401
+    # Without TLS, a command in the pod uses the node's own operator token.
+    assert pods.pods[0].execute(["quorate", "snapshot", "save", "/tmp/backup.quorate"]) != has_tls
 
     shell(f"echo shop {secrets.token_hex()} > tokens/tokens")
     pods.update_secrets()

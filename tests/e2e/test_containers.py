@@ -548,6 +548,7 @@ def operate_agent_unit(directory: Path) -> None:
     agent.stop(TIMEOUT_S)
 
 
+@pytest.mark.needs("curl", "etcdctl")
 def test_compose_services_form_a_cluster(tmp_path: Path) -> None:
     command = [
         require_program("docker-compose"),
@@ -582,5 +583,11 @@ def start_compose_services(directory: Path) -> None:
     with quorate.Client("quorate-0:2379") as first, quorate.Client("quorate-2:2379") as last:
         first.put("greeting", "hello")
         assert last.get("greeting") is not None
+    for command in ("user add root:secret", "user grant-role root root", "auth enable"):
+        subprocess.run(["etcdctl", "--endpoints=quorate-0:2379", *command.split()], check=True)
+    eventually(partial(containers["quorate-0"].execute, ["quorate", "status"]), "the status is public", TIMEOUT_S)
+    shell("curl -sf --noproxy '*' quorate-0:4181/metrics | grep '^quorate_ready 1'")
+    shell("curl -s --noproxy '*' quorate-0:4181/backup | grep 'authentication required'")
+    assert containers["quorate-0"].execute(["quorate", "snapshot", "save", "/var/lib/quorate/backup.quorate"])
     for container in containers.values():
         container.stop(15)

@@ -53,7 +53,7 @@ objects:
 
 # Bearer tokens from your Secrets. The key holds `TOKEN` or `USER TOKEN` on each line. Changing it restarts no pod.
 tokens:
-  # Callers of objects must present one of these.
+  # Callers of objects must present one of these. To stop that, first add objects.token to settings.optional_credentials.
   objects: {secret: "", key: tokens}
   # These grant a role on the admin port without a client certificate. They require TLS.
   operators: {secret: "", key: tokens}
@@ -66,9 +66,11 @@ consul:
     secret: ""
 
 tls:
-  # Without TLS, every client that can reach the admin port is an operator. Data nodes and agents require TLS.
+  # Without TLS, every client that can reach the admin port can read the status and the metrics, and is an operator
+  # until any data needs credentials. Data nodes and agents require TLS.
   enabled: true
-  # Whether applications need a client certificate.
+  # Whether applications need a client certificate. Before you turn this off in a running cluster, add
+  # SERVICE.certificate to settings.optional_credentials for each service, and wait for that rollout.
   clientAuth: true
   # A Secret with the keys ca.pem and crl.pem. Defaults to NAME-ca.
   caSecret: ""

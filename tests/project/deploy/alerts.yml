@@ -214,6 +214,8 @@ tests:
         values: "1x30"
       - {series: 'quorate_service_failing{cluster="shop", instance="db0", service="objects"}', values: "1x30"}
       - {series: 'quorate_condition{cluster="shop", code="history_lost", subject="etcd"}', values: "1x30"}
+      - {series: 'quorate_condition{cluster="shop", instance="db0", code="credentials_missing"}', values: "1x30"}
+      - {series: 'quorate_condition{cluster="shop", instance="db0", code="users_not_enabled"}', values: "1x30"}
       - {series: 'quorate_condition{cluster="shop", code="history_conflict", subject="etcd"}', values: "1x30"}
       - {series: 'quorate_divergent_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
       - {series: 'quorate_condition{cluster="shop", instance="db0", code="lagging", subject="etcd"}', values: "1x30"}
@@ -240,6 +242,8 @@ tests:
           - {labels: '{alertname="QuorateConnectionLimitReached"}', value: 1}
           - {labels: '{alertname="QuorateFrequentLeaderChanges"}', value: 1}
           - {labels: '{alertname="QuorateEtcdAlarmRaised"}', value: 1}
+          - {labels: '{alertname="QuorateCredentialsMissing"}', value: 1}
+          - {labels: '{alertname="QuorateUsersNotEnabled"}', value: 1}
           - {labels: '{alertname="QuorateMembershipChangeStuck"}', value: 1}
           - {labels: '{alertname="QuorateReplicaLagging"}', value: 1}
           - {labels: '{alertname="QuorateHighApplyLag"}', value: 1}

@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from quorate.common.security.certificate_identity import CertificateIdentity
+from quorate.node.config.access import optional_credentials, required_credentials
 from quorate.node.config.config import SETTING_KEYS, NodeConfig, config_to_dict
 from quorate.node.config.variables import ignored_variables, resolve_config
 from quorate.node.host.memory_limit import client_memory_bytes, needed_memory_bytes, quota_bytes
@@ -142,6 +143,30 @@ def test_both_roles_can_require_tokens() -> None:
     objects = render({"core": pod, "dataNodes": pod}, f"--set={OBJECTS},dataNodes.enabled=true")
     for config in (load_config(objects), load_config(objects, "quorate-data", 100)):
         assert config.service_configs["objects"].caller_token_file() == Path("/tokens")
+
+
+def test_turning_off_client_certificates_keeps_the_other_credentials() -> None:
+    values = ALL_FEATURES | {"tokens": {"objects": {"secret": "shop"}}}
+    objects = render(values, "--set=tls.clientAuth=false,settings.optional_credentials={etcd.user}")
+    core, data = load_config(objects), load_config(objects, "quorate-data", 100)
+    assert required_credentials(core) == {"admin.login", "consul.acl", "consul.token", "objects.token"}
+    assert required_credentials(data) == {"admin.login", "objects.token"}
+    for config in (core, data):
+        assert optional_credentials(config) == {"etcd.user", *(f"{service}.certificate" for service in SERVICES)}
+
+
+@pytest.mark.parametrize(
+    ("assignments", "optional"),
+    [
+        (OBJECTS, ()),
+        ("services={consul},consul.acl.enabled=false", ("consul.acl", "consul.token")),
+        ("tls.enabled=false", ("admin",)),
+        ("tls.enabled=false,settings.admin.observer_token_file=/tokens", ()),
+        ("tls.enabled=false,settings.optional_credentials={admin,objects}", ("admin", "objects")),
+    ],
+)
+def test_credentials_are_optional_only_if_a_value_says_so(assignments: str, optional: tuple[str, ...]) -> None:
+    assert load_config(render({}, f"--set={assignments}")).optional_credentials == optional
 
 
 def test_single_ipv6_node_without_tls_has_a_valid_configuration() -> None:

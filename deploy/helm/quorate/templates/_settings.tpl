@@ -88,6 +88,10 @@ $(NAME) refers only to earlier entries.
 {{- end }}
 {{- end }}
 
+{{- with include "quorate.optionalCredentials" . | fromJsonArray }}
+{{- $_ := set $settings "optional_credentials" . }}
+{{- end }}
+
 {{- range include "quorate.tokens" . | fromJsonArray }}
 {{- $variable := print "QUORATE_" .section "_" .setting | upper }}
 {{- if or (dig .section .setting "" $settings) (toJson $.pod.extraEnv | contains (quote $variable)) }}
@@ -109,6 +113,28 @@ $(NAME) refers only to earlier entries.
 {{- end }}
 {{- $settings = mergeOverwrite $settings (dict "outbound" (dict "deny" $deny)) }}
 {{- include "quorate.variables" (list "QUORATE" $settings) }}
+{{- end }}
+
+{{/*
+The setting `optional_credentials`, as JSON. Takes `root` and `pod`. Only a value that turns a default off adds to the
+list, so values that merely omit a token Secret cannot open a cluster.
+*/}}
+{{- define "quorate.optionalCredentials" -}}
+{{- $values := .root.Values }}
+{{- $names := dig "optional_credentials" list $values.settings }}
+{{- if not $values.tls.clientAuth }}
+{{- /* The client CA applies to the services that are not enabled too. */}}
+{{- $names = concat $names (list "consul.certificate" "etcd.certificate" "objects.certificate" "zookeeper.certificate") }}
+{{- end }}
+{{- if not $values.consul.acl.enabled }}
+{{- $names = concat $names (list "consul.acl" "consul.token") }}
+{{- end }}
+{{- $hasAdminTokens := or (dig "admin" "observer_token_file" "" $values.settings) (toJson .pod.extraEnv | regexMatch "QUORATE_ADMIN_(OPERATOR|OBSERVER)_TOKEN_FILE") }}
+{{- if not (or $values.tls.enabled $hasAdminTokens) }}
+{{- /* Prometheus and `quorate status` have no credentials for the other pods. */}}
+{{- $names = append $names "admin" }}
+{{- end }}
+{{- uniq $names | toJson }}
 {{- end }}
 
 {{/* The token files that a node reads from Secrets, as JSON. Takes `root` and `isCore`. A data node is no operator. */}}
