@@ -198,9 +198,7 @@ class StatusReporter:
         described = self._describe_groups(replicas, with_stats=with_stats)
         groups = tuple(_with_router_stats(group, routers) for group in described)
         pending_groups = {str(group): version for group, version in store.pending_groups().items()}
-        services = directory.filter_services(SERVICES) or config.services
-        if config.is_data_node:
-            services = config.services
+        services = config.services if config.is_data_node else directory.filter_services(SERVICES) or config.services
         credentials = self._credential_rule.describe()
         required = credentials.required if self._security.authorizer.is_open else {*credentials.required, ADMIN_LOGIN}
         protections = listener_protections(dataclasses.replace(config, services=services), required)

@@ -85,7 +85,7 @@ def add(cluster: ConnectionConfig, name: str, is_root: bool) -> None:
     async def run(editor: AuthEditor) -> None:
         await (editor.add_operator if is_root else editor.add_application)(name)
         if not (await editor.status()).enabled:
-            echo("Warning: every client has full access until you run `quorate auth enable --keep-existing`.", err=True)
+            echo("Warning: users and roles have no effect until `quorate auth enable --keep-existing`.", err=True)
 
     _run(cluster, run)
 
