@@ -9,6 +9,8 @@ from __future__ import annotations
 import importlib
 import inspect
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from difflib import get_close_matches
 from types import MappingProxyType
 from typing import Any
@@ -17,6 +19,7 @@ import click
 
 from quorate._version import __version__
 from quorate.cli.common.errors import EXIT_INTERRUPTED, CliError
+from quorate.cli.common.terminal import remember_inputs, without_passwords
 from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.text import escape_controls
@@ -78,6 +81,16 @@ def _complete_help(command: click.Command, is_provisional: bool) -> None:
             _complete_help(subcommand, is_provisional)
 
 
+@contextmanager
+def _printable_errors() -> Iterator[None]:
+    """Clean the message of an error that click will print. It may repeat a client's text, or any argument."""
+    try:
+        yield
+    except click.ClickException as error:
+        error.message = escape_controls(without_passwords(error.message), keep="\n\t")  # type: ignore[misc]
+        raise
+
+
 class LazyGroup(click.Group):
     """A click group that imports a command's module only when the command is used."""
 
@@ -114,14 +127,15 @@ class LazyGroup(click.Group):
                 raise CliError(f"`quorate {args[0]}` {NEEDS_POSIX}")
         return super().resolve_command(ctx, args)
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        remember_inputs(ctx, args)
+        with _printable_errors():
+            return super().parse_args(ctx, args)
+
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command, reporting file errors and unknown file formats without a traceback."""
-        try:
+        with _printable_errors():
             return self._invoke(ctx)
-        except click.ClickException as error:
-            # The message may repeat a client's text, and click prints it.
-            error.message = escape_controls(error.message, keep="\n\t")  # type: ignore[misc]
-            raise
 
     def _invoke(self, ctx: click.Context) -> Any:
         try:

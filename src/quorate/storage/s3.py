@@ -7,12 +7,15 @@ from the usual AWS sources: environment variables, `~/.aws`, a web identity, or 
 from __future__ import annotations
 
 import importlib.util
+import os
 import re
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
+
+from quorate.common.addresses import hide_passwords, show_address
 
 URL_PATTERN: Final = re.compile(r"s3://[\w.-]+(/[^?*\[\0]*)?")
 """The excluded characters would be read as a version or a wildcard."""
@@ -38,6 +41,8 @@ class S3Client:
     """A blocking client that addresses objects by `s3://` URL. Every method raises `S3Error`."""
 
     def __init__(self, endpoint: str = "") -> None:
+        if (shown := show_address(endpoint)) != endpoint:
+            raise S3Error(f"the endpoint {shown} is not supported: expected https://HOST:PORT, without credentials")
         require_s3fs()
         import s3fs
 
@@ -109,8 +114,11 @@ def _http_session_class() -> type:
 @contextmanager
 def _translate_errors(action: str, url: str) -> Iterator[None]:
     if not URL_PATTERN.fullmatch(url):
-        raise S3Error(f"{url} is not supported: expected s3://BUCKET/KEY")
+        raise S3Error(f"{show_address(url)} is not supported: expected s3://BUCKET/KEY")
     try:
         yield
     except Exception as error:  # s3fs passes on the unrelated exception classes of botocore and aiohttp.
-        raise S3Error(f"cannot {action} {url}: {str(error) or type(error).__name__}") from error
+        # The error and its causes may repeat the URL of a proxy or an endpoint.
+        addresses = [value for name, value in os.environ.items() if re.search("(?i)_proxy$|^AWS_ENDPOINT", name)]
+        reason = hide_passwords(str(error), addresses) or type(error).__name__
+        raise S3Error(f"cannot {action} {url}: {reason}") from None

@@ -15,8 +15,8 @@ from quorate.cli.common.cluster_status import ClusterView, query_cluster, query_
 from quorate.cli.common.credentials import Credentials, certificate_options, token_option
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError
+from quorate.common.addresses import split_addresses
 from quorate.common.security.ip_addresses import is_loopback
-from quorate.common.text import split_list
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address, parse_address
 
@@ -35,7 +35,7 @@ Command = Callable[..., None]
 
 def _parse_endpoints(context: click.Context, option: click.Parameter, value: Sequence[str]) -> list[Address]:
     # Click has split the variable at whitespace, so a comma may be an item of its own.
-    endpoints = [endpoint for item in value if item != "," for endpoint in split_list(item)]
+    endpoints = [endpoint for item in value if item != "," for endpoint in split_addresses(item)]
     if not endpoints:
         raise click.BadParameter(f"the option or {ENDPOINTS_ENV_VAR} contains no address")
     try:

@@ -24,6 +24,7 @@ import click
 from quorate.cli.common.credentials import certificate_options
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError, CommandInterruptedError, OutcomeUnknownError, UnavailableError
+from quorate.common.addresses import show_address
 from quorate.common.platforms import IS_POSIX
 from quorate.common.text import split_list
 
@@ -164,8 +165,8 @@ class ConnectionConfig:
         if all(map(is_loopback, hosts)):
             hint += " To start a cluster on this machine, run `quorate up`."
         return ClusterUnreachableError(
-            f"cannot connect to a cluster at {address}. Check that it is running and that this is its client address. "
-            f"{hint}"
+            f"cannot connect to a cluster at {show_address(self.url)}. Check that it is running and that this is its "
+            f"client address. {hint}"
         )
 
 

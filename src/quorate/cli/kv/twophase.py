@@ -289,6 +289,8 @@ def _create_engine(text: str) -> object:
     from sqlalchemy.exc import ArgumentError
     from sqlalchemy.ext.asyncio import create_async_engine
 
+    if re.search(r"://[^:]*:[^@]*@[^=]*@", text):  # SQLAlchemy would take a part of the password for the host.
+        raise ValueError("write @ in a password as %40")
     try:
         url = make_url(text)
         return create_async_engine(url) if url.get_dialect().is_async else create_engine(url)

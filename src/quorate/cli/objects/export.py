@@ -20,7 +20,8 @@ from quorate.cli.common.errors import CliError, UnavailableError
 from quorate.cli.common.paths import UserPath, split_arguments
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.terminal import echo
-from quorate.common.text import escape_controls, split_list
+from quorate.common.addresses import split_addresses
+from quorate.common.text import escape_controls
 from quorate.errors import QuorateError, Unavailable
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ def export(
     from quorate.client.objects.sender import RequestSender
 
     tls = create_tls_context(ca, cert, key_file) if ca or cert else None
-    addresses = split_list(url) if url else local_endpoints("objects", local_cluster_dir()) or ["localhost:8000"]
+    addresses = split_addresses(url) if url else local_endpoints("objects", local_cluster_dir()) or ["localhost:8000"]
     urls = [address if "://" in address or not tls else f"https://{address}" for address in addresses]
     if tls and any("http://" in address for address in urls):
         raise click.UsageError("--ca and --cert need an https:// URL")

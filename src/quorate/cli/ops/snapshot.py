@@ -43,6 +43,7 @@ from quorate.cli.ops.migration.etcd_snapshot import is_etcd_file, load_etcd_file
 from quorate.cli.ops.migration.zookeeper_data_dir import load_zookeeper_dir
 from quorate.cli.ops.restored_credentials import added_credentials, describe_credentials
 from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
+from quorate.common.addresses import show_address
 from quorate.common.text import split_list
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.config import NodeConfig, config_to_dict
@@ -122,7 +123,7 @@ def _local_file(location: str, s3_endpoint: str) -> Iterator[Path]:
         yield Path(location)
         return
     with _temporary_copy(location) as path:
-        with spinner(sys.stderr, f"downloading {location} ..."):
+        with spinner(sys.stderr, f"downloading {show_address(location)} ..."):
             S3Client(s3_endpoint).download(location, path)
         try:
             yield path

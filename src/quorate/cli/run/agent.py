@@ -15,8 +15,8 @@ import click
 from quorate.cli.common.errors import InvalidConfigError
 from quorate.cli.common.paths import UserPath
 from quorate.cli.common.terminal import echo
+from quorate.common.addresses import split_addresses
 from quorate.common.docs_links import docs_help
-from quorate.common.text import split_list
 
 EPILOG = """\b
 Examples:
@@ -93,7 +93,7 @@ def agent(
     from quorate.cli.run.agent_process import run_agent
     from quorate.services.consul.client_agent.config import AgentConfigError, load_config
 
-    servers = [server for each in join for server in split_list(each) if server]
+    servers = [server for each in join for server in split_addresses(each) if server]
     options = (*settings.items(), ("ports", (("http", http_port), ("dns", dns_port))))
     load = partial(load_config, [*config_dir, *config_file], servers, (("node_name", socket.gethostname()),), options)
     try:

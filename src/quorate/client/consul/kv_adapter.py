@@ -15,9 +15,10 @@ from collections.abc import AsyncIterator
 from http import HTTPStatus
 from random import SystemRandom
 from typing import Any, Final, NoReturn, Self
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 from quorate.client.shared.values import Change, Entry, Value, encode_value
+from quorate.common.addresses import split_url
 from quorate.common.duration import Duration
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.text import get_logger, split_list
@@ -44,7 +45,7 @@ def parse_address(address: str) -> list[tuple[str, int]]:
     hosts = address.removeprefix(SCHEME).rstrip("/")
     if "@" in hosts:
         raise ValueError("a consul:// URL takes no credentials: set CONSUL_HTTP_TOKEN")
-    parts = [urlsplit(f"//{host}") for host in split_list(hosts or LOCAL_CLUSTER) or [""]]
+    parts = [split_url(f"//{host}") for host in split_list(hosts or LOCAL_CLUSTER) or [""]]
     if any(not part.hostname or part.path or part.query or part.fragment for part in parts):
         raise ValueError(f"expected {SCHEME}HOST:PORT, with commas between several servers and without a path")
     return [(part.hostname or "", part.port or DEFAULT_PORT) for part in parts]

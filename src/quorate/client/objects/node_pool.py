@@ -17,17 +17,17 @@ from http import HTTPStatus
 from math import inf
 from types import MappingProxyType
 from typing import Any, Final, Literal
-from urllib.parse import urlsplit
 
 import msgspec
 
 from quorate.client.concurrency.redirection import Redirection
 from quorate.client.objects.errors import parse_problem
 from quorate.client.shared.slot_cache import SlotCache
+from quorate.common.addresses import show_address, split_addresses, split_url
 from quorate.common.backoff import RetryDelays
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.tls_context import default_context
-from quorate.common.text import get_logger, split_list
+from quorate.common.text import get_logger
 from quorate.errors import ClientClosed, Refused
 from quorate.net.failover import Failover, Health
 from quorate.net.http1.client import HttpClient
@@ -100,7 +100,7 @@ class NodePool:
         self._create_client: Final = create_client
         self.random: Final = random
         self.auth_headers: Final = auth_headers
-        self._configured: Final = [self._make_node(url) for item in urls for url in split_list(item)]
+        self._configured: Final = [self._make_node(url) for item in urls for url in split_addresses(item)]
         """The nodes that the caller gave, which are never forgotten."""
         if not self._configured:
             raise ValueError(f'no address: expected a URL like "{DEFAULT_ADDRESS}", or several')
@@ -302,9 +302,10 @@ class NodePool:
 
 def _make_http_client(url: str, tls: ssl.SSLContext | None, create_client: HttpClientFactory) -> HttpClient:
     """Return an HTTP client for a node's URL. Raises `ValueError` if the URL is invalid."""
-    parts = urlsplit(url if "://" in url else f"http://{url}")
-    if parts.scheme not in ("http", "https") or not parts.hostname or parts.path not in ("", "/"):
-        raise ValueError(f'address {url!r}: expected a URL like "{DEFAULT_ADDRESS}"')
+    parts = split_url(url if "://" in url else f"http://{url}")
+    has_suffix = parts.path not in ("", "/") or parts.query or parts.fragment
+    if parts.scheme not in ("http", "https") or not parts.hostname or has_suffix:
+        raise ValueError(f'address {show_address(url)!r}: expected a URL like "{DEFAULT_ADDRESS}"')
     if parts.scheme == "https" and tls is None:
         tls = default_context()
     port = parts.port or (443 if parts.scheme == "https" else 80)

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
 
 from quorate.client.concurrency.redirection import Redirection, default_address
 from quorate.client.shared.tls import ReloadingTlsContext, require_picklable
+from quorate.common.addresses import show_address, split_addresses
 from quorate.common.duration import Duration, to_seconds
-from quorate.common.text import split_list
 from quorate.errors import Refused
 
 if TYPE_CHECKING:
@@ -25,7 +25,8 @@ LOCAL_CLUSTER: Final = ("127.0.0.1:2379", "127.0.0.1:2380", "127.0.0.1:2381")
 """The etcd client addresses of the cluster that `quorate up` starts."""
 ADDRESS_ENV_VAR: Final = "QUORATE_URL"
 _ADDRESS_HINT: Final = (
-    'expected "host:port", several with commas between them, or a URL like "https://user:password@host:port"'
+    'expected "host:port", several with commas between them, or a URL like "https://user:password@host:port", '
+    "in which special characters of the password are percent-encoded"
 )
 
 
@@ -104,22 +105,24 @@ def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -
         address, redirection = default_address(ADDRESS_ENV_VAR, ",".join(LOCAL_CLUSTER))
         if not options.keys() & {"tls", "ca", "cert", "key"}:
             options = {**options, **_tls_files_from_environment()}
-    parts = [part for item in ([address] if isinstance(address, str) else address) for part in split_list(item)]
+    items = [address] if isinstance(address, str) else address
+    parts = [part for item in items for part in split_addresses(item)]
     if not parts:
         raise ValueError(f"address {address!r}: {_ADDRESS_HINT}")
     use_tls = bool(options.keys() & {"tls", "ca", "cert"})
     endpoints = []
     for part in parts:
         scheme, separator, rest = part.rpartition("://")
-        if separator and scheme not in ("http", "https"):
-            raise ValueError(f"address {part!r}: {_ADDRESS_HINT}")
+        credentials, _, server = rest.rstrip("/").rpartition("@")
+        endpoint = _with_port(server)
+        if endpoint is None or (separator and scheme not in ("http", "https")) or "," in part:
+            raise ValueError(f"address {show_address(part)!r}: {_ADDRESS_HINT}")
         use_tls |= scheme == "https"
-        credentials, _, endpoint = rest.rstrip("/").rpartition("@")
         if credentials:
             from urllib.parse import unquote
 
             user, _, password = (unquote(text) for text in credentials.partition(":"))
-        endpoints.append(_with_port(endpoint))
+        endpoints.append(endpoint)
     if use_tls and tls is None:
         tls = tls_context(options)
     random = options.get("random") or SystemRandom()
@@ -150,14 +153,14 @@ def validate_timeout(timeout: float) -> float:
     return timeout
 
 
-def _with_port(endpoint: str) -> str:
-    """Return `host:port`, adding the default port if necessary. Raises `ValueError` for an invalid address."""
+def _with_port(endpoint: str) -> str | None:
+    """Return `host:port`, adding the default port if necessary, or `None` for an invalid address."""
     host, colon, port = endpoint.rpartition(":")
     if not colon or endpoint.endswith("]"):
         host, port = endpoint, str(DEFAULT_PORT)
     if not host or not port.isdecimal() or not 0 < int(port) < 65536 or "/" in host:
-        raise ValueError(f"address {endpoint!r}: {_ADDRESS_HINT}")
-    return f"{host}:{port}"
+        return None
+    return f"{host}:{port}" if show_address(endpoint) == endpoint else None
 
 
 def tls_context(options: ClientOptions) -> ssl.SSLContext:

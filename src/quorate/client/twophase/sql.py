@@ -27,6 +27,7 @@ from quorate.client.twophase.participant import Participant
 from quorate.client.twophase.protocol import describe
 from quorate.client.twophase.schema import TABLE
 from quorate.client.twophase.sql_branch import BranchConnection, SqlBranch
+from quorate.common.addresses import show_address
 from quorate.errors import CannotStart
 
 R = TypeVar("R")
@@ -90,8 +91,9 @@ class SqlParticipant(Participant):
             )
         if not isinstance(engine.pool, QueuePool | NullPool):
             raise CannotStart(f"{type(engine.pool).__name__} shares connections: use the default pool, or NullPool")
-        if "@" in (engine.url.host or ""):  # The driver's error would show a part of the password.
-            raise CannotStart("the host of a database URL contains @: write this character as %40 in a password")
+        host, database = engine.url.host or "", engine.url.database or ""
+        if show_address(host) != host or "@" in database or ":" in database:  # The driver's error would show them.
+            raise CannotStart("the host or database of a URL may contain a password: write @ as %40 in a password")
         self._engine = engine
         self._async_engine = async_engine
         self._database: Database | None = None

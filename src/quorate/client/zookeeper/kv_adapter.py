@@ -28,6 +28,7 @@ from quorate.client.zookeeper.errors import (
 )
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, ensure_path
 from quorate.client.zookeeper.tree_watch import SubtreeWatch
+from quorate.common.addresses import show_address
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.text import split_list
@@ -67,10 +68,12 @@ def parse_address(address: str) -> tuple[list[str], str, str | None]:
         A list of `host:port`, the chroot or an empty string, and the percent-decoded `user:password` or `None`.
     """
     hosts, slash, chroot = address.removeprefix(SCHEME).partition("/")
-    if "@" in chroot and "@" not in hosts and not hosts.rpartition(":")[2].isdigit():
-        # Otherwise, the error about the port would show the beginning of the password.
-        raise ValueError("write a slash in the password as %2F, or give a port if the chroot contains @")
+    if "@" in chroot:  # The host and the port may be parts of the password, which connection errors would show.
+        raise ValueError("write a slash in the password as %2F, and @ in the chroot as %40")
+    chroot = chroot.replace("%40", "@")
     userinfo, _, hosts = hosts.rpartition("@")
+    if show_address(hosts) != hosts:
+        raise ValueError(f"address {show_address(address)!r}: expected {SCHEME}USER:PASSWORD@HOST:PORT/CHROOT")
     user, _, password = userinfo.partition(":")
     endpoints = [
         host if ":" in host.rpartition("]")[2] else f"{host}:{DEFAULT_PORT}" for host in split_list(hosts) if host

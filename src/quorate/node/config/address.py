@@ -8,6 +8,8 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from quorate.common.addresses import show_address
+
 WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
 """Hosts that mean "all interfaces". They are valid for listening but not for connecting."""
 
@@ -33,7 +35,7 @@ NO_ADDRESS = Address("", 0)
 
 def parse_address(text: str) -> Address:
     """Parse `host:port` or `[ipv6]:port`. Raises ValueError with a description of the valid format."""
-    message = f'{json.dumps(text)}: must be "host:port" with a port from 1 to 65535'
+    message = f'{json.dumps(show_address(text))}: must be "host:port" with a port from 1 to 65535'
     match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+)):([0-9]{1,5})", text, re.ASCII)
     if match is None:
         raise ValueError(f'{message} (put an IPv6 host in brackets; use "0.0.0.0:port" to listen on every interface)')

@@ -26,6 +26,7 @@ from pathlib import Path
 from types import MappingProxyType, UnionType
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
+from quorate.common.addresses import has_password, hide_passwords, split_addresses
 from quorate.common.runtime.log_config import LogConfig
 from quorate.common.runtime.memory import MIN_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.common.security.ip_addresses import addresses_conflict, is_loopback
@@ -487,8 +488,17 @@ def make_config(
     reader.problems += problems
     config = reader.read()
     if config is None:
-        raise ConfigError(source, reader.problems)
+        texts = [*_strings_in(tree)]
+        raise ConfigError(source, [hide_passwords(problem, texts) for problem in reader.problems])
     return config
+
+
+def _strings_in(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping | list):
+        for item in [*value, *value.values()] if isinstance(value, Mapping) else value:
+            yield from _strings_in(item)
 
 
 def _parse_override(dotted_key: str, text: str) -> object:
@@ -501,13 +511,13 @@ def _parse_override(dotted_key: str, text: str) -> object:
     if dotted_key == "members":
         entries = [entry.partition("=") for entry in split_list(text)]
         members = {node.strip(): address.strip() for node, equals, address in entries if equals}
-        return members if 0 < len(members) == len(entries) else text
+        return members if 0 < len(members) == len(entries) and not has_password(text) else text
     section, *names = dotted_key.split(".")
     if section == "listen":
         with suppress(tomllib.TOMLDecodeError):  # An IPv6 address starts with a bracket too, but is not valid TOML.
             if text.startswith("["):
                 return tomllib.loads(f"value = {text}")["value"]
-        return split_list(text) if "," in text else text.strip()
+        return split_addresses(text) if "," in text else text.strip()
     declared: Any = SERVICES[section].config_type if section in SERVICES else get_type_hints(NodeConfig).get(section)
     for name in names:
         declared = get_type_hints(declared).get(name) if is_dataclass(declared) else None
@@ -690,8 +700,8 @@ class _NodeConfigReader(SettingsReader):
         """Check the destination of backups, and make it absolute if it is a directory."""
         destination = config.destination
         for key, url in (("destination", destination), ("s3_endpoint", config.s3_endpoint)):
-            # Observers can read the settings in the node's status. An AWS secret key may contain slashes.
-            if re.match(r"\w+://[^/]*(:.*)?@", url):
+            # Observers can read the settings in the node's status.
+            if has_password(url) and not URL_PATTERN.fullmatch(url):
                 advice = "must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead"
                 self.report_invalid(f"backup.{key}", REDACTED, advice)
                 return config

@@ -23,7 +23,7 @@ from tests.support.deadlines import scaled
         ("zookeeper://", (["127.0.0.1:2181", "127.0.0.1:2182", "127.0.0.1:2183"], "", None)),
         ("zookeeper://a,b:1/", (["a:2181", "b:1"], "", None)),
         ("zookeeper://[::1]/x/y/", (["[::1]:2181"], "/x/y", None)),
-        ("zookeeper://ann:p%2F:@w@a,b/x@y", (["a:2181", "b:2181"], "/x@y", "ann:p/:@w")),
+        ("zookeeper://ann:p%2F:@w@a,b/x%40y", (["a:2181", "b:2181"], "/x@y", "ann:p/:@w")),
     ],
 )
 def test_address_is_parsed_into_hosts_and_chroot(address: str, expected: tuple[list[str], str, str | None]) -> None:

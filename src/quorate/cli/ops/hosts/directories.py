@@ -22,6 +22,7 @@ from typing import Final
 from quorate._version import DOCS_URL, __version__
 from quorate.cli.common.errors import CliError
 from quorate.cli.ops.config_template import render_host_config
+from quorate.common.addresses import show_address
 from quorate.common.security.ca import CRL_FILE, write_file
 from quorate.common.security.certificate_identity import CertificateIdentity
 from quorate.common.user_files import read_text
@@ -52,7 +53,8 @@ def peer_address(host: str) -> Address:
         if host.replace(".", "").isdecimal():
             IPv4Address(host)  # Resolvers accept 10.0.0.01 and 10.1, but no certificate matches them.
     except ValueError:
-        raise CliError(f"host {host!r}: expected one host name or IP address, without a port or user") from None
+        expected = "one host name or IP address, without a port or user"
+        raise CliError(f"host {show_address(host)!r}: expected {expected}") from None
     if reason := unreachable_reason(address):
         raise CliError(f"host {host!r}: {reason}")
     return address

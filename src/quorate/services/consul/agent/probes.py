@@ -21,10 +21,11 @@ from functools import cache, partial
 from http.client import responses
 from types import MappingProxyType
 from typing import Final, NamedTuple, TypeAlias
-from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
+from urllib.parse import SplitResult, quote, unquote, urljoin
 
 import h11
 
+from quorate.common.addresses import show_address, split_url
 from quorate.common.security.outbound_policy import DestinationRefused
 from quorate.common.security.tls_context import default_context
 from quorate.net.grpc.status import GrpcError
@@ -163,9 +164,9 @@ async def run_probe(probe: Probe, timeout_s: float, resolver: Resolver, pace: Pa
     except (DestinationRefused, ValueError, h11.ProtocolError) as error:
         problem = str(error)
     if isinstance(probe, HttpProbe):
-        action = f"{probe.method} {_redact(probe.url)}"
+        action = f"{probe.method} {show_address(probe.url)}"
     else:
-        action = f"dial {'udp' if isinstance(probe, UdpProbe) else 'tcp'} {probe.address}"
+        action = f"dial {'udp' if isinstance(probe, UdpProbe) else 'tcp'} {show_address(probe.address)}"
     return Outcome("critical", f"{action}: {problem}"[:MAX_OUTPUT_BYTES])
 
 
@@ -175,7 +176,7 @@ async def _probe_tcp(probe: TcpProbe, connect: _Connect, pace: Pace) -> Outcome:
     reader, writer = await connect(host, port, tls, probe.server_name)
     try:
         if probe.type == "tcp":
-            return Outcome("passing", f"{'TCP+TLS' if tls else 'TCP'} connect {probe.address}: Success")
+            return Outcome("passing", f"{'TCP+TLS' if tls else 'TCP'} connect {show_address(probe.address)}: Success")
         exchange = Http2Exchange(reader, writer, _WorkMeter(pace).charge)
         if probe.type == "h2ping":
             await exchange.ping()
@@ -186,8 +187,8 @@ async def _probe_tcp(probe: TcpProbe, connect: _Connect, pace: Pace) -> Outcome:
         if not service.isprintable():  # Line breaks could make the request valid in another protocol.
             raise ValueError("invalid service name")
         if (status := await exchange.check_health("https" if tls else "http", authority, service)) != "SERVING":
-            return Outcome("critical", f"gRPC {probe.address} serving status: {status}")
-        return Outcome("passing", f"gRPC check {probe.address}: success")
+            return Outcome("critical", f"gRPC {show_address(probe.address)} serving status: {status}")
+        return Outcome("passing", f"gRPC check {show_address(probe.address)}: success")
     finally:
         writer.transport.abort()
 
@@ -212,11 +213,11 @@ async def _probe_udp(probe: UdpProbe, timeout_s: float, resolver: Resolver) -> O
         except OSError:
             if address == addresses[-1]:
                 raise
-    return Outcome("passing", f"UDP connect {probe.address}: Success")
+    return Outcome("passing", f"UDP connect {show_address(probe.address)}: Success")
 
 
 def _split_address(address: str) -> tuple[str, int]:
-    target = urlsplit(f"//{address}")
+    target = split_url(f"//{address}")
     if target.port is None:
         raise ValueError("missing port in address")
     return target.hostname or "localhost", target.port
@@ -234,16 +235,16 @@ async def _probe_http(probe: HttpProbe, connect: _Connect, pace: Pace) -> Outcom
     for name, values in probe.headers.items():
         if name.lower() not in _FRAMING_HEADERS:
             headers[name.lower()] = ", ".join(values).strip(" \t").encode().decode("latin-1")  # Send UTF-8.
-    url, request = urlsplit(probe.url), probe
+    url, request = split_url(probe.url), probe
     for _ in range(MAX_REDIRECTS + 1):
         response = await _exchange(url, request, headers, connect, pace)
         if response.status not in _REDIRECTS or "location" not in response.headers or not probe.follow_redirects:
             status = "passing" if 200 <= response.status < 300 else "warning" if response.status == 429 else "critical"
             body = response.body[:MAX_OUTPUT_BYTES].decode(errors="replace")
             status_line = f"{response.status} {responses.get(response.status, '')}"
-            return Outcome(status, f"HTTP {probe.method} {_redact(probe.url)}: {status_line} Output: {body}")
+            return Outcome(status, f"HTTP {probe.method} {show_address(probe.url)}: {status_line} Output: {body}")
         location = response.headers["location"].encode("latin-1").decode(errors="replace")
-        previous, url = url, urlsplit(urljoin(url.geturl(), location))
+        previous, url = url, split_url(urljoin(url.geturl(), location))
         if url.hostname != previous.hostname:
             headers = {name: value for name, value in headers.items() if name not in _ORIGIN_HEADERS}
             request = request._replace(server_name="")
@@ -297,10 +298,3 @@ def _tls_context(skip_verify: bool, *, is_http2: bool) -> ssl.SSLContext:
     if is_http2:
         context.set_alpn_protocols(["h2"])
     return context
-
-
-def _redact(url: str) -> str:
-    """Remove the credentials from a URL, because every reader of the catalog sees the output."""
-    scheme, separator, rest = url.partition("://")
-    authority, slash, path = rest.partition("/")
-    return f"{scheme}{separator}{authority.rpartition('@')[2]}{slash}{path}"

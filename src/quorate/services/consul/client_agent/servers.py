@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import h11
 import msgspec
 
+from quorate.common.addresses import show_address
 from quorate.net.failover import STAGGER_S, Failover, Health
 from quorate.net.http1.client import (
     BaseConnection,
@@ -329,4 +330,5 @@ def parse_address(address: str) -> tuple[str, int]:
         parts = urlsplit(f"//{address}")
         if parts.hostname and parts.netloc == address and not any(character in address for character in " =@{"):
             return parts.hostname.encode("idna").decode(), parts.port or DEFAULT_PORT
-    raise ValueError(f"expected HOST or HOST:PORT, with an IPv6 address in brackets, but found {address[:40]!r}")
+    shown = show_address(address)[:40]
+    raise ValueError(f"expected HOST or HOST:PORT, with an IPv6 address in brackets, but found {shown!r}")

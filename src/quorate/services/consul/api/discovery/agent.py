@@ -16,10 +16,11 @@ from functools import partial
 from http import HTTPStatus
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 import msgspec
 
+from quorate.common.addresses import split_url
 from quorate.common.runtime.steps import Steps
 from quorate.common.security.outbound_policy import AllowList
 from quorate.net.http1.messages import HandlerResult, Response
@@ -163,7 +164,7 @@ def _require_allowed_targets(request: Request, checks: Sequence[Check]) -> None:
     for check in checks:
         if target := check.definition.target:
             try:
-                host = urlsplit(check.definition.http or f"//{target}").hostname
+                host = split_url(check.definition.http or f"//{target}").hostname
             except ValueError as error:
                 raise ConsulError(400, f"Invalid check: {error}") from None
             if host and not allow_list.allows(host):
