@@ -28,6 +28,7 @@ from quorate.client.zookeeper import kv_adapter as zookeeper
 from quorate.common.addresses import show_address
 from quorate.node.config.config import ConfigError, make_config, redacted_settings
 from quorate.objects.model.outbound import host_of
+from quorate.objects.protocol.task_info import redact_url
 from quorate.services.consul.agent.probes import HttpProbe, TcpProbe, run_probe
 from quorate.services.consul.client_agent import servers
 from quorate.storage.s3 import S3Client, S3Error
@@ -97,7 +98,7 @@ def database_server(address: str) -> object:
 def health_check(make_probe: Callable[[str], Any]) -> Callable[[str], object]:
     class NoResolver:
         async def resolve(self, host: str, port: int) -> NoReturn:
-            raise OSError("no such host")
+            raise OSError(f"cannot resolve {host}:{port}")
 
     unused: Any = None
     resolver: Any = NoResolver()
@@ -116,7 +117,7 @@ PARSERS: dict[str, tuple[str, Callable[[str], object]]] = {
     "Consul agent": ("http", servers.parse_address),
     "SQL": ("postgresql+psycopg", database_server),
     "S3 endpoint": ("https", S3Client),
-    "outbound request": ("https", host_of),
+    "outbound request": ("https", lambda url: (host_of(url), redact_url(url))),
     "HTTP check": ("http", health_check(HttpProbe)),
     "TCP check": ("tcp", health_check(TcpProbe)),
     **{

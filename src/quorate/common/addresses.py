@@ -80,3 +80,8 @@ def split_url(url: str) -> SplitResult:
         _ = parts.port
         return parts
     raise ValueError("invalid host or port; special characters in a password must be percent-encoded")
+
+
+def is_host_ambiguous(url: str) -> bool:
+    """Return whether the host or port of a valid URL may be a part of a password that contains `/`, `?` or `#`."""
+    return re.match(r"(?s)(?:[\w+]+://)?+[^/?#:@]*+[:@][^/?#]*+[/?#].*@", url) is not None

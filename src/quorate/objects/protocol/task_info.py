@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 from quorate._stored_names import stored_as
+from quorate.common.addresses import is_host_ambiguous
 
 TaskState: TypeAlias = Literal["pending", "failed"]
 """Whether a task is still to be completed, or has failed permanently."""
@@ -112,5 +113,5 @@ def redact_url(url: str) -> str:
     if url.startswith("/"):  # a method or a transaction
         return url
     scheme, separator, rest = url.partition("://")
-    authority = re.split("[/?#]", rest, maxsplit=1)[0]
+    authority = "***" if is_host_ambiguous(url) else re.split("[/?#]", rest, maxsplit=1)[0]
     return scheme + separator + authority.rpartition("@")[2]

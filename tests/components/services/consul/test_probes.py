@@ -87,7 +87,7 @@ def probe(
         ("/chunks", {}, "passing", "xxx"),
         ("/fields", {}, "passing", "200 OK"),
         ("/upgrade", {"headers": {"Upgrade": ["other"]}}, "critical", "another protocol"),
-        ("/garbage", {}, "critical", "GET http://localhost"),
+        ("/garbage", {}, "critical", "GET http://***@localhost"),
         ("/silent", {"timeout_s": 0.05}, "critical", "timeout"),
         ("/stalled", {"timeout_s": 0.05}, "critical", "timeout"),
         ("/echo", {}, "passing", "connection: close\r\n\r\n"),

@@ -25,7 +25,7 @@ from urllib.parse import SplitResult, quote, unquote, urljoin
 
 import h11
 
-from quorate.common.addresses import show_address, split_url
+from quorate.common.addresses import is_host_ambiguous, show_address, split_url
 from quorate.common.security.outbound_policy import DestinationRefused
 from quorate.common.security.tls_context import default_context
 from quorate.net.grpc.status import GrpcError
@@ -163,6 +163,8 @@ async def run_probe(probe: Probe, timeout_s: float, resolver: Resolver, pace: Pa
         problem = os.strerror(error.errno).lower() if isinstance(error, ConnectionError) and error.errno else str(error)
     except (DestinationRefused, ValueError, h11.ProtocolError) as error:
         problem = str(error)
+    if is_host_ambiguous(probe.url if isinstance(probe, HttpProbe) else probe.address):
+        problem = "failed; percent-encode `/`, `?` and `#` in a password, and `@` in a path"
     if isinstance(probe, HttpProbe):
         action = f"{probe.method} {show_address(probe.url)}"
     else:

@@ -20,7 +20,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate.common.addresses import split_url
+from quorate.common.addresses import is_host_ambiguous, show_address, split_url
 from quorate.common.runtime.steps import Steps
 from quorate.common.security.outbound_policy import AllowList
 from quorate.net.http1.messages import HandlerResult, Response
@@ -168,7 +168,8 @@ def _require_allowed_targets(request: Request, checks: Sequence[Check]) -> None:
             except ValueError as error:
                 raise ConsulError(400, f"Invalid check: {error}") from None
             if host and not allow_list.allows(host):
-                raise ConsulError(400, f'Invalid check: the host "{host}" is not in consul.check_allow_list')
+                shown = show_address(target) if is_host_ambiguous(target) else host
+                raise ConsulError(400, f'Invalid check: the host "{shown}" is not in consul.check_allow_list')
 
 
 async def register_check(request: Request) -> Response:
