@@ -26,11 +26,15 @@ from quorate.client.shared.config import make_settings
 from quorate.client.twophase.sql import SqlParticipant
 from quorate.client.zookeeper import kv_adapter as zookeeper
 from quorate.common.addresses import show_address
+from quorate.net.wire.etcd.etcd_pb2 import MemberAddRequest
+from quorate.node.admin.server import _audit_details
 from quorate.node.config.config import ConfigError, make_config, redacted_settings
 from quorate.objects.model.outbound import host_of
 from quorate.objects.protocol.task_info import redact_url
 from quorate.services.consul.agent.probes import HttpProbe, TcpProbe, run_probe
 from quorate.services.consul.client_agent import servers
+from quorate.services.consul.client_agent.settings import _check_address
+from quorate.services.etcd.rpc.audit_interceptor import _describe_urls
 from quorate.storage.s3 import S3Client, S3Error
 
 PASSWORDS = [
@@ -117,6 +121,9 @@ PARSERS: dict[str, tuple[str, Callable[[str], object]]] = {
     "Consul agent": ("http", servers.parse_address),
     "SQL": ("postgresql+psycopg", database_server),
     "S3 endpoint": ("https", S3Client),
+    "Consul agent's bind_addr": ("http", lambda address: _check_address("bind_addr", address)),
+    "admin audit record": ("http", lambda address: _audit_details("/members/add", {"address": address})),
+    "etcd audit record": ("http", lambda url: _describe_urls(MemberAddRequest(peerURLs=[url]))),
     "outbound request": ("https", lambda url: (host_of(url), redact_url(url))),
     "HTTP check": ("http", health_check(HttpProbe)),
     "TCP check": ("tcp", health_check(TcpProbe)),

@@ -84,4 +84,4 @@ def split_url(url: str) -> SplitResult:
 
 def is_host_ambiguous(url: str) -> bool:
     """Return whether the host or port of a valid URL may be a part of a password that contains `/`, `?` or `#`."""
-    return re.match(r"(?s)(?:[\w+]+://)?+[^/?#:@]*+[:@][^/?#]*+[/?#].*@", url) is not None
+    return re.match(r"(?s)(?:[\w+]+://)?+[^/?#:@\[]*+[:@][^/?#]*+[/?#].*@", url) is not None

@@ -27,6 +27,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.addresses import show_address
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.common.security.ip_addresses import is_loopback
@@ -310,7 +311,8 @@ class AdminRouter:
 def _audit_details(path: str, body: Mapping[str, Any]) -> dict[str, Any]:
     """Return a request's fields without the stored values, which the audit log never contains."""
     if path != "/objects/write":
-        return {name: field for name, field in body.items() if name != "value"}
+        details = {name: field for name, field in body.items() if name != "value"}
+        return details | ({"address": show_address(str(body["address"]))} if body.get("address") else {})
     records = body["objects"] if isinstance(body.get("objects"), list) else []
     names = [
         {name: each.get(name) for name in ("class_name", "key", "revision")}

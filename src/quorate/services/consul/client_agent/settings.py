@@ -14,6 +14,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
+from quorate.common.addresses import show_address
 from quorate.common.security.outbound_policy import OutboundPolicy, parse_destination
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES
 from quorate.services.consul.agent.protocol import MAX_DNS_QUESTION_BYTES
@@ -302,7 +303,8 @@ def _check_address(setting: str, text: str) -> None:
     try:
         ipaddress.ip_address(text.strip("[]"))
     except ValueError:
-        raise ValueError(f"{setting} must be one IP address, without a template, but is {text!r}") from None
+        shown = show_address(text)
+        raise ValueError(f"{setting} must be one IP address, without a template, but is {shown!r}") from None
 
 
 def _check_addresses(setting: str, text: str) -> None:
@@ -311,4 +313,4 @@ def _check_addresses(setting: str, text: str) -> None:
             _check_address(setting, address)
     except ValueError:
         expected = "one IP address, or several with spaces between them, without a template"
-        raise ValueError(f"{setting} must be {expected}, but is {text!r}") from None
+        raise ValueError(f"{setting} must be {expected}, but is {show_address(text)!r}") from None

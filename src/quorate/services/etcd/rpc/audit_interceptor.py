@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from quorate.common.addresses import show_address
 from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.grpc.api import Call, Method, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
@@ -401,7 +402,7 @@ def _describe_permission_grant(request: pb.AuthRoleGrantPermissionRequest) -> ob
 
 
 def _describe_urls(request: Any) -> dict[str, object]:
-    return {"urls": [_format_key(url.encode()) for url in request.peerURLs[:MAX_LOGGED_ITEMS]]}
+    return {"urls": [_format_key(show_address(url).encode()) for url in request.peerURLs[:MAX_LOGGED_ITEMS]]}
 
 
 _ADMIN_METHODS: Final[Mapping[str, tuple[Any, Callable[[Any], object]]]] = MappingProxyType(
