@@ -79,6 +79,7 @@ def check_access(directory: Path, has_tls: bool = False) -> None:
     assert status("quorate:4181/backup", bearer="") == 401
     # Without TLS, a command in the pod uses the node's own operator token.
     assert pods.pods[0].execute(["quorate", "snapshot", "save", "/tmp/backup.quorate"]) != has_tls
+    assert pods.pods[0].execute(["quorate", "console"])
 
     shell(f"echo shop {secrets.token_hex()} > tokens/tokens")
     pods.update_secrets()

@@ -215,10 +215,10 @@ class Console:
 
     # --- login -------------------------------------------------------------------------------
 
-    def _create_link(self, request: Request) -> Response:
+    def _create_link(self, request: Request) -> Response | None:
         """Issue a link. It is null for a caller that is admitted without a token, such as by a certificate."""
         if not self._authorizer.authenticate(request).permission:
-            return self._refuse_login(request, "a login link requires an operator's or observer's token")
+            return None  # The admin router refuses it, and names the local token.
         parse_body(read_json_object(request), NoFields)
         return json_response({"link": self._authorizer.browser_sessions.create_link(bearer_token(request))})
 
@@ -227,17 +227,14 @@ class Console:
         sessions = self._authorizer.browser_sessions
         login = sessions.log_in(credentials.link, credentials.token)
         if login is None:
+            if self._audit is not None:
+                self._audit.record_denial("admin", ANONYMOUS, request.client_host, "POST /-/login", "unauthorized")
             problem = "the token is invalid, or the link is expired, already used or from another node or process"
-            return self._refuse_login(request, problem)
+            return json_response({"problem": problem}, HTTPStatus.UNAUTHORIZED)
         # The new cookie replaces the browser's previous one, whose session the user could then never log out of.
         sessions.log_out(session_cookie(request))
         response = json_response({"look": login.read_key, "change": login.write_key})
         return replace(response, headers=(_set_cookie_header(request, login.cookie, SESSION_TTL_S),))
-
-    def _refuse_login(self, request: Request, problem: str) -> Response:
-        if self._audit is not None:
-            self._audit.record_denial("admin", ANONYMOUS, request.client_host, f"POST {request.path}", "unauthorized")
-        return json_response({"problem": problem}, HTTPStatus.UNAUTHORIZED)
 
     def _log_out(self, request: Request) -> Response:
         parse_body(read_json_object(request), NoFields)
