@@ -16,7 +16,7 @@ MUTANTS: Final = (
         (
             Change(
                 "quorate.node.replication.group",
-                "has_applied_read_index=self._has_applied_read_index",
+                "has_applied_read_index=self.has_applied_read_index",
                 "has_applied_read_index=self.opened.is_set()",
             ),
         ),

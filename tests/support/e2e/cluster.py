@@ -30,6 +30,7 @@ from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.retry import KazooRetry
 
 from quorate.__main__ import runs_node
+from quorate.common.security.local_token import LOCAL_TOKEN_FILE
 from quorate.net.port_reservation import PortReservation
 from quorate.node.config.config import NodeConfig, make_config, render_config
 from quorate.services.registry import listeners_of
@@ -252,7 +253,8 @@ class Node(Process):
     def get_json(self, path: str) -> Any:
         """Return the JSON at `path` on the admin listener, or None if the node does not respond."""
         request = urllib.request.Request(f"http://{self.config.listen.admin}{path}")
-        if (tokens := self.config.admin.operator_token_file) is not None:
+        with contextlib.suppress(FileNotFoundError, IndexError):
+            tokens = self.config.admin.operator_token_file or self.data / LOCAL_TOKEN_FILE
             request.add_header("authorization", f"Bearer {tokens.read_text().split()[-1]}")
         try:
             with urllib.request.urlopen(request, timeout=scaled(5)) as response:

@@ -158,7 +158,7 @@ def test_set_converts_each_value_to_the_type_of_its_setting(tmp_path: Path, star
 def test_admin_hosts_alone_do_not_protect_the_admin_listener(tmp_path: Path, started_configs: list[NodeConfig]) -> None:
     settings = ("listen.admin=0.0.0.0:4181", "tls.cert=a.pem", "tls.key=a.key", "admin.allowed_hosts=a.example")
     result = run(tmp_path, *(f"--set={setting}" for setting in settings))
-    assert "any client that connects could change the cluster" in result.output
+    assert "any client that connects would have full access" in result.output
     assert not started_configs
 
 

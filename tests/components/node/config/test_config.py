@@ -346,6 +346,7 @@ def test_problems_of_all_declared_settings_are_reported_together() -> None:
 def test_dns_listener_belongs_to_consul_and_never_uses_tls() -> None:
     settings = {"cluster": "lab", "node": 0, "data": "data", "members": {"0": "127.0.0.1:3181"}}
     settings |= {"listen": {"consul": "0.0.0.0:8500", "dns": "0.0.0.0:53"}, "tls": {"cert": "a", "key": "b"}}
+    settings |= {"consul": {"acl_enabled": True}}
     config = make_config(settings)
     assert [*config.client_listeners()] == ["zookeeper", "etcd"]
     assert 'listen.dns = "0.0.0.0:53": other machines can connect' in (enable_problem(config, "consul") or "")

@@ -40,14 +40,29 @@ def rejected_listeners(node_config: NodeConfig) -> list[str]:
         ({"listen": ALL_INTERFACES}, ["peer", "admin", "zookeeper", "etcd"]),
         ({"listen": ALL_INTERFACES, "insecure": True}, []),
         ({"listen": ALL_INTERFACES, "insecure": ["etcd", "peer"]}, ["admin", "zookeeper"]),
-        ({"listen": ALL_INTERFACES, "tls": MUTUAL_TLS}, []),
-        ({"listen": ALL_INTERFACES, "tls": TLS}, ["peer", "admin"]),
-        ({"listen": ALL_INTERFACES, "tls": TLS, "admin": {"operator_token_file": "tokens"}}, ["peer"]),
-        ({"listen": ALL_INTERFACES, "tls": {"etcd": TLS}}, ["peer", "admin", "zookeeper"]),
-        ({"listen": ALL_INTERFACES, "services": ["etcd"], "tls": {"etcd": TLS}}, ["peer", "admin"]),
+        ({"listen": ALL_INTERFACES, "tls": MUTUAL_TLS}, ["zookeeper", "etcd"]),
+        ({"listen": ALL_INTERFACES, "tls": MUTUAL_TLS | {"client_ca": "ca.pem"}}, []),
+        ({"listen": ALL_INTERFACES, "tls": MUTUAL_TLS, "optional_credentials": ["etcd"]}, ["zookeeper"]),
+        ({"listen": ALL_INTERFACES, "tls": MUTUAL_TLS, "etcd": {"require_users": True}}, ["zookeeper"]),
+        (
+            {"listen": ALL_INTERFACES, "tls": MUTUAL_TLS, "zookeeper": {"require_authentication": ["digest"]}},
+            ["zookeeper", "etcd"],
+        ),
+        ({"listen": ALL_INTERFACES, "optional_credentials": ["etcd"]}, ["peer", "admin", "zookeeper", "etcd"]),
+        ({"listen": ALL_INTERFACES, "tls": TLS}, ["peer", "admin", "zookeeper", "etcd"]),
+        (
+            {"listen": ALL_INTERFACES, "tls": TLS, "admin": {"operator_token_file": "tokens"}},
+            ["peer", "zookeeper", "etcd"],
+        ),
+        (
+            {"listen": ALL_INTERFACES, "services": ["etcd"], "tls": {"etcd": TLS | {"client_ca": "ca.pem"}}},
+            ["peer", "admin"],
+        ),
     ],
 )
-def test_exposed_listener_requires_tls_or_the_insecure_setting(settings: dict[str, Any], listeners: list[str]) -> None:
+def test_exposed_listener_needs_tls_and_credentials_or_a_setting(
+    settings: dict[str, Any], listeners: list[str]
+) -> None:
     assert rejected_listeners(config(**settings)) == listeners
 
 

@@ -90,7 +90,7 @@ def test_invalid_authentication_setting_is_rejected(setting: dict[str, object]) 
 @pytest.mark.parametrize("schemes", [[], ["sasl"], ["sasl", "digest"]])
 def test_only_verified_schemes_count_as_a_protection(schemes: list[str]) -> None:
     config = configure(require_authentication=schemes, sasl_users_file="users")
-    assert ("authentication" in listener_protections(config)["zookeeper"]) == (schemes == ["sasl"])
+    assert ("login" in listener_protections(config)["zookeeper"]) == (schemes == ["sasl"])
 
 
 def test_super_digest_is_kept_out_of_the_status() -> None:
