@@ -212,7 +212,7 @@ def test_password_that_the_shell_has_split_is_not_repeated() -> None:
         ("https://ann:hunter@a:1,b:2", "https://***@a:1,b:2"),
         ("https://ann:hunter", "https://ann:***"),
         ("postgresql://db/shop?password=hunter", "postgresql://db/***"),
-        *((each, each) for each in ("a:70000", "[::1]:1, b", "::1:2379", "htp://a:1/health?full=1", "0=a:1,1=b:2")),
+        *((each, each) for each in ("a:70000", "[::1]:1 , b", "::1:2379", "htp://a:1/health?full=1", "0=a:1,1=b:2")),
     ],
 )
 def test_harmless_parts_are_shown(address: str, shown: str) -> None:

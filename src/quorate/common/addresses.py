@@ -20,8 +20,8 @@ _SCHEME: Final = r"\s*(?:[\w-]+=)?(?:[\w+.-]*:/+)?"
 """Includes the name of an option or a member, as in `--url=https://`."""
 _HOST: Final = r"(?:\[[0-9A-Fa-f:.]+(?:%\w+)?\]|[^:@/,?#=\[\]]*)"
 _BARE_IPV6: Final = r"[0-9A-Fa-f]{0,4}(?::[0-9A-Fa-f]{0,4}){2,8}(?:%\w+)?(?::\d{1,5})?"
-_SERVER: Final = rf"(?>{_SCHEME}(?:{_BARE_IPV6}(?=,|\Z)|{_HOST}(?::\d{{1,5}}|:\Z)?))"
-_HARMLESS: Final = rf"(?is)(?!.*(?:pass|password|passwd|pwd)=){_SERVER}(?:,{_SERVER})*(?:[/?][^:@]*+)?\s*"
+_SERVER: Final = rf"(?>{_SCHEME}(?:{_BARE_IPV6}(?=\s*(?:,|\Z))|{_HOST}(?::\d{{1,5}}|:\Z)?)\s*)"
+_HARMLESS: Final = rf"(?is)(?!.*(?:pass|password|passwd|pwd)=){_SERVER}(?:,{_SERVER})*(?:[/?][^:@]*+)?"
 
 
 def show_address(address: str) -> str:

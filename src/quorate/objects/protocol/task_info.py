@@ -9,7 +9,6 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 from quorate._stored_names import stored_as
-from quorate.common.addresses import is_host_ambiguous
 
 TaskState: TypeAlias = Literal["pending", "failed"]
 """Whether a task is still to be completed, or has failed permanently."""
@@ -113,5 +112,7 @@ def redact_url(url: str) -> str:
     if url.startswith("/"):  # a method or a transaction
         return url
     scheme, separator, rest = url.partition("://")
-    authority = "***" if is_host_ambiguous(url) else re.split("[/?#]", rest, maxsplit=1)[0]
+    authority = re.split("[/?#]", rest, maxsplit=1)[0]
+    if "@" in rest.removeprefix(authority):  # The port may be the start of a password that contains a slash.
+        authority = re.sub(r"^([^\[:]*):[0-9]+$", r"\1:***", authority)
     return scheme + separator + authority.rpartition("@")[2]
