@@ -24,6 +24,7 @@ from tests.support.consul.token_files import write_token
 from tests.support.e2e.cluster import LOAD_PAUSE_S, READY_TIMEOUT_S, Cluster, Node, eventually, quorate, succeed
 from tests.support.e2e.doors import conditions, configure, is_ready, restart, send
 from tests.support.e2e.raw_zookeeper_client import buffer
+from tests.support.e2e.up_command import UpCommand
 from tests.support.fixtures.process_cluster import MakeCluster
 
 OLD, NEW = "a" * 32, "b" * 32
@@ -269,3 +270,19 @@ def test_enabling_users_saves_a_backup(make_cluster: MakeCluster, tmp_path: Path
 
     assert "Authentication is OFF" in restore(first)
     assert "Authentication is OFF" not in restore(second)
+
+
+def test_up_stops_without_the_credential_settings_of_an_earlier_run(tmp_path: Path) -> None:
+    users = write_token(tmp_path / "users", f"ann {OLD}")
+    with closing(UpCommand(tmp_path)) as up:
+        settings = ["--set", "zookeeper.require_authentication=sasl", "--set", f"zookeeper.sasl_users_file={users}"]
+        up.start("--nodes", "1", "--services", "zookeeper", *settings)
+        up.wait_until_ready()
+        up.stop()
+        up.start()
+        assert up.exit_code() == 1
+        up.start("--set", up.log_text().rpartition("--set ")[2].strip())
+        up.wait_until_ready()
+        with closing(socket.create_connection(("127.0.0.1", up.ports["zookeeper"]), READY_TIMEOUT_S)) as connection:
+            assert ZooKeeperClient(connection, None).read("key") is None
+        up.stop()

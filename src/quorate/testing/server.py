@@ -439,6 +439,7 @@ class Server:
             service_configs=self._settings.service_configs,
             limits=self._settings.limits,
             outbound=self._settings.outbound,
+            optional_credentials=self._settings.optional_credentials,
         )
 
     async def _expire(self) -> None:
@@ -521,8 +522,8 @@ def _read_settings(settings: Mapping[str, Any]) -> NodeConfig:
     for name in settings:
         if name in ("objects.code", "objects.token_file", "objects.call_timeout_ms", "objects.max_memory_bytes"):
             raise ValueError(f"{name} cannot be set here: this server needs no tokens, and has no worker process")
-        if not name.startswith(tuple(f"{service}." for service in (*ALL_SERVICES, "objects", "limits", "outbound"))):
-            sections = "[etcd], [zookeeper], [consul], [objects], [limits] or [outbound]"
+        if name.partition(".")[0] not in (*ALL_SERVICES, "objects", "limits", "outbound", "optional_credentials"):
+            sections = "[etcd], [zookeeper], [consul], [objects], [limits], [outbound] or optional_credentials"
             raise ValueError(f"{name} cannot be set here: expected {sections}")
     required = {"cluster": "quorate", "node": 0, "data": ".", "members": {"0": str(_UNUSED_PEER_ADDRESS)}}
     try:

@@ -82,6 +82,10 @@ class WorkerStartError(CliError):
     """Raised by `run_cluster` after it has stopped the nodes, because none of them could start a worker process."""
 
 
+class MissingCredentialsError(CliError):
+    """Raised by `run_cluster` after it has stopped the nodes, because they lack a required credential."""
+
+
 def build_node_config(
     cluster_dir: Path,
     metadata: ClusterMetadata,
@@ -163,6 +167,7 @@ async def run_cluster(
     Raises:
         ReloadRequested: `wait_for_reload` has returned, and the nodes were stopped for that reason.
         CodeRefusedError: The object code cannot read the stored data, and the nodes were stopped.
+        MissingCredentialsError: The nodes would refuse all clients of a service, and were stopped.
         WorkerStartError: No node can run the object code, and the nodes were stopped.
     """
     write_secrets(cluster_dir)
@@ -209,7 +214,7 @@ async def run_cluster(
     await asyncio.wait([*helpers, supervisor_task], return_when=asyncio.FIRST_COMPLETED)
     for task in helpers:
         if task.done() and not task.cancelled() and (error := task.exception()) is not None:
-            if isinstance(error, CodeRefusedError | WorkerStartError):
+            if isinstance(error, CodeRefusedError | MissingCredentialsError | WorkerStartError):
                 supervisor.stop()
                 await supervisor_task
             raise error
@@ -355,7 +360,9 @@ async def _monitor_cluster(
                 ready_s = loop.time()
             waited_s = 0.0 if ready_s is None else loop.time() - ready_s
             if not refused and not is_joining and _is_startup_complete(view, configs[0].node, waited_s):
-                return view
+                _check_credentials(view)
+                if warned or not any(status.credentials.missing for status in view.statuses()):
+                    return view
             if not warned and loop.time() - started_s > LEADER_WARNING_DELAY_S:
                 _warn_of_slow_start(cluster_dir, metadata, view)
                 warned = True
@@ -392,6 +399,16 @@ async def _monitor_cluster(
         ):
             print_line(line)
         previous_leaders = leaders
+
+
+def _check_credentials(view: ClusterView) -> None:
+    """Raise `MissingCredentialsError` if the cluster requires a credential that this run's settings omit."""
+    reports = [status.credentials for status in view.statuses()]
+    if missing := sorted({name for each in reports for name in each.missing if name not in each.optional}):
+        raise MissingCredentialsError(
+            f"this cluster requires {' and '.join(missing)}, as in an earlier run. Repeat that run's --set options, or "
+            f"admit clients without credentials with --set optional_credentials={','.join(missing)}"
+        )
 
 
 def _warn_of_slow_start(cluster_dir: Path, metadata: ClusterMetadata, view: ClusterView) -> None:

@@ -11,6 +11,8 @@ from click.decorators import FC
 from quorate.cli.common.ports import BasePorts
 from quorate.node.config.config import MAX_CORE_NODES
 
+OVERRIDABLE_KEYS = ("admin.allowed_hosts", "optional_credentials")
+"""The settings that `--set` accepts for a local cluster, besides those of some sections."""
 DEFAULT_NODES = 3
 PEER_PORT_OFFSET = 1000
 ADMIN_PORT_OFFSET = 2000

@@ -45,6 +45,7 @@ from quorate.cli.run.node import (
 )
 from quorate.cli.run.options import (
     DEFAULT_NODES,
+    OVERRIDABLE_KEYS,
     fresh_option,
     nodes_option,
     peer_and_admin_port_options,
@@ -255,9 +256,9 @@ def _local_cluster_settings(
 ) -> dict[str, SettingValue]:
     """Return the settings that the command line gives to every node of a local cluster."""
     for name in overrides:
-        if name.partition(".")[0] not in OVERRIDABLE_SECTIONS and name != "admin.allowed_hosts":
+        if name.partition(".")[0] not in OVERRIDABLE_SECTIONS and name not in OVERRIDABLE_KEYS:
             sections = ", ".join(f"[{section}]" for section in OVERRIDABLE_SECTIONS)
-            problem = f"without --config, {name} must be in one of {sections}, or be admin.allowed_hosts"
+            problem = f"without --config, {name} must be in one of {sections}, or be {' or '.join(OVERRIDABLE_KEYS)}"
             raise click.BadParameter(problem, param_hint="--set")
     if cors_origins:
         for _, _, requirement in ObjectsConfig(cors_origins=cors_origins).problems():

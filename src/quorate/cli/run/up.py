@@ -31,6 +31,7 @@ from quorate.cli.run.local_cluster import (
 from quorate.cli.run.node import parse_settings
 from quorate.cli.run.options import (
     DEFAULT_NODES,
+    OVERRIDABLE_KEYS,
     fresh_option,
     nodes_option,
     peer_and_admin_port_options,
@@ -109,7 +110,7 @@ def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
     callback=lambda context, option, value: _parse_settings(value),
     metavar="NAME=VALUE",
     help=f"Override a setting on all nodes, in {', '.join(f'[{section}]' for section in OVERRIDABLE_SECTIONS)}, or "
-    "admin.allowed_hosts. Can be repeated.",
+    f"{' or '.join(OVERRIDABLE_KEYS)}. Can be repeated.",
 )
 @fresh_option
 @click.option("--no-restart", is_flag=True, help="Do not restart nodes that exit.")
@@ -174,7 +175,7 @@ def _parse_services(text: str) -> tuple[str, ...]:
 def _parse_settings(settings: tuple[str, ...]) -> dict[str, SettingValue]:
     parsed = parse_settings(settings)
     for name in parsed:
-        if name.partition(".")[0] not in OVERRIDABLE_SECTIONS and name != "admin.allowed_hosts":
+        if name.partition(".")[0] not in OVERRIDABLE_SECTIONS and name not in OVERRIDABLE_KEYS:
             raise click.BadParameter(f"{name} cannot be set here, because `quorate up` generates it")
     return parsed
 

@@ -401,6 +401,7 @@ class EtcdFrontend:
     def _recheck_streams(self) -> None:
         """End the watches and streams that have lost their permission, before they receive any further event."""
         self._checked_auth_changes = self._store.auth_store.change_count
+        self._is_awaiting_users &= self._awaits_users()  # Authentication may be off again by the next tick.
         self._watch_manager.recheck_permissions()
         self._auth_interceptor.end_revoked_streams()
 
