@@ -24,7 +24,17 @@ from tests.mutation.edge_case_mutants import (
     transactions,
 )
 from tests.mutation.mutant import Mutant
-from tests.mutation.node_mutants import groups, health, leaders, liveness, membership, rejoin, replication, storage
+from tests.mutation.node_mutants import (
+    credentials,
+    groups,
+    health,
+    leaders,
+    liveness,
+    membership,
+    rejoin,
+    replication,
+    storage,
+)
 from tests.mutation.service_mutants import (
     activities,
     consul,
@@ -58,6 +68,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *liveness.MUTANTS,
     *groups.MUTANTS,
     *leaders.MUTANTS,
+    *credentials.MUTANTS,
     *zookeeper_store.MUTANTS,
     *zookeeper_frontend.MUTANTS,
     *zookeeper_acls.MUTANTS,

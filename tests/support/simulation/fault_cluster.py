@@ -36,7 +36,7 @@ class FaultHarness:
         self.message_faults = MessageFaults(Random(f"{seed}/mailbox"))
         self.observer = InvariantObserver(range(nodes), self.violations.append, self.message_faults)
         settings = ClusterSettings(nodes, [ZOOKEEPER], protocol, spares=spares)
-        self.cluster = SimulatedCluster(self.simulation, settings, protocols=self._protocols)
+        self.cluster = self._create_cluster(settings)
         self.world = World(
             self.simulation,
             self.cluster,
@@ -49,6 +49,9 @@ class FaultHarness:
         self.world.start()
         for client in range(clients):
             self.simulation.boot(client_host(client), f"client-{client}")
+
+    def _create_cluster(self, settings: ClusterSettings) -> SimulatedCluster:
+        return SimulatedCluster(self.simulation, settings, protocols=self._protocols)
 
     def _protocols(self, node: int) -> Mapping[str, ConsensusProtocol]:
         machine = self.simulation.machines[node_host(node)]

@@ -79,7 +79,9 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     is_data_node: bool = False
     """Whether the sender is configured as a data node, which joins without having been added."""
     credentials: tuple[str, ...] = ()
-    """The credentials that the sender requires of clients (see `common.security.required_credentials`)."""
+    """The credentials that the sender requires of clients (see `common.security.required_credentials`), and the names
+    of the services that store users or ACLs.
+    """
 
 
 class Hello(PeerIdentity, frozen=True, kw_only=True, tag="Hello"):

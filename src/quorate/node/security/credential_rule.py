@@ -69,6 +69,8 @@ class CredentialRule:
         self._recovered = CredentialState()
         self._stated: dict[int, frozenset[str]] = {}
         """The credentials that each peer required at its last handshake."""
+        self._stated_services: set[str] = set()
+        """The services that store users or ACLs, according to any handshake."""
         self._unchecked: frozenset[str] = frozenset()
         self._served: frozenset[str] = frozenset()
         self._inputs: object = None
@@ -89,16 +91,18 @@ class CredentialRule:
 
     def on_handshake(self, peer: int, is_data_node: bool, names: Collection[str]) -> None:
         """Record what a peer requires, which a new member must know before it has any replicated state."""
-        self._stated[peer] = frozenset(
-            name for name in names if not is_data_node or listener_of(name) == DATA_NODE_LISTENER
-        )
+        names = {name for name in names if not is_data_node or listener_of(name) == DATA_NODE_LISTENER}
+        services = names.intersection(map(listener_of, names))
+        self._stated[peer] = frozenset(names - services)
+        self._stated_services |= services
         self.update(self._served)
 
     def update(self, served: Collection[str]) -> None:
         """Apply the rule again. `served` has the services whose clients this node serves."""
         self._served = frozenset(served)
-        is_current, state = self._is_current(), self._state()
-        inputs = is_current, state, self._served, dict(self._stated)
+        # The first read index can precede the entry that forms the cluster, and so the list of members.
+        is_current, state = self._is_current() and bool(self._members.members), self._state()
+        inputs = is_current, state, self._members.version, self._served, dict(self._stated)
         if inputs == self._inputs:
             return
         self._inputs = inputs
@@ -109,8 +113,12 @@ class CredentialRule:
                 of_peers |= stated
         names = decide(self._own, self._unchecked, state.required, of_peers)
         if is_current:
-            in_use = {name for name in CREDENTIAL_SETTINGS if listener_of(name) in ("admin", *self._served)}
-            self._unchecked = self._unchecked.union(in_use - names).difference(state.required)
+            # A new cluster would stay half open if a node exempted itself before it has heard from every core node.
+            silent = self._members.members.keys() - {self._config.node, *by_peer, *self._stated}
+            if all(each.is_data_node or not each.incarnation for each in map(self._members.require_member, silent)):
+                in_use = {name for name in CREDENTIAL_SETTINGS if listener_of(name) in ("admin", *self._served)}
+                self._unchecked |= in_use - names
+            self._unchecked = self._unchecked.difference(state.required)
         self._enforce(names)
 
     def _enforce(self, names: frozenset[str]) -> None:
@@ -169,13 +177,14 @@ class CredentialRule:
         services = {group.service_name for group in groups if stored_credentials(group.store)}
         if not all(group.has_applied_read_index for group in groups):
             services.update(self._state().reports.get(self._config.node, NO_REPORT).protected_services)
+            services.update(self._stated_services)
         return services
 
     # --- outputs -----------------------------------------------------------------------------
 
     def for_handshake(self) -> tuple[str, ...]:
-        """Return the credentials that this node tells its peers about. It repeats none that only a peer requires."""
-        return tuple(sorted(self._own.union(self._state().required)))
+        """Return the credentials and protected services to tell peers, except credentials that only a peer has."""
+        return tuple(sorted(self._own.union(self.recorded_protections())))
 
     def recorded_protections(self) -> set[str]:
         """Return the credentials and protected services that a backup would record now."""
