@@ -256,13 +256,16 @@ def test_rebuilt_cluster_requires_what_the_old_one_did(make_cluster: MakeCluster
         assert ZooKeeperClient(connection, None).read("key") is None
 
 
-def test_enabling_users_saves_a_backup(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_change_of_users_saves_a_backup(make_cluster: MakeCluster, tmp_path: Path) -> None:
     (backups := tmp_path / "backups").mkdir()
     settings = {"backup": {"destination": str(backups)}, "etcd": {"bcrypt_cost": 4}}
     cluster = make_cluster(1, settings, services=["etcd"]).start()
     [first] = eventually(lambda: [*backups.glob("*.quorate")], "the first backup exists")
     enable_etcd_users(cluster)
     [second] = eventually(lambda: {*backups.glob("*.quorate")} - {first}, "a second backup exists")
+    with dial(cluster.nodes[0], "etcd") as connection:
+        EtcdClient(connection, ROOT).call("Auth/RoleDelete", pb.AuthRoleDeleteRequest(role="user"))
+    eventually(lambda: len([*backups.glob("*.quorate")]) == 3, "a third backup exists")
 
     def restore(backup: Path) -> str:
         target = ["--data", str(tmp_path / backup.stem), "--node", "0", "--peer", cluster.nodes[0].peer]

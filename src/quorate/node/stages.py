@@ -37,7 +37,7 @@ from quorate.node.admin.status_stream import StatusStream
 from quorate.node.admin.tasks import TaskRoutes
 from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.backup.participant import BackupParticipant
-from quorate.node.backup.schedule import BackupSchedule
+from quorate.node.backup.schedule import BackupSchedule, describe_access_control
 from quorate.node.config.address import NO_ADDRESS
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE
@@ -507,7 +507,7 @@ class AdminStage:
             cluster_id=lambda: base.data_dir.identity.cluster_id,
             is_leader=is_cluster_leader,
             open_backup=partial(operations.backup, None),
-            protections=base.credential_rule.recorded_protections,
+            access_control=partial(describe_access_control, base.members, base.groups.values()),
             wall_ms=runtime.wall_ms,
             random=base.environment.random,
         )

@@ -190,7 +190,8 @@ class ProtectableStore(Protocol):
     def stored_credentials(self) -> tuple[str, ...]:
         """Return a name of the form `LISTENER.KIND` for each kind of access control that is in force.
 
-        A restored cluster keeps requiring those that `common.security.required_credentials` defines.
+        A change of the names makes a scheduled backup due. A restored cluster keeps requiring those that
+        `common.security.required_credentials` defines.
         """
         ...
 

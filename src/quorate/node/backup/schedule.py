@@ -18,7 +18,8 @@ import math
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Final
 
@@ -31,7 +32,10 @@ from quorate.net.wire.admin import BackupStatus
 from quorate.node.backup import destination
 from quorate.node.backup.destination import MAX_CLOCK_SKEW_S, Job, JobResult
 from quorate.node.config.config import NodeConfig
+from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.storage.snapshotter import SnapshotError
+from quorate.services.api import stored_credentials
+from quorate.services.membership.store import ClusterStore
 
 _log = logging.getLogger(__name__)
 
@@ -41,6 +45,18 @@ MAX_CHECK_INTERVAL_S: Final = 300
 """The longest time between two listings of the destination, and between two attempts at a backup that is due."""
 LIST_TIMEOUT_S: Final = 60
 EXIT_WAIT_S: Final = 2.0
+SETTLE_S: Final = 1
+"""A change of access control takes several requests, so its backup waits for a pause of this length."""
+MAX_BACKUPS_PER_INTERVAL: Final = 4
+"""Limits the backups that follow such changes, because each one displaces the oldest backup."""
+
+
+def describe_access_control(members: ClusterStore, groups: Collection[ReplicatedGroup]) -> object:
+    """Return a value that changes with the cluster's access control, or None while a replica is catching up."""
+    unsharded = [group for group in groups if not group.is_one_of_shards]
+    if not unsharded or not all(group.has_applied_read_index for group in unsharded):
+        return None
+    return {*members.credentials.required, *(name for group in unsharded for name in stored_credentials(group.store))}
 
 
 class BackupSchedule:
@@ -54,17 +70,18 @@ class BackupSchedule:
         open_backup: Callable[[], Awaitable[AnyResponse]],
         wall_ms: Callable[[], int],
         random: RandomSource,
-        protections: Callable[[], set[str]] = set,
+        access_control: Callable[[], object] = lambda: None,
     ) -> None:
         """`cluster_id` is empty until the node is a member. `open_backup` is the handler of `GET /backup`.
 
-        `protections` names the access controls in force. A new one makes a backup due, so that the newest backup does
-        not undo it.
+        `access_control` returns the result of `describe_access_control`. A change makes a backup due, so that a
+        restore of the newest backup does not undo it.
         """
-        self._protections = protections
-        self._known_protections: set[str] | None = None
-        self._protected_s = -1
-        """The time at which a protection last appeared, in Unix seconds."""
+        self._access_control = access_control
+        self._last_access_control: object = None
+        self._access_changed_s = -1
+        self._saved_s: deque[int] = deque(maxlen=MAX_BACKUPS_PER_INTERVAL)
+        """The times of this node's latest backups. All times are in Unix seconds."""
         self._config = config
         self._settings = config.backup
         self._cluster_id = cluster_id
@@ -97,7 +114,7 @@ class BackupSchedule:
         backoff = RetryDelays(FIRST_RETRY_DELAY_S, check_interval_s, self._random)
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            self._note_protections()
+            self._note_access_control()
             delay_s = retry_delay_s if self._should_save() else check_interval_s
             if not self._cluster_id() or loop.time() < checked_at_s + delay_s:
                 continue
@@ -110,16 +127,19 @@ class BackupSchedule:
                 retry_delay_s = 0.0
                 backoff.reset()
 
-    def _note_protections(self) -> None:
-        protections, known = self._protections(), self._known_protections
-        if known is not None and not protections <= known:
-            self._protected_s = self._wall_ms() // 1000
-        self._known_protections = protections.union(known or ())
+    def _note_access_control(self) -> None:
+        current = self._access_control()
+        if current is not None:
+            if self._last_access_control not in (None, current):
+                self._access_changed_s = self._wall_ms() // 1000
+            self._last_access_control = current
 
     def _should_save(self) -> bool:
-        now_s = self._wall_ms() // 1000
-        is_recent = -MAX_CLOCK_SKEW_S <= now_s - self._newest_s < self._settings.interval_s
-        return self._is_leader() and (not is_recent or self._newest_s <= self._protected_s < now_s)
+        now_s, interval_s = self._wall_ms() // 1000, self._settings.interval_s
+        is_recent = -MAX_CLOCK_SKEW_S <= now_s - self._newest_s < interval_s
+        is_outdated = self._newest_s <= self._access_changed_s < now_s - SETTLE_S
+        has_room = sum(now_s - saved_s < interval_s for saved_s in self._saved_s) < MAX_BACKUPS_PER_INTERVAL
+        return self._is_leader() and (not is_recent or (is_outdated and has_room))
 
     async def _check(self) -> None:
         """Find the newest backup, and save another one if that is this node's duty."""
@@ -145,6 +165,7 @@ class BackupSchedule:
         self._save_problem = result.problem
         if result.newest_s:
             self._newest_s = result.newest_s
+            self._saved_s.append(result.newest_s)
             _log.info("saved the backup %s to %s", result.saved_name, job.destination)
         for node in result.skipped_nodes:
             _log.warning("the backup lacks any writes to eventually consistent objects that only node %d held", node)

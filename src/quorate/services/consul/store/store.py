@@ -222,7 +222,9 @@ class ConsulStore(State):
     def stored_credentials(self) -> tuple[str, ...]:
         """Implement `ProtectableStore`."""
         mode = max(acl_rows.get_modes(self).values(), default=acl_rows.Mode.DISABLED)
-        return ((), (CONSUL_ACL,), (CONSUL_ACL, CONSUL_TOKEN))[mode]
+        names = ((), (CONSUL_ACL,), (CONSUL_ACL, CONSUL_TOKEN))[mode]
+        # Until the bootstrap, any client can get the management token. Other tokens change too often for backups.
+        return (*names, "consul.bootstrap") if names and self.get(acl_rows.BOOTSTRAP) is not None else names
 
     def stats(self) -> dict[str, int]:
         pause = self.get(restore.PROBES_PAUSED)

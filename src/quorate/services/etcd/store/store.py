@@ -383,7 +383,7 @@ class EtcdStore:
 
     def stored_credentials(self) -> tuple[str, ...]:
         """Implement `ProtectableStore`."""
-        return ("etcd.login",) if self.auth_store.enabled else ()
+        return (f"etcd.users-at-revision-{self.auth_store.revision}",) if self.auth_store.enabled else ()
 
     def stats(self) -> dict[str, int]:
         return {
