@@ -222,6 +222,14 @@ groups:
           summary: "{{ $labels.instance }} in cluster {{ $labels.cluster }} is not ready"
           description: "Do not restart another node. The metric quorate_condition and `quorate doctor` give the reason."
           runbook: docs/operations/troubleshoot.md#a-node-is-not-ready
+      - alert: QuorateCredentialsDiffer
+        expr: quorate_condition{code="credentials_differ"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is more open to {{ $labels.subject }} clients than its peers"
+          description: "Another member requires a credential that this node does not. Give all nodes the same settings."
+          runbook: docs/operations/troubleshoot.md#a-node-lacks-a-required-credential
       - alert: QuorateUsersNotEnabled
         expr: max by (cluster) (quorate_condition{code="users_not_enabled"}) > 0
         for: 2m

@@ -9,19 +9,22 @@ import struct
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from kazoo.exceptions import NoNodeError
+from kazoo.security import READ_ACL_UNSAFE
 
 import quorate as api
-from quorate.common.security.local_token import LOCAL_TOKEN_FILE, read_local_token
+from quorate.common.security.local_token import LOCAL_TOKEN_FILE, read_local_token, write_local_token
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.zookeeper.protocol import Op
 from tests.support.conformance.driver import Refused
 from tests.support.conformance.drivers import DRIVERS, OBJECTS_CODE, ROOT, EtcdClient, ZooKeeperClient
 from tests.support.consul.token_files import write_token
-from tests.support.e2e.cluster import LOAD_PAUSE_S, READY_TIMEOUT_S, Cluster, Node, eventually, quorate, succeed
+from tests.support.e2e.cluster import LOAD_PAUSE_S, READY_TIMEOUT_S, Cluster, Node, eventually, fail, quorate, succeed
 from tests.support.e2e.doors import conditions, configure, is_ready, restart, send
 from tests.support.e2e.raw_zookeeper_client import buffer
 from tests.support.e2e.up_command import UpCommand
@@ -41,6 +44,12 @@ def objects_settings(directory: Path, **settings: str) -> dict[str, Any]:
 
 def read_status(node: Node, token: str = "") -> int:
     return send(node, "objects", "GET", "/entry/key", token=token)[0]
+
+
+def local_token(node: Node) -> str:
+    return eventually(
+        lambda: ((path := node.data / LOCAL_TOKEN_FILE).exists() and path.read_text().strip()) or None, "a token"
+    )
 
 
 @contextmanager
@@ -85,7 +94,7 @@ def test_stored_access_control_closes_every_admin_port(
     link = succeed(cluster.command("console")).strip().partition("#")[2]
     assert send(core, "admin", "POST", "/-/login", {"link": link})[0] == 200
 
-    token = (data_node.data / LOCAL_TOKEN_FILE).read_text().strip()
+    token = local_token(data_node)
     core.kill()
     restart(cluster, data_node, {}, until_ready=False)
     status = eventually(lambda: send(data_node, "admin", "GET", "/status", token=token)[0], "the node responds")
@@ -93,8 +102,11 @@ def test_stored_access_control_closes_every_admin_port(
 
 
 def test_local_token_is_sent_only_to_its_own_node(tmp_path: Path) -> None:
-    token = f"{OLD}@127.0.0.1:4181"
-    write_token(tmp_path / LOCAL_TOKEN_FILE, token)
+    (tmp_path / LOCAL_TOKEN_FILE).touch(0o644)
+    path = write_local_token(tmp_path, [("10.0.0.1", 4181), ("127.0.0.1", 4181)])
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    token = path.read_text().strip()
+    assert read_local_token(tmp_path, "10.0.0.1", 4181) == ""
     addresses = [("127.0.0.1", 4181), ("localhost", 4181), ("127.0.0.1", 4182), ("127.0.0.2", 4181), ("::1", 4181)]
     assert [read_local_token(tmp_path, *address) for address in addresses] == [token, token, "", "", ""]
 
@@ -104,6 +116,32 @@ def test_anonymous_monitoring_shows_no_data(make_cluster: MakeCluster) -> None:
     protect_znode(cluster)
     paths = ("/status", "/metrics", "/backup", "/-/data?service=zookeeper&view=item&path=/", "/-/stream")
     assert [send(cluster.nodes[0], "admin", "GET", path)[0] for path in paths] == [200, 200, 401, 401, 401]
+
+
+def test_admin_port_is_closed_while_a_znode_has_a_restrictive_acl(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(1).start()
+    [node], client = cluster.nodes, cluster.client()
+    with pytest.raises(NoNodeError):
+        client.create("/missing/child", acl=READ_ACL_UNSAFE)
+    assert send(node, "admin", "GET", "/status")[0] == 200
+    client.create("/read-only", acl=READ_ACL_UNSAFE)
+    assert send(node, "admin", "POST", "/snapshot", {}, local_token(node))[0] == 200
+    eventually(lambda: node.require_status().snapshot_index, "the snapshot is written")
+    restart(cluster, node, {})
+    assert send(node, "admin", "GET", "/status")[0] == 401
+    cluster.client().delete("/read-only")
+    assert send(node, "admin", "GET", "/status")[0] == 200
+
+
+def test_service_is_not_enabled_without_its_required_credential(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    (backups := tmp_path / "backups").mkdir()
+    settings = objects_settings(tmp_path) | {"backup": {"destination": str(backups)}}
+    cluster = make_cluster(1, settings, spare_services=["objects"]).start()
+    eventually(lambda: [*backups.glob("*.quorate")], "the first backup exists")
+    restart(cluster, cluster.nodes[0], {"objects.token_file": write_token(tmp_path / "tokens", OLD)})
+    eventually(lambda: len([*backups.glob("*.quorate")]) == 2, "a backup records the token")
+    restart(cluster, cluster.nodes[0], {"objects.token_file": None})
+    assert "objects.token_file" in fail(cluster.command("service", "enable", "objects"))
 
 
 def test_etcd_serves_only_operators_while_required_users_are_off(make_cluster: MakeCluster, tmp_path: Path) -> None:
@@ -156,10 +194,12 @@ class Writer(threading.Thread):
 
 
 def test_tokens_are_added_rotated_and_removed_by_rolling_restarts(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    cluster = make_cluster(3, objects_settings(tmp_path), services=["objects"]).start()
+    # The name of a listener does not disable a credential that is added later.
+    settings = objects_settings(tmp_path) | {"optional_credentials": ["objects"]}
+    cluster = make_cluster(3, settings, services=["objects"]).start()
     first, *_, last = cluster.nodes
     for node in cluster.nodes:
-        eventually(lambda node=node: is_ready(node), "the node is ready")  # type: ignore[misc]
+        eventually(partial(is_ready, node), "the node is ready")
     writer = Writer(cluster, OLD)
     writer.start()
 
@@ -168,6 +208,7 @@ def test_tokens_are_added_rotated_and_removed_by_rolling_restarts(make_cluster: 
             if node is last:
                 assert [read_status(each) for each in cluster.nodes] == anonymous_before_last
                 assert all(map(is_ready, cluster.nodes))
+                assert ("credentials_differ" in conditions(last)) == (200 in anonymous_before_last)
             restart(cluster, node, changes)
             writer.wait_for_writes()
 
@@ -178,9 +219,8 @@ def test_tokens_are_added_rotated_and_removed_by_rolling_restarts(make_cluster: 
         writer.wait_for_writes()
         roll({"objects.token_file": write_token(tmp_path / "new", NEW)}, [401, 401, 401])
         assert [read_status(node, OLD) for node in cluster.nodes] == [401, 401, 401]
-        roll({"optional_credentials": ["objects"]}, [401, 401, 401])
-        for node in cluster.nodes:
-            eventually(lambda node=node: read_status(node) == 200, "no token is needed")  # type: ignore[misc]
+        roll({"optional_credentials": ["objects.token"]}, [401, 401, 401])
+        eventually(lambda: all(read_status(node) == 200 for node in cluster.nodes), "no token is needed")
         restart(cluster, first, {"objects.token_file": None, "optional_credentials": None})
         assert read_status(first) == 200
         writer.wait_for_writes()
@@ -197,7 +237,8 @@ def test_node_without_the_token_file_refuses_callers_but_votes(make_cluster: Mak
     cluster.start()
 
     def assert_refuses(node: Node) -> None:
-        status, body = eventually(lambda: (reply := send(node, "objects", "GET", "/entry/key"))[0] and reply, "a reply")
+        eventually(partial(read_status, node), "the objects port is open")
+        status, body = send(node, "objects", "GET", "/entry/key")
         assert status == 503 and b'`token_file = "FILE"` in [objects]' in body
         assert not is_ready(node) and "objects.token_file" in conditions(node)["credentials_missing"]
         assert "objects.token_file" in node.log_text()
@@ -237,7 +278,8 @@ def test_rebuilt_cluster_requires_what_the_old_one_did(make_cluster: MakeCluster
         arguments = ["snapshot", "restore", str(tmp_path / "backup"), "--node", "0", "--peer", node.peer]
     else:
         arguments = ["recover", "--yes"]
-    assert "objects.token_file" in succeed(quorate(*arguments, "--data", str(node.data)))
+    output = succeed(quorate(*arguments, "--data", str(node.data)))
+    assert "objects.token_file" in output and "acl_management_token_file" in output
 
     forgotten = ["objects.token_file", "zookeeper.require_authentication", "consul.acl_enabled"]
     restart(cluster, node, dict.fromkeys([*forgotten, "consul.acl_management_token_file"]), until_ready=False)

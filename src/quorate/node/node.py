@@ -222,7 +222,9 @@ class Node:
 
     def _due_credential_report(self) -> CredentialReport | None:
         self._update_credentials()
-        return self._credential_rule.due_report()
+        if (report := self._credential_rule.due_report()) is not None:
+            self._admin.backup_schedule.note_access_control()
+        return report
 
     def _update_credentials(self) -> None:
         served = (hosted.service.name for hosted in self._group_manager.served() if hosted.host)

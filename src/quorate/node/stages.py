@@ -168,7 +168,8 @@ class PeerStage:
             cluster_leader=cluster_leader,
             has_fixed_services=base.catalog.has_fixed_services,
             is_disk_hung=base.monitor.stall_detector.is_disk_hung,
-            credential_rule=base.credential_rule,
+            own_credentials=base.credential_rule.for_handshake,
+            on_peer_credentials=base.credential_rule.on_handshake,
         )
         secret_auth = (
             SharedSecret(base.security.secret, base.environment.random) if base.security.secret is not None else None
@@ -453,6 +454,7 @@ class AdminStage:
             group_manager=replication.group_manager,
             routers=replication.router_set.routers,
             catalog=base.catalog,
+            credential_problem=base.credential_rule.problem_of,
             cluster_listeners=self.cluster_listeners,
             random=base.environment.random,
         )

@@ -216,6 +216,7 @@ tests:
       - {series: 'quorate_condition{cluster="shop", code="history_lost", subject="etcd"}', values: "1x30"}
       - {series: 'quorate_condition{cluster="shop", instance="db0", code="credentials_missing"}', values: "1x30"}
       - {series: 'quorate_condition{cluster="shop", instance="db0", code="users_not_enabled"}', values: "1x30"}
+      - {series: 'quorate_condition{cluster="shop", instance="db0", code="credentials_differ"}', values: "1x30"}
       - {series: 'quorate_condition{cluster="shop", code="history_conflict", subject="etcd"}', values: "1x30"}
       - {series: 'quorate_divergent_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
       - {series: 'quorate_condition{cluster="shop", instance="db0", code="lagging", subject="etcd"}', values: "1x30"}
@@ -243,6 +244,7 @@ tests:
           - {labels: '{alertname="QuorateFrequentLeaderChanges"}', value: 1}
           - {labels: '{alertname="QuorateEtcdAlarmRaised"}', value: 1}
           - {labels: '{alertname="QuorateCredentialsMissing"}', value: 1}
+          - {labels: '{alertname="QuorateCredentialsDiffer"}', value: 1}
           - {labels: '{alertname="QuorateUsersNotEnabled"}', value: 1}
           - {labels: '{alertname="QuorateMembershipChangeStuck"}', value: 1}
           - {labels: '{alertname="QuorateReplicaLagging"}', value: 1}

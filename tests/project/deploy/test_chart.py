@@ -160,6 +160,10 @@ def test_turning_off_client_certificates_keeps_the_other_credentials() -> None:
     [
         (OBJECTS, ()),
         ("services={consul},consul.acl.enabled=false", ("consul.acl", "consul.token")),
+        (
+            "tls.clientAuth=false,core.extraEnv[0].name=QUORATE_TLS_ETCD_CLIENT_CA,core.extraEnv[0].value=/ca.pem",
+            ("consul.certificate", "objects.certificate", "zookeeper.certificate"),
+        ),
         ("tls.enabled=false", ("admin",)),
         ("tls.enabled=false,settings.admin.observer_token_file=/tokens", ()),
         ("tls.enabled=false,settings.optional_credentials={admin,objects}", ("admin", "objects")),

@@ -123,8 +123,12 @@ list, so values that merely omit a token Secret cannot open a cluster.
 {{- $values := .root.Values }}
 {{- $names := dig "optional_credentials" list $values.settings }}
 {{- if not $values.tls.clientAuth }}
-{{- /* The client CA applies to the services that are not enabled too. */}}
-{{- $names = concat $names (list "consul.certificate" "etcd.certificate" "objects.certificate" "zookeeper.certificate") }}
+{{- /* The client CA applies to the services that are not enabled too. One that the user has configured stays in force. */}}
+{{- range list "consul" "etcd" "objects" "zookeeper" }}
+{{- if not (toJson $.pod.extraEnv | contains (printf "QUORATE_TLS_%s_CLIENT_CA" (upper .))) }}
+{{- $names = append $names (print . ".certificate") }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- if not $values.consul.acl.enabled }}
 {{- $names = concat $names (list "consul.acl" "consul.token") }}

@@ -453,12 +453,8 @@ async def _http_request(
         response = await connection.exchange(method, path, headers, body, on_data)
     finally:
         connection.close()
-    if (
-        response.status == 401
-        and (credentials.is_local or not token)
-        and (token := _local_token(address, response.body))
-    ):
-        credentials = dataclasses.replace(credentials, read_token=token, write_token=token, is_local=False)
+    if response.status == 401 and (local_token := _local_token(address, response.body)) not in ("", token):
+        credentials = dataclasses.replace(credentials, read_token=local_token, write_token=local_token, is_local=False)
         return await _http_request(address, credentials, method, path, body, on_data=on_data)
     return response.status, response.body
 

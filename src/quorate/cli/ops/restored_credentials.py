@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from quorate.common.security.required_credentials import ETCD_USER, certificate_on, listener_of
-from quorate.node.config.access import configured_credentials
+from quorate.common.security.required_credentials import CONSUL_ACL, ETCD_USER, certificate_on, listener_of
+from quorate.node.config.access import configured_credentials, optional_credentials
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.security import CREDENTIAL_SETTINGS, ENFORCEABLE_WITHOUT_SETTING
+from quorate.services.consul.config import ConsulConfig
 
 if TYPE_CHECKING:
     from quorate.node.disaster_recovery import RecoverySource
@@ -26,7 +27,7 @@ def added_credentials(source: RecoverySource, template: NodeConfig | None) -> tu
 def describe_credentials(source: RecoverySource, template: NodeConfig | None) -> str:
     """Return paragraphs about the settings that the new nodes need, and about etcd's authentication if it is off."""
     configured = frozenset() if template is None else configured_credentials(template)
-    waived = set() if template is None else set(filter(template.is_optional, CREDENTIAL_SETTINGS))
+    waived = frozenset() if template is None else optional_credentials(template)
     required = {*source.required_credentials(), *added_credentials(source, template), *configured} - waived
     missing = [
         name for name in sorted(required - configured - ENFORCEABLE_WITHOUT_SETTING) if name in CREDENTIAL_SETTINGS
@@ -37,6 +38,12 @@ def describe_credentials(source: RecoverySource, template: NodeConfig | None) ->
         for name in missing
         if listener_of(name) in source.services()
     )
+    consul = None if template is None else template.service_configs["consul"]
+    if CONSUL_ACL in required and not (isinstance(consul, ConsulConfig) and consul.acl_management_token_file):
+        text += (
+            "Consul's ACLs stay in force. A management token from a file is valid only while a node has that file: "
+            'add\n`acl_enabled = true` and `acl_management_token_file = "FILE"` to [consul].\n\n'
+        )
     if not _is_etcd_auth_off(source):
         return text
     if ETCD_USER in required:

@@ -683,7 +683,8 @@ def format_next_steps(recovery: RecoveryResult, data_dir: Path, template: NodeCo
         security_note = (
             "These settings require client certificates."
             if "tls" in settings
-            else "WARNING: with these settings, every user of this machine can use the data that needed no credentials."
+            else "WARNING: these settings require no credentials, and data of format 26 records no required ones.\n"
+            "Every user of this machine can read and change all data that the cluster does not protect by itself."
         )
         note = (
             f"{security_note}\nThe data does not record how the old nodes were configured. Copy their [listen], [tls] "

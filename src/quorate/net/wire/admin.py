@@ -471,6 +471,8 @@ class CredentialStatus(msgspec.Struct, frozen=True):
     """Those that the node's configuration or the cluster requires."""
     missing: Mapping[str, str] = {}
     """Those that the node cannot check, each with the remedy. It refuses all callers of their listeners."""
+    unenforced: tuple[str, ...] = ()
+    """Those that only other members require, as during a rolling restart that adds them."""
     optional: tuple[str, ...] = ()
     """Those that the node's configuration declares to be optional."""
     is_recorded: bool = True

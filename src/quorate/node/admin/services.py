@@ -92,6 +92,7 @@ class ServiceOperations:
         group_manager: GroupManager,
         routers: Mapping[int, HostedRouter],
         catalog: ServiceCatalog,
+        credential_problem: Callable[[str], str | None],
         cluster_listeners: ClusterListeners,
         random: RandomSource,
     ) -> None:
@@ -105,6 +106,7 @@ class ServiceOperations:
         self._group_manager = group_manager
         self._routers = routers
         self._catalog = catalog
+        self._credential_problem = credential_problem
         self._is_drained: dict[NodeId, bool] = {}
         self._cluster_listeners = cluster_listeners
         self.queries: Final = AwaitedRequests[ServiceReport](random, self._is_connected)
@@ -333,7 +335,9 @@ class ServiceOperations:
             self.queries.on_response(peer, message.query_id, message)
 
     async def _build_report(self, query: ServiceQuery) -> ServiceReport:
-        problem = await self._catalog.hosting_problem(query.check) if query.check else None
+        problem = None
+        if query.check:
+            problem = self._credential_problem(query.check) or await self._catalog.hosting_problem(query.check)
         if query.pause_side_effects:
             for hosted in self._routers.values():
                 hosted.pause_side_effects()

@@ -51,12 +51,13 @@ MAX_BACKUPS_PER_INTERVAL: Final = 4
 """Limits the backups that follow such changes, because each one displaces the oldest backup."""
 
 
-def describe_access_control(members: ClusterStore, groups: Collection[ReplicatedGroup]) -> object:
-    """Return a value that changes with the cluster's access control, or None while a replica is catching up."""
-    unsharded = [group for group in groups if not group.is_one_of_shards]
-    if not unsharded or not all(group.has_applied_read_index for group in unsharded):
-        return None
-    return {*members.credentials.required, *(name for group in unsharded for name in stored_credentials(group.store))}
+def describe_access_control(members: ClusterStore, groups: Collection[ReplicatedGroup]) -> dict[int, tuple[str, ...]]:
+    """Return the names of the access controls that each group records. A replica that is catching up is omitted."""
+    return {
+        group.group_id: members.credentials.required if group.store is members else stored_credentials(group.store)
+        for group in groups
+        if group.has_applied_read_index and not group.is_one_of_shards
+    }
 
 
 class BackupSchedule:
@@ -70,7 +71,7 @@ class BackupSchedule:
         open_backup: Callable[[], Awaitable[AnyResponse]],
         wall_ms: Callable[[], int],
         random: RandomSource,
-        access_control: Callable[[], object] = lambda: None,
+        access_control: Callable[[], dict[int, tuple[str, ...]]] = dict,
     ) -> None:
         """`cluster_id` is empty until the node is a member. `open_backup` is the handler of `GET /backup`.
 
@@ -78,7 +79,7 @@ class BackupSchedule:
         restore of the newest backup does not undo it.
         """
         self._access_control = access_control
-        self._last_access_control: object = None
+        self._last_access_control: dict[int, tuple[str, ...]] = {}
         self._access_changed_s = -1
         self._saved_s: deque[int] = deque(maxlen=MAX_BACKUPS_PER_INTERVAL)
         """The times of this node's latest backups. All times are in Unix seconds."""
@@ -114,7 +115,7 @@ class BackupSchedule:
         backoff = RetryDelays(FIRST_RETRY_DELAY_S, check_interval_s, self._random)
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            self._note_access_control()
+            self.note_access_control()
             delay_s = retry_delay_s if self._should_save() else check_interval_s
             if not self._cluster_id() or loop.time() < checked_at_s + delay_s:
                 continue
@@ -127,12 +128,12 @@ class BackupSchedule:
                 retry_delay_s = 0.0
                 backoff.reset()
 
-    def _note_access_control(self) -> None:
+    def note_access_control(self) -> None:
+        """Look for a change. The node also calls this before it reports its credentials, which may cause one."""
         current = self._access_control()
-        if current is not None:
-            if self._last_access_control not in (None, current):
-                self._access_changed_s = self._wall_ms() // 1000
-            self._last_access_control = current
+        if any(self._last_access_control.get(group, names) != names for group, names in current.items()):
+            self._access_changed_s = self._wall_ms() // 1000
+        self._last_access_control = current
 
     def _should_save(self) -> bool:
         now_s, interval_s = self._wall_ms() // 1000, self._settings.interval_s

@@ -24,9 +24,11 @@ def configured_credentials(config: NodeConfig) -> frozenset[str]:
 
 def optional_credentials(config: NodeConfig) -> frozenset[str]:
     """Return the credentials that a node's configuration declares to be optional."""
-    names = {name for name in CREDENTIAL_SETTINGS if config.is_optional(name)}
-    # A plaintext client has no certificate.
-    names |= configured_credentials(config) & {certificate_on(listener) for listener in config.insecure}
+    configured = configured_credentials(config)
+    # A listener's name must not silently disable a credential that is added later.
+    names = {name for name in CREDENTIAL_SETTINGS if config.is_optional(name) and name not in configured}
+    names |= configured.intersection(config.optional_credentials)
+    names |= configured.intersection(map(certificate_on, config.insecure))  # A plaintext client has no certificate.
     return frozenset(names - {ADMIN_LOGIN} if config.has_admin_credentials() else names)
 
 

@@ -335,9 +335,9 @@ class NodeConfig:
     TLS, which `dns` does not support.
     """
     optional_credentials: tuple[str, ...] = field(default=(), metadata={"choices": OPTIONAL_CREDENTIAL_NAMES})
-    """The listeners on which clients need no credentials, such as `etcd`, or single credentials that they may omit,
-    such as `objects.token`. A cluster keeps requiring a credential until every member lists it here. A TLS listener
-    that other machines can reach must require a credential, or be listed.
+    """The credentials that clients may omit, such as `objects.token`. The name of a listener, such as `etcd`, stands
+    for all of its credentials that this node has no setting for. A cluster keeps requiring a credential until every
+    member lists it here. A TLS listener that other machines can reach must require a credential, or be listed.
     """
     disable_protobuf_trim: bool = field(default=False, metadata={"expected": "true or false"})
     """Whether to stop the protobuf library from calling glibc's `malloc_trim`, which can stall a node with a large etcd

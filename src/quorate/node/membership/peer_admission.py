@@ -33,7 +33,6 @@ from quorate.net.wire.admin import MemberStatus
 from quorate.node.config.address import NO_ADDRESS, Address, parse_address
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason
-from quorate.node.security.credential_rule import CredentialRule
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.commands import InvalidChangeError, JoinDataNode, Member
 from quorate.services.membership.store import MAX_MEMBERS, ClusterStore
@@ -96,7 +95,8 @@ class PeerAdmission:
         cluster_leader: Callable[[], NodeId | None],
         has_fixed_services: bool = False,
         is_disk_hung: Callable[[], bool] = lambda: False,
-        credential_rule: CredentialRule | None = None,
+        own_credentials: Callable[[], tuple[str, ...]] = tuple,
+        on_peer_credentials: Callable[[NodeId, bool, Collection[str]], None] = lambda peer, is_data_node, names: None,
     ) -> None:
         """`cluster_leader` returns this node's current view of the cluster group's leader."""
         self._config = config
@@ -107,7 +107,8 @@ class PeerAdmission:
         self._services = tuple(services)
         self._has_fixed_services = has_fixed_services
         self._is_disk_hung = is_disk_hung
-        self._credential_rule = credential_rule or CredentialRule(config, store, {})
+        self._own_credentials = own_credentials
+        self._on_peer_credentials = on_peer_credentials
         self._release = release
         self._now_ms = now_ms
         self._started_ms = now_ms()
@@ -409,7 +410,7 @@ class PeerAdmission:
             is_data_node=config.is_data_node,
             configured_founders=sorted(config.members) if self.state is JoinState.FORMING else (),
             listeners=config.listen.to_text(),
-            credentials=self._credential_rule.for_handshake(),
+            credentials=self._own_credentials(),
         )
 
     def admit(self, peer: PeerIdentity) -> None:
@@ -440,7 +441,7 @@ class PeerAdmission:
         self._admin_addresses[peer.node] = peer.admin
         self._advertised_addresses[peer.node] = peer.address
         self.peer_listeners[peer.node] = peer.listeners
-        self._credential_rule.on_handshake(peer.node, peer.is_data_node, peer.credentials)
+        self._on_peer_credentials(peer.node, peer.is_data_node, peer.credentials)
         self._rejections.pop(peer.node, None)
 
     def is_from_earlier_cluster(self, peer: PeerIdentity) -> bool:

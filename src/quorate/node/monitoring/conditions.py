@@ -121,6 +121,13 @@ CREDENTIALS_MISSING: Final = ConditionType(
     "The node stays ready if its configuration declares the credential to be optional.",
     "add the setting that the message names, and restart the node",
 )
+CREDENTIALS_DIFFER: Final = ConditionType(
+    "credentials_differ",
+    Severity.WARNING,
+    (),
+    "The node serves clients without a credential that another member requires, as during a restart that adds it.",
+    "give every node the same credential settings",
+)
 SERVICE_STARTING: Final = ConditionType(
     "service_starting", Severity.WARNING, _NOT_SERVING, "The listener of a service is not open yet.", _LAG_ADVICE
 )
@@ -205,6 +212,7 @@ CONDITION_TYPES: Final = (
     NO_SERVICE,
     SERVICE_FAILING,
     CREDENTIALS_MISSING,
+    CREDENTIALS_DIFFER,
     SERVICE_STARTING,
     QUOTA_REACHED,
     NO_LEADER,
@@ -320,6 +328,8 @@ def _service_conditions(status: NodeStatus) -> Iterator[Condition]:
     credentials = status.credentials
     for name, message in credentials.missing.items():
         yield CREDENTIALS_MISSING.report(message, listener_of(name), stays_ready=name in credentials.optional)
+    for name in credentials.unenforced:
+        yield CREDENTIALS_DIFFER.report(f"{node} does not require {name}, but another member does", listener_of(name))
     if not credentials.is_recorded:
         yield CATCHING_UP.report(f"{node} has not reported its credential settings to the cluster yet")
     for service in is_open:

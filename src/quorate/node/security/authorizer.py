@@ -138,7 +138,7 @@ class Authorizer:
         if self._has_credentials or self.local_token_file or config.listen.admin == NO_ADDRESS or self.is_open:
             return
         try:
-            path = write_local_token(config.data, *config.listen.admin)
+            path = write_local_token(config.data, config.listen.addresses("admin"))
             self._tokens["operator"] = TokenFile("the local operator token", "operator", path)
         except OSError as error:
             if str(error) != self._local_token_error:

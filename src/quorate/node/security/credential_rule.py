@@ -73,6 +73,7 @@ class CredentialRule:
         """The services that store users or ACLs, according to any handshake."""
         self._unchecked: frozenset[str] = frozenset()
         self._served: frozenset[str] = frozenset()
+        self._only_of_peers: set[str] = set()
         self._inputs: object = None
         self._listeners: dict[str, ConnectionShare] = {}
         self.required = RequiredCredentials(
@@ -119,6 +120,7 @@ class CredentialRule:
                 in_use = {name for name in CREDENTIAL_SETTINGS if listener_of(name) in ("admin", *self._served)}
                 self._unchecked |= in_use - names
             self._unchecked = self._unchecked.difference(state.required)
+        self._only_of_peers = of_peers - names
         self._enforce(names)
 
     def _enforce(self, names: frozenset[str]) -> None:
@@ -143,9 +145,13 @@ class CredentialRule:
         self._listeners[listener] = connections
         connections.refusal = partial(self._refusal, listener)
 
+    def problem_of(self, listener: str) -> str | None:
+        """Return why the node refuses all clients of a listener, or would if its service were enabled."""
+        return next(map(self._describe_missing, self._missing(listener)), None)
+
     def _refusal(self, listener: str, principal: Principal) -> str | None:
-        if missing := self._missing(listener):
-            return self._describe_missing(missing[0])
+        if problem := self.problem_of(listener):
+            return problem
         if certificate_on(listener) in self.required.names and principal.auth_method is not AuthMethod.CERTIFICATE:
             return "the cluster requires a client certificate"
         return None
@@ -184,11 +190,7 @@ class CredentialRule:
 
     def for_handshake(self) -> tuple[str, ...]:
         """Return the credentials and protected services to tell peers, except credentials that only a peer has."""
-        return tuple(sorted(self._own.union(self.recorded_protections())))
-
-    def recorded_protections(self) -> set[str]:
-        """Return the credentials and protected services that a backup would record now."""
-        return {*self._state().required, *self._protected_services()}
+        return tuple(sorted(self._own.union(self._state().required, self._protected_services())))
 
     def due_report(self) -> CredentialReport | None:
         """Return this node's report, unless the cluster group has it already or cannot take it yet."""
@@ -203,9 +205,11 @@ class CredentialRule:
         recorded = self._state().reports.get(self._config.node, NO_REPORT)
         missing = [name for listener in sorted(self._served) for name in self._missing(listener)]
         is_changed = ({*recorded.required} ^ self._own) - {ADMIN_LOGIN} or {*recorded.optional} != self._optional
+        open_listeners = self._served if self.protected_listeners() else {*self._served, "admin"}
         return CredentialStatus(
             required=tuple(sorted(self.required.names)),
             missing={name: self._describe_missing(name) for name in missing},
+            unenforced=tuple(sorted(name for name in self._only_of_peers if listener_of(name) in open_listeners)),
             optional=tuple(sorted(self._optional)),
             is_recorded=not is_changed or self.due_report() is None,
         )

@@ -88,7 +88,7 @@ def load_tls_files(config: NodeConfig, listener: str) -> TlsFiles | None:
         listener,
         tls,
         ClientCertPolicy.ADMINS if listener == "admin" else ClientCertPolicy.CLIENTS,
-        is_certificate_optional=config.is_optional(certificate_on(listener)),
+        is_certificate_optional=certificate_on(listener) in config.optional_credentials,
         allows_plaintext=is_local_admin or listener in config.insecure,
         protocols=SERVICES[listener].alpn if listener in SERVICES else (),
         node=node,

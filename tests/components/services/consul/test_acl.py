@@ -140,7 +140,7 @@ def _enable_acls_behind_a_follower() -> tuple[ConsulCluster, int]:
     leader, lagging = cluster.leader, cluster.follower
     cluster.simulation.network.cut(node_host(leader), node_host(lagging))
     backend = cluster.frontend(leader).backend
-    backend.settings = ENFORCED  # A restart would cause an election.
+    backend.config.required_credentials.names = frozenset(ENFORCED.credentials())  # A restart would cause an election.
     backend.component(AccessControl).on_restored()
     for command in (acl.SetAclMode(leader, acl_rows.Mode.DENY), kv.SetKey("secret", b"new", 0, None)):
         cluster.run(leader, backend.submit(command))

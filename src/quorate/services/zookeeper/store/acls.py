@@ -16,7 +16,7 @@ from typing import Final
 
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.net.wire.zookeeper.protocol import MAX_ACL_ENTRIES, AclEntry, pack_acl, read_acl_count
-from quorate.services.zookeeper.store.permissions import MAX_IDENTITIES_BYTES, OPEN_ACL, Identities, parse_network
+from quorate.services.zookeeper.store.permissions import MAX_IDENTITIES_BYTES, Identities, parse_network
 
 MAX_EXPANSION_BYTES: Final = 16 << 10
 """An ACL is invalid if its `auth` entries expand to more than this, so that a small request cannot use much memory."""
@@ -38,15 +38,13 @@ READ_ONLY_ACL: Final = pack_acl((AclEntry(1, b"world", b"anyone"),))
 class AclCache:
     """Maps the encoded ACLs that clients send to validated, deduplicated copies that znodes share."""
 
-    __slots__ = ("_requested", "_shared", "has_restriction")
+    __slots__ = ("_requested", "_shared")
 
     def __init__(self) -> None:
         self._requested: dict[bytes | tuple[bytes, bytes], bytes] = {}
         """Results of `read` by the request's bytes, and also by the client's identities if `auth` was expanded."""
         self._shared: dict[bytes, bytes] = {}
         """Stored ACLs. They are kept apart, because `read` would change one that has duplicates or `auth` entries."""
-        self.has_restriction = False
-        """Whether a request or a snapshot has had an ACL that withholds any permission. It is not replicated."""
 
     def lookup(self, raw: bytes, identities: Identities) -> bytes | None:
         """Return the result of `read` for an encoded vector, or `None` if it is not cached."""
@@ -85,7 +83,6 @@ class AclCache:
         if not entries:
             return None
         acl = self.intern(pack_acl(tuple(entries)))
-        self.has_restriction |= acl != OPEN_ACL
         raw = reader.data[start : reader.offset]
         if not has_auth:
             self._remember(raw, len(raw), acl)
@@ -95,7 +92,6 @@ class AclCache:
 
     def intern(self, validated: bytes) -> bytes:
         """Return the shared copy of an ACL that has already been validated."""
-        self.has_restriction |= validated not in (OPEN_ACL, READ_ONLY_ACL)  # `/zookeeper/config` is always read-only.
         if len(validated) > MAX_CACHED_ACL_BYTES:
             return validated
         if len(self._shared) >= _MAX_CACHED_ACLS:

@@ -16,6 +16,7 @@ from quorate.common.runtime.steps import Steps
 from quorate.net.wire.zookeeper.protocol import STAT
 from quorate.services.common.quota import shrink
 from quorate.services.zookeeper.store.costs import sort_in_steps
+from quorate.services.zookeeper.store.permissions import OPEN_ACL
 from quorate.services.zookeeper.store.tree import (
     CHILDREN_CHANGED,
     CREATED,
@@ -110,6 +111,8 @@ def create_siblings(
     tree.node_count += created
     tree.data_bytes += total_bytes
     tree.metadata_bytes += created * len(acl) + sum(map(len, paths[:created]))
+    if acl != OPEN_ACL:
+        tree.restricted_count += created
     cversion += created
     if cversion > INT32_MAX:
         cversion -= 2**32
@@ -176,6 +179,7 @@ def delete_siblings(tree: ZnodeTree, paths: list[bytes], zxid: int) -> int:
         tree.node_count -= len(nodes)
         tree.data_bytes -= total_bytes
         tree.metadata_bytes -= sum([len(gone.acl) for gone in nodes]) + sum(map(len, paths[: len(nodes)]))
+        tree.restricted_count -= len([gone for gone in nodes if gone.acl != OPEN_ACL])
         record_child_deletions(parent, len(nodes), zxid)
         undo.edge_changes.append((paths[: len(nodes)], nodes, parent, False, 0))
     return len(nodes)
@@ -297,6 +301,8 @@ def _filter_children(
             deleted += 1
             data_bytes += len(names[index]) + len(node.data_buffer)
             tree.metadata_bytes -= len(prefix) + len(names[index]) + len(node.acl)
+            if node.acl != OPEN_ACL:
+                tree.restricted_count -= 1
             if has_overlay:
                 tree.save_to_overlay(prefix + names[index], node)
         else:

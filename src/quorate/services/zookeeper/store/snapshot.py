@@ -27,6 +27,7 @@ from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.net.wire.zookeeper.protocol import STAT
 from quorate.services.common.snapshot_loaders import SNAPSHOT_CHUNK_BYTES, ChunkLoader
 from quorate.services.zookeeper.store.acls import AclCache
+from quorate.services.zookeeper.store.permissions import OPEN_ACL
 from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, ZnodeTree
 from quorate.services.zookeeper.store.znode import CZXID_END, NO_CHILDREN, OWNER_END, OWNER_START, Preimage, Znode
@@ -254,6 +255,7 @@ class LoadedState(msgspec.Struct, frozen=True):
     node_count: int
     data_bytes: int
     metadata_bytes: int
+    restricted_count: int
     ephemerals: dict[int, dict[bytes, None]]
     containers: dict[bytes, None]
     sessions: dict[int, Session]
@@ -274,6 +276,7 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
         self._placeholder_count = 0
         self._data_bytes = 0
         self._metadata_bytes = 0
+        self._restricted_count = 0
         self._ephemerals: dict[int, dict[bytes, None]] = {}
         self._containers: dict[bytes, None] = {}
         self._ttls: dict[bytes, int] = {}
@@ -310,6 +313,7 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
                 node_count=header.node_count,
                 data_bytes=self._data_bytes,
                 metadata_bytes=self._metadata_bytes,
+                restricted_count=self._restricted_count,
                 ephemerals=self._ephemerals,
                 containers=self._containers,
                 sessions=self._sessions,
@@ -344,6 +348,7 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
             self._data_bytes += (len(prefix) - 4) * len(names)
             self._metadata_bytes += sum([len(node.acl) for node in znodes])
             self._metadata_bytes += sum(map(len, names)) + len(prefix) * len(names)
+            self._restricted_count += len([node for node in znodes if node.acl != OPEN_ACL])
             if len(parent.children) - initial_count != len(names):
                 raise ValueError(f"snapshot: {prefix!r} has two children with the same name")
         else:
@@ -386,6 +391,7 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
         self._filled_count += 1
         self._data_bytes += path_bytes + len(node.data_buffer) - 4
         self._metadata_bytes += path_bytes + len(node.acl)
+        self._restricted_count += int(node.acl != OPEN_ACL)
         if existing is None:
             _add_child(parent, name, node)
             return

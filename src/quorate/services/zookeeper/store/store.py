@@ -51,11 +51,11 @@ from quorate.services.zookeeper.store.commands import (
     read_server_fields,
     session_event,
 )
-from quorate.services.zookeeper.store.config_znode import clear_config, modified_zxid, write_config
+from quorate.services.zookeeper.store.config_znode import CONFIG_PATH, clear_config, modified_zxid, write_config
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
 from quorate.services.zookeeper.store.frequent_writes import FrequentWrites
 from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, parse_multi
-from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL, Identities
 from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.snapshot import FORMAT_VERSION, LoadedState, SnapshotLoader, SnapshotWriter
 from quorate.services.zookeeper.store.subtree_quotas import UsageUnknown
@@ -448,6 +448,7 @@ class ZooKeeperStore:
             state.node_count,
             state.data_bytes,
             state.metadata_bytes,
+            state.restricted_count,
             state.ephemerals,
             state.containers,
             state.ttls,
@@ -523,7 +524,10 @@ class ZooKeeperStore:
 
     def stored_credentials(self) -> tuple[str, ...]:
         """Implement `ProtectableStore`."""
-        return ("zookeeper.acl",) if self.acls.has_restriction else ()
+        config = self.tree.get(CONFIG_PATH)  # It is read-only from the start, and holds no data of clients.
+        return (
+            ("zookeeper.acl",) if self.tree.restricted_count > (config is not None and config.acl != OPEN_ACL) else ()
+        )
 
     def stats(self) -> dict[str, int]:
         """Return the counts that the status output and the metrics report."""
@@ -548,12 +552,13 @@ class ZooKeeperStore:
         hasher.update(repr((sorted(self.tree.containers), self.tree.data_bytes)).encode())
         for path, ttl_ms in sorted(self.tree.ttls.items()):
             hasher.update(repr((path, ttl_ms)).encode())
-        size_bytes = 0
+        size_bytes = restricted_count = 0
         for path, node in self._walk():
             hasher.update(repr((path, node.data_buffer, node.stat, node.acl)).encode())
             size_bytes += len(path or b"/") + len(node.acl)
-        counted_bytes = self.tree.metadata_bytes
-        assert self.tree.undo is not None or size_bytes == counted_bytes, (size_bytes, counted_bytes)
+            restricted_count += int(node.acl != OPEN_ACL)
+        actual, counted = (size_bytes, restricted_count), (self.tree.metadata_bytes, self.tree.restricted_count)
+        assert self.tree.undo is not None or actual == counted, (actual, counted)
         return hasher.hexdigest()
 
     def _walk(self) -> Iterator[tuple[bytes, Znode]]:

@@ -116,10 +116,11 @@ class UndoLog:
         "node_count",
         "preimages",
         "replaced_children",
+        "restricted_count",
         "zxid_bytes",
     )
 
-    def __init__(self, zxid: int, node_count: int, data_bytes: int, metadata_bytes: int) -> None:
+    def __init__(self, zxid: int, node_count: int, data_bytes: int, metadata_bytes: int, restricted_count: int) -> None:
         self.zxid_bytes = zxid.to_bytes(8, "big")
         self.events_sent = False
         """Whether watchers have been notified of the changes. From then on, a reader must not see the old state, or it
@@ -128,6 +129,7 @@ class UndoLog:
         self.node_count = node_count
         self.data_bytes = data_bytes
         self.metadata_bytes = metadata_bytes
+        self.restricted_count = restricted_count
         self.preimages: dict[bytes, tuple[Znode, Preimage]] = {}
         """The first znode at each path that was changed or deleted, with its preimage. Later znodes at that path are
         new.
@@ -178,6 +180,7 @@ class ZnodeTree:
         "overlay",
         "quotas",
         "read",
+        "restricted_count",
         "ttls",
         "undo",
     )
@@ -202,6 +205,8 @@ class ZnodeTree:
 
         A shared ACL counts once for each znode.
         """
+        self.restricted_count = 1
+        """The number of znodes whose ACL is not the open one. `/zookeeper/config` starts as read-only."""
         self.extra_work = 0
         """Work units that long ACLs and subtree quotas have cost. The store charges them to its work budget."""
         self.ephemerals: dict[int, dict[bytes, None]] = {}
@@ -282,6 +287,7 @@ class ZnodeTree:
         node_count: int,
         data_bytes: int,
         metadata_bytes: int,
+        restricted_count: int,
         ephemerals: dict[int, dict[bytes, None]],
         containers: dict[bytes, None],
         ttls: dict[bytes, int],
@@ -294,6 +300,7 @@ class ZnodeTree:
         self.node_count = node_count
         self.data_bytes = data_bytes
         self.metadata_bytes = metadata_bytes
+        self.restricted_count = restricted_count
         self.ephemerals = ephemerals
         self.containers = containers
         self.ttls = ttls
@@ -303,7 +310,7 @@ class ZnodeTree:
 
     def start_undo(self, zxid: int) -> None:
         """Start recording changes. Until `stop_undo`, `read` returns the tree as it is now."""
-        self.undo = UndoLog(zxid, self.node_count, self.data_bytes, self.metadata_bytes)
+        self.undo = UndoLog(zxid, self.node_count, self.data_bytes, self.metadata_bytes, self.restricted_count)
         self.is_recording, self.read = True, self._get_committed
 
     def stop_undo(self) -> None:
@@ -344,6 +351,7 @@ class ZnodeTree:
             node.data_buffer, node.stat, node.acl = data_buffer, stat, acl
             yield 1
         self.node_count, self.data_bytes, self.metadata_bytes = undo.node_count, undo.data_bytes, undo.metadata_bytes
+        self.restricted_count = undo.restricted_count
 
     def _roll_back_creates(self, paths: list[bytes], parent: Znode, name_offset: int) -> None:
         """Remove newly created siblings, which all have the same owner. Their names start at `name_offset`."""
@@ -638,6 +646,7 @@ class ZnodeTree:
         if self.is_recording:
             self.save_preimage(path, node)
         self.metadata_bytes += len(acl) - len(node.acl)
+        self.restricted_count += int(acl != OPEN_ACL) - int(node.acl != OPEN_ACL)
         node.acl = acl
         node.stat = _pack_stat(*fields)
         return (_OK, zxid, node.stat, _NO_EVENTS)
@@ -680,6 +689,8 @@ class ZnodeTree:
         self.node_count += 1
         self.data_bytes += len(path) + len(node.data_buffer) - 4
         self.metadata_bytes += len(path) + len(node.acl)
+        if node.acl != OPEN_ACL:
+            self.restricted_count += 1
         if owner:
             self.ephemerals.setdefault(owner, {})[path] = None
 
@@ -690,6 +701,8 @@ class ZnodeTree:
         self.node_count -= 1
         self.data_bytes -= len(path) + len(node.data_buffer) - 4
         self.metadata_bytes -= len(path) + len(node.acl)
+        if node.acl != OPEN_ACL:
+            self.restricted_count -= 1
         self.containers.pop(path, None)
         if self.ttls:
             self.ttls.pop(path, None)
