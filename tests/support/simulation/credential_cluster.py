@@ -212,8 +212,8 @@ class CredentialHarness(FaultHarness):
             assert not problem, f"at {self.simulation.now_s:.3f} s, node {node} ({self.running[node]}) {problem}"
 
     def _problem(self, node: int, instance: Node) -> str:
-        # Without a stored record, a node knows only what the peers that it has met since its start have told it.
-        met = instance._admission.peer_listeners.keys()
+        # Without a stored record, a node knows only what the peers that it has admitted since its start have told it.
+        met = instance._admission._advertised_addresses.keys()
         is_informed = node in self.informed or not self.informed.isdisjoint(met - {*self.cluster.data_nodes})
         if self.model.is_required and is_informed:
             reason = "the cluster requires it"
