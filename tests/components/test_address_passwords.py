@@ -25,7 +25,7 @@ from quorate.client.objects.node_pool import NodePool
 from quorate.client.shared.config import make_settings
 from quorate.client.twophase.sql import SqlParticipant
 from quorate.client.zookeeper import kv_adapter as zookeeper
-from quorate.common.addresses import show_address
+from quorate.common.addresses import show_address, split_addresses
 from quorate.net.wire.etcd.etcd_pb2 import MemberAddRequest
 from quorate.node.admin.server import _audit_details
 from quorate.node.config.config import ConfigError, make_config, redacted_settings
@@ -35,6 +35,7 @@ from quorate.services.consul.agent.probes import HttpProbe, TcpProbe, run_probe
 from quorate.services.consul.client_agent import servers
 from quorate.services.consul.client_agent.settings import _check_address
 from quorate.services.etcd.rpc.audit_interceptor import _describe_urls
+from quorate.services.membership.addresses import normalize_address
 from quorate.storage.s3 import S3Client, S3Error
 
 PASSWORDS = [
@@ -122,6 +123,7 @@ PARSERS: dict[str, tuple[str, Callable[[str], object]]] = {
     "SQL": ("postgresql+psycopg", database_server),
     "S3 endpoint": ("https", S3Client),
     "Consul agent's bind_addr": ("http", lambda address: _check_address("bind_addr", address)),
+    "member address": ("http", normalize_address),
     "admin audit record": ("http", lambda address: _audit_details("/members/add", {"address": address})),
     "etcd audit record": ("http", lambda url: _describe_urls(MemberAddRequest(peerURLs=[url]))),
     "outbound request": ("https", lambda url: (host_of(url), redact_url(url))),
@@ -164,7 +166,11 @@ def no_network(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(socket.socket, "connect", refuse)
 
 
-@pytest.mark.parametrize("name", PARSERS)
+@pytest.mark.parametrize(
+    # The SQL drivers are installed only for the integration tests.
+    "name",
+    [pytest.param(name, marks=[pytest.mark.integration] if name == "SQL" else []) for name in PARSERS],
+)
 def test_no_parser_repeats_a_password(name: str) -> None:
     scheme, parse = PARSERS[name]
 
@@ -217,3 +223,12 @@ def test_password_that_the_shell_has_split_is_not_repeated() -> None:
 )
 def test_harmless_parts_are_shown(address: str, shown: str) -> None:
     assert show_address(address) == shown
+
+
+def test_full_width_punctuation_hides_a_password_too() -> None:
+    assert "hunter" not in show_address("http://ann\uff1ahunter\uff20localhost")
+
+
+def test_unusual_valid_addresses_are_accepted() -> None:
+    assert show_address("[fe80::1%eth0.100]:2379") == "[fe80::1%eth0.100]:2379"
+    assert split_addresses("http://ann:pw@a:1,ann:pw@b:2") == ["http://ann:pw@a:1", "ann:pw@b:2"]

@@ -18,6 +18,7 @@ from kazoo.exceptions import NoNodeError
 from kazoo.security import READ_ACL_UNSAFE
 
 import quorate as api
+from quorate import testing
 from quorate.common.security.local_token import LOCAL_TOKEN_FILE, read_local_token, write_local_token
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.zookeeper.protocol import Op
@@ -331,3 +332,10 @@ def test_up_stops_without_the_credential_settings_of_an_earlier_run(tmp_path: Pa
         with closing(socket.create_connection(("127.0.0.1", up.ports["zookeeper"]), READY_TIMEOUT_S)) as connection:
             assert ZooKeeperClient(connection, None).read("key") is None
         up.stop()
+
+
+def test_test_servers_accept_or_refuse_credential_settings(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="no operator"):
+        api.Server(settings={"etcd.require_users": True})
+    with testing.Cluster(settings={"admin.operator_token_file": write_token(tmp_path / "tokens", OLD)}) as cluster:
+        assert cluster.leader() in range(3)

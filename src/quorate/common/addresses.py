@@ -18,8 +18,9 @@ from quorate.common.text import split_list
 
 _SCHEME: Final = r"\s*(?:[\w-]+=)?(?:[\w+.-]*:/+)?"
 """Includes the name of an option or a member, as in `--url=https://`."""
-_HOST: Final = r"(?:\[[0-9A-Fa-f:.]+(?:%\w+)?\]|[^:@/,?#=\[\]]*)"
-_BARE_IPV6: Final = r"[0-9A-Fa-f]{0,4}(?::[0-9A-Fa-f]{0,4}){2,8}(?:%\w+)?(?::\d{1,5})?"
+_HOST: Final = r"(?:\[[0-9A-Fa-f:.]+(?:%[\w.-]+)?\]|[^:@/,?#=\[\]\uff1a\uff20]*)"
+"""Excludes the full-width colon and at sign, which input methods for Chinese and Japanese produce."""
+_BARE_IPV6: Final = r"[0-9A-Fa-f]{0,4}(?::[0-9A-Fa-f]{0,4}){2,8}(?:%[\w.-]+)?(?::\d{1,5})?"
 _SERVER: Final = rf"(?>{_SCHEME}(?:{_BARE_IPV6}(?=\s*(?:,|\Z))|{_HOST}(?::\d{{1,5}}|:\Z)?)\s*)"
 _HARMLESS: Final = rf"(?is)(?!.*(?:pass|password|passwd|pwd)=){_SERVER}(?:,{_SERVER})*(?:[/?][^:@]*+)?"
 
@@ -68,7 +69,8 @@ def split_addresses(text: str) -> list[str]:
         credentials, at, _ = item.rpartition("@")
         may_end_password = at and not item.startswith(("http://", "https://"))
         may_start_password = "@" not in previous and show_address(previous) != previous
-        if may_start_password or (may_end_password and not items[0].startswith(f"{credentials}@")):
+        has_first_credentials = items[0].startswith(f"{credentials}@") or f"://{credentials}@" in items[0]
+        if may_start_password or (may_end_password and not has_first_credentials):
             return [text]
     return items
 

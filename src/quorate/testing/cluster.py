@@ -19,11 +19,12 @@ from quorate.common.duration import convert_settings
 from quorate.common.forks import temporary_directory
 from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.common.runtime.loop_thread import LoopThread
-from quorate.common.security.local_token import read_local_token
+from quorate.common.security.local_token import LOCAL_TOKEN_FILE
 from quorate.common.user_files import absolute_path
 from quorate.errors import CannotStart
 from quorate.net.port_reservation import loopback_ports
 from quorate.node.config.config import NodeConfig, make_config, render_config
+from quorate.node.security.bearer_tokens import TokenFile
 from quorate.services.objects.workers.code_check import find_start_failure
 from quorate.services.registry import listeners_of
 from quorate.testing.environment import client_environment
@@ -363,8 +364,10 @@ class _NodeProcess:
         Raises `CannotStart` if its first worker process cannot load the object code.
         """
         address, headers = self.config.listen.admin, {}
-        with suppress(OSError):  # The node writes a token once the cluster protects any data.
-            headers["Authorization"] = f"Bearer {read_local_token(self.config.data, *address)}"
+        configured = self.config.admin.operator_token_file or self.config.admin.observer_token_file
+        with suppress(OSError):  # Without such a file, the node writes a token once the cluster protects any data.
+            tokens = TokenFile("", "", configured or self.config.data / LOCAL_TOKEN_FILE)
+            headers["Authorization"] = f"Bearer {tokens.first_token()}"
         try:
             with closing(HTTPConnection(address.host, address.port, timeout=TIMEOUT_S)) as connection:
                 connection.request("GET", "/status", headers=headers)

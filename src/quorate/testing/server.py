@@ -522,6 +522,8 @@ def _read_settings(settings: Mapping[str, Any]) -> NodeConfig:
     for name in settings:
         if name in ("objects.code", "objects.token_file", "objects.call_timeout_ms", "objects.max_memory_bytes"):
             raise ValueError(f"{name} cannot be set here: this server needs no tokens, and has no worker process")
+        if name == "etcd.require_users":
+            raise ValueError(f"{name} cannot be set here: this server has no operator who could create the users")
         if name.partition(".")[0] not in (*ALL_SERVICES, "objects", "limits", "outbound", "optional_credentials"):
             sections = "[etcd], [zookeeper], [consul], [objects], [limits], [outbound] or optional_credentials"
             raise ValueError(f"{name} cannot be set here: expected {sections}")

@@ -100,6 +100,10 @@ class TokenFile(CredentialFile):
                         "32"
                     )
 
+    def first_token(self) -> str:
+        """Return the first token in the file, or an empty string if it has none."""
+        return next((token.decode() for _, token in self._entries), "")
+
     def authenticate(self, token: str) -> str | None:
         """Return the name of the token's owner, or None.
 

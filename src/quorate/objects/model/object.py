@@ -66,7 +66,6 @@ class Object(KeyedBase):
       `False` to forbid that. Forbidding reads also forbids listing.
     - `allow_delete`: Pass `True` to let clients delete objects, and cancel and retry their tasks. By default, only
       the objects' code and operators can.
-      `False` also forbids clients to cancel or retry the tasks of the class.
 
     A subclass inherits the strictest `allow_` settings of its bases, unless it passes its own.
 

@@ -22,7 +22,8 @@ def normalize_address(text: str) -> str:
     """
     match = _ADDRESS.fullmatch(text)
     if match is None or not 1 <= int(match[3]) <= 65535:
-        raise ValueError(f'{text!r} is not "host:port" with a port from 1 to 65535 (an IPv6 host in brackets)')
+        shown = repr(text) if re.fullmatch(r"[\w.-]*(?::[0-9]*)?", text) else "the address"  # It may have a password.
+        raise ValueError(f'{shown} is not "host:port" with a port from 1 to 65535 (an IPv6 host in brackets)')
     host = (match[1] or match[2]).lower()
     if match[1] is not None or re.fullmatch(r"[0-9.]+", host):
         try:

@@ -160,16 +160,30 @@ async def run_probe(probe: Probe, timeout_s: float, resolver: Resolver, pace: Pa
     except OSError as error:
         if error.errno in LOCAL_ERRORS:
             return None
-        problem = os.strerror(error.errno).lower() if isinstance(error, ConnectionError) and error.errno else str(error)
+        is_plain = isinstance(error, ConnectionError) and error.errno
+        problem = os.strerror(error.errno or 0).lower() if is_plain else _describe_error(probe, error)
     except (DestinationRefused, ValueError, h11.ProtocolError) as error:
-        problem = str(error)
-    if is_host_ambiguous(probe.url if isinstance(probe, HttpProbe) else probe.address):
-        problem = "failed; percent-encode `/`, `?` and `#` in a password, and `@` in a path"
+        problem = _describe_error(probe, error)
     if isinstance(probe, HttpProbe):
-        action = f"{probe.method} {show_address(probe.url)}"
+        action = f"{probe.method} {_show_url(probe.url)}"
     else:
         action = f"dial {'udp' if isinstance(probe, UdpProbe) else 'tcp'} {show_address(probe.address)}"
     return Outcome("critical", f"{action}: {problem}"[:MAX_OUTPUT_BYTES])
+
+
+def _describe_error(probe: Probe, error: Exception) -> str:
+    """Return the text of an error that may name the probe's host, unless that may be a part of a password."""
+    if is_host_ambiguous(probe.url if isinstance(probe, HttpProbe) else probe.address):
+        return "failed; percent-encode `/`, `?` and `#` in a password, and `@` in a path"
+    return str(error)
+
+
+def _show_url(url: str) -> str:
+    """Return a URL for a check's output. The text after an `@` in its path must not look like the host."""
+    if not is_host_ambiguous(url):
+        return show_address(url)
+    server = re.match(r"https?://(?:localhost|[0-9.]+):[0-9]{1,5}/", url)  # This host is not a user's name.
+    return f"{server[0] if server else ''}***"
 
 
 async def _probe_tcp(probe: TcpProbe, connect: _Connect, pace: Pace) -> Outcome:
@@ -244,7 +258,7 @@ async def _probe_http(probe: HttpProbe, connect: _Connect, pace: Pace) -> Outcom
             status = "passing" if 200 <= response.status < 300 else "warning" if response.status == 429 else "critical"
             body = response.body[:MAX_OUTPUT_BYTES].decode(errors="replace")
             status_line = f"{response.status} {responses.get(response.status, '')}"
-            return Outcome(status, f"HTTP {probe.method} {show_address(probe.url)}: {status_line} Output: {body}")
+            return Outcome(status, f"HTTP {probe.method} {_show_url(probe.url)}: {status_line} Output: {body}")
         location = response.headers["location"].encode("latin-1").decode(errors="replace")
         previous, url = url, split_url(urljoin(url.geturl(), location))
         if url.hostname != previous.hostname:
