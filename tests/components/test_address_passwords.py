@@ -23,7 +23,6 @@ from quorate.cli.main import main
 from quorate.client.consul import kv_adapter as consul
 from quorate.client.objects.node_pool import NodePool
 from quorate.client.shared.config import make_settings
-from quorate.client.twophase.sql import SqlParticipant
 from quorate.client.zookeeper import kv_adapter as zookeeper
 from quorate.common.addresses import show_address, split_addresses
 from quorate.net.wire.etcd.etcd_pb2 import MemberAddRequest
@@ -95,6 +94,8 @@ def zookeeper_servers(address: str) -> object:
 
 
 def database_server(address: str) -> object:
+    from quorate.client.twophase.sql import SqlParticipant  # Only the integration tests have its libraries.
+
     engine: Any = _create_engine(address)
     SqlParticipant(engine)
     return engine.url.host, engine.url.port, engine.url.database
