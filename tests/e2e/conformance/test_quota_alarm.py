@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
-from urllib.request import urlopen
 
 import pytest
 from click.testing import CliRunner, Result
@@ -34,10 +33,8 @@ def run(driver: Driver, *arguments: str) -> Result:
 
 def quota_metric(driver: Driver, name: str) -> float:
     """Return a metric of the alert `QuorateQuotaReached`, which fires when the usage is at least the limit."""
-    with urlopen(f"http://{driver.node.config.listen.admin}/metrics") as response:
-        [value] = re.findall(
-            rf'quorate_quota_{name}_bytes{{service="{driver.service}"}} (.+)', response.read().decode()
-        )
+    metrics = driver.node.get("/metrics").decode()
+    [value] = re.findall(rf'quorate_quota_{name}_bytes{{service="{driver.service}"}} (.+)', metrics)
     return float(value)
 
 

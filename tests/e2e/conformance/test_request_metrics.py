@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
-import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -26,7 +25,7 @@ SERVER_FAULTS = "quorate_request_server_faults_total"
 
 def scrape(driver: Driver) -> str:
     pause(2 * CACHE_TTL_MS / 1000)
-    return httpx.get(f"http://{driver.node.config.listen.admin}/metrics", timeout=READY_TIMEOUT_S).text
+    return driver.node.get("/metrics").decode()
 
 
 def total(driver: Driver, name: str, **labels: str) -> float:

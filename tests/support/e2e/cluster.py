@@ -18,6 +18,7 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -250,15 +251,27 @@ class Node(Process):
         self.process.kill()
         self.process.wait()
 
-    def get_json(self, path: str) -> Any:
-        """Return the JSON at `path` on the admin listener, or None if the node does not respond."""
+    def get(self, path: str, timeout_s: float = READY_TIMEOUT_S) -> bytes:
+        """Return the body at `path` on the admin listener, as an operator. Raises `OSError` or `HTTPException`."""
+        try:
+            return self._get(path, timeout_s)
+        except urllib.error.HTTPError as error:
+            if error.status != 401:
+                raise
+        return self._get(path, timeout_s)  # The node has written its local token by the time of its first refusal.
+
+    def _get(self, path: str, timeout_s: float) -> bytes:
         request = urllib.request.Request(f"http://{self.config.listen.admin}{path}")
         with contextlib.suppress(FileNotFoundError, IndexError):
             tokens = self.config.admin.operator_token_file or self.data / LOCAL_TOKEN_FILE
             request.add_header("authorization", f"Bearer {tokens.read_text().split()[-1]}")
+        with urllib.request.urlopen(request, timeout=timeout_s) as response:
+            return bytes(response.read())
+
+    def get_json(self, path: str) -> Any:
+        """Return the JSON at `path` on the admin listener, or None if the node does not respond."""
         try:
-            with urllib.request.urlopen(request, timeout=scaled(5)) as response:
-                return json.load(response)
+            return json.loads(self.get(path, scaled(5)))
         except (OSError, HTTPException, ValueError):
             return None
 
