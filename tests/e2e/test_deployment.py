@@ -179,7 +179,7 @@ def try_promote(admin_options: tuple[str, ...]) -> str:
 EARLY_USER_CHECKS = """
 <!-- test: run . deploy/../tests/support/doc_cluster.sh -->
 ```console
-$ quorate certs cluster production 10.0.0.1
+$ quorate certs cluster production 10.0.0.1 && sed -i /require_users/d quorate-certs/hosts/10.0.0.1/node.toml
 $ cp -p quorate-certs/hosts/10.0.0.1/* /etc/quorate && QUORATE_JOIN=false systemctl start quorate
 $ source quorate-certs/credentials/client-app/env.sh && quorate auth add mallory --root
 $ source quorate-certs/credentials/operator-admin/env.sh && ! quorate auth enable app
@@ -207,7 +207,8 @@ def test_users_and_backups_from_before_auth_enable_are_reported(tmp_path: Path) 
 LOCKOUT_CHECKS = """
 <!-- test: run . deploy/../tests/support/doc_cluster.sh -->
 ```console
-$ quorate certs cluster production 10.0.0.1 && sed -i /client_ca/d quorate-certs/hosts/10.0.0.1/node.toml
+$ quorate certs cluster production 10.0.0.1 && file=quorate-certs/hosts/10.0.0.1/node.toml
+$ sed -i -e /client_ca/d -e /require_users/d -e '1i optional_credentials = ["etcd"]' $file
 $ cp -p quorate-certs/hosts/10.0.0.1/* /etc/quorate && QUORATE_JOIN=false systemctl start quorate
 $ source quorate-certs/credentials/operator-admin/env.sh && ! quorate auth enable app 2> output
 $ quorate put greeting hello && grep tls.client_ca output

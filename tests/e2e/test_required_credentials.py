@@ -48,9 +48,7 @@ def read_status(node: Node, token: str = "") -> int:
 
 
 def local_token(node: Node) -> str:
-    return eventually(
-        lambda: ((path := node.data / LOCAL_TOKEN_FILE).exists() and path.read_text().strip()) or None, "a token"
-    )
+    return (node.data / LOCAL_TOKEN_FILE).read_text().strip()
 
 
 @contextmanager

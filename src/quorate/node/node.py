@@ -299,6 +299,7 @@ class Node:
         if listen.peer != NO_ADDRESS:
             await self._listener.start(*listen.peer, listen.secondary.get("peer", ()))
         if listen.admin != NO_ADDRESS:
+            self._provide_local_token()
             credentials = self._security.credentials("admin")
             await self._admin.server.listener.bind(
                 *listen.admin, credentials, secondary=listen.secondary.get("admin", ())
@@ -319,6 +320,10 @@ class Node:
         if self._admission.state is JoinState.MEMBER and not is_member:
             # The node became a member while the listeners were opening.
             await self._start_after_join()
+
+    def _provide_local_token(self) -> None:
+        if self._environment.process_id:  # A simulated node has no files of its own.
+            self._security.authorizer.provide_local_token()
 
     async def _start_groups(self) -> None:
         """Load each group's snapshot and log, and start the groups. A peer may send messages as soon as it connects."""
@@ -409,8 +414,7 @@ class Node:
             if now_ms >= self._next_link_update_ms:
                 self._next_link_update_ms = now_ms + LINK_UPDATE_INTERVAL_MS
                 self._forget_recovered_members()
-                if self._environment.process_id:  # A simulated node has no files of its own.
-                    self._security.authorizer.provide_local_token()
+                self._provide_local_token()  # The disk may have been full at startup.
                 if not self.failed.done():
                     self._admission.review_exclusion()
                 self.peer_status.update_links()

@@ -365,7 +365,7 @@ class _NodeProcess:
         """
         address, headers = self.config.listen.admin, {}
         configured = self.config.admin.operator_token_file or self.config.admin.observer_token_file
-        with suppress(OSError):  # Without such a file, the node writes a token once the cluster protects any data.
+        with suppress(OSError):  # Without such a file, the node writes its own token at startup.
             tokens = TokenFile("", "", configured or self.config.data / LOCAL_TOKEN_FILE)
             headers["Authorization"] = f"Bearer {tokens.first_token()}"
         try:

@@ -18,7 +18,6 @@ import subprocess
 import sys
 import threading
 import time
-import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -253,14 +252,6 @@ class Node(Process):
 
     def get(self, path: str, timeout_s: float = READY_TIMEOUT_S) -> bytes:
         """Return the body at `path` on the admin listener, as an operator. Raises `OSError` or `HTTPException`."""
-        try:
-            return self._get(path, timeout_s)
-        except urllib.error.HTTPError as error:
-            if error.status != 401:
-                raise
-        return self._get(path, timeout_s)  # The node has written its local token by the time of its first refusal.
-
-    def _get(self, path: str, timeout_s: float) -> bytes:
         request = urllib.request.Request(f"http://{self.config.listen.admin}{path}")
         with contextlib.suppress(FileNotFoundError, IndexError):
             tokens = self.config.admin.operator_token_file or self.data / LOCAL_TOKEN_FILE

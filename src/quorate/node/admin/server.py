@@ -252,7 +252,6 @@ class AdminRouter:
 
     def _unauthorized_response(self, request: Request) -> Response:
         """Return the response with status 401. A caller on this machine learns where the local token is."""
-        self._authorizer.provide_local_token()
         if (path := self._authorizer.local_token_file) is None:
             return UNAUTHORIZED_RESPONSE
         is_local = is_loopback(request.client_host)

@@ -133,20 +133,22 @@ class Authorizer:
         return self._config.is_optional(ADMIN_LOGIN)
 
     def provide_local_token(self) -> None:
-        """Create an operator token in the data directory, if the admin listener needs credentials and has none."""
+        """Create an operator token in the data directory, unless the node has admin credentials or has done so.
+
+        This does not wait until the cluster is protected, because the disk may be full by then.
+        """
         config = self._config
-        if self._has_credentials or self.local_token_file or config.listen.admin == NO_ADDRESS or self.is_open:
+        if self._has_credentials or self.local_token_file or config.listen.admin == NO_ADDRESS:
             return
         try:
             path = write_local_token(config.data, config.listen.addresses("admin"))
             self._tokens["operator"] = TokenFile("the local operator token", "operator", path)
         except OSError as error:
-            if str(error) != self._local_token_error:
+            if not self.is_open and str(error) != self._local_token_error:
                 _log.error("cannot write an operator token, so set admin.operator_token_file: %s", error)
-            self._local_token_error = str(error)
+                self._local_token_error = str(error)
         else:
             self.local_token_file = path
-            _log.info("the cluster is protected, so the admin listener requires the token in %s", path)
 
     def refresh(self) -> list[str]:
         """Reload the token and password files and the certificate's host names. Return the files' errors."""
