@@ -32,6 +32,9 @@ ENDED = "Your login has ended"
 REFUSED = "This login link has expired or was already used."
 NODE_WITH_CLOCK_FILE = """
 import functools, pathlib, runpy, sys
+from quorate.common.compilation.finder import use_compiled
+
+use_compiled()
 from quorate.node.security import authorizer
 
 clock = pathlib.Path(sys.argv[1])
