@@ -50,7 +50,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     from quorate.client.concurrency.redirection import DISABLED_SCHEME, redirect
     from quorate.testing.environment import client_environment, set_variables
 
-    reason = "this test's server is not running: request quorate_server or quorate_cluster before using a client"
+    reason = "this test's server is not running; request quorate_server or quorate_cluster before using a client"
     address = DISABLED_SCHEME + reason
     variables = client_environment(address, address, address)
     original = {name: os.environ.get(name) for name in variables}

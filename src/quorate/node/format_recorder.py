@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 
+from quorate.common.runtime import format_version
 from quorate.node.runtime import NodeRuntime
 from quorate.storage.datadir.metadata import Identity
 
@@ -35,6 +36,10 @@ class FormatRecorder:
     def format(self) -> int:
         """Return the durably recorded format, which every member can read. New entries are stamped with it."""
         return self._identity.format if self._durable_format is None else self._durable_format
+
+    def limit(self, version: int) -> int:
+        """Return a format that a peer has named, or the newest one of this release if that is older."""
+        return min(version, format_version.NEWEST)
 
     def record(self, version: int) -> None:
         """Record that data in this format is about to be written, or has just been written. Blocks. Raises OSError."""

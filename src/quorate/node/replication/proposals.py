@@ -498,7 +498,7 @@ class ProposalQueue:
         batch = forward.batch
         if leadership.role is Role.LEADER and leadership.term == forward.term:
             self._forwarded.append((sender, batch))
-            self._forwarded_format = max(self._forwarded_format, min(forward.format, format_version.NEWEST))
+            self._forwarded_format = max(self._forwarded_format, self._formats.limit(forward.format))
             self._driver.schedule()
         else:
             self.reject_forward(sender, forward)

@@ -349,9 +349,7 @@ def test_failing_check_that_exceeds_the_quota_still_hides_its_instance(cluster: 
 @pytest.mark.integration
 def test_agent_disables_acls_only_after_a_lookup(cluster: AgentCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def status_with_mode(mode: Mode) -> int:
-        for node in range(3):
-            access_control = cluster.frontend(node).backend.component(AccessControl)
-            access_control.mode = access_control._own_mode = mode
+        monkeypatch.setattr(AccessControl, "_required_mode", lambda self: mode)
         cluster.sleep(10)
         return cluster.ask("GET", "agent/self?token=unknown").status
 

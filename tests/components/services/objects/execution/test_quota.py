@@ -264,6 +264,7 @@ def test_other_shards_limit_a_slot_move_only_if_its_source_is_on_another_node() 
 def test_slots_do_not_move_to_a_full_follower() -> None:
     cluster = sharded_cluster(5, 2, quota_bytes=100_000)
     cluster.add(0, MOVING[0], 1)
+    cluster.wait_until(lambda: cluster.leader_of(0) != cluster.leader_of(1))  # Balancing must not promote the follower.
     full = min(cluster.replicas(0).keys() - cluster.replicas(1).keys() - {cluster.leader_of(0)})
     quota = cluster.shard(full).context.config.quota
     quota.measure = lambda: quota.own_limit_bytes
