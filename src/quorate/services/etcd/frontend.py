@@ -294,7 +294,9 @@ class EtcdFrontend:
             **methods,
             **{path: StreamingMethod(require_leader.streaming(open_stream)) for path, open_stream in elections.items()},
         }
-        return restrict_callers(methods, self._must_wait_for_users, self._config.audit)
+        return restrict_callers(
+            methods, self._config.required_credentials, self._must_wait_for_users, self._config.audit
+        )
 
     def _awaits_users(self) -> bool:
         return ETCD_USER in self._config.required_credentials.names and not self._store.auth_store.enabled

@@ -10,6 +10,7 @@ from typing import Final
 
 from quorate.common.docs_links import docs_link
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE
+from quorate.common.security.required_credentials import ETCD_USER, RequiredCredentials
 from quorate.net.grpc.api import Call, Method, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd.errors import EtcdError
@@ -34,17 +35,27 @@ USERS_REQUIRED_MESSAGE: Final = (
 
 
 def restrict_callers(
-    methods: Mapping[str, Method], must_wait_for_users: Callable[[Call], bool], audit: AuditSink | None
+    methods: Mapping[str, Method],
+    required: RequiredCredentials,
+    must_wait_for_users: Callable[[Call], bool],
+    audit: AuditSink | None,
 ) -> Mapping[str, Method]:
-    """Wrap every method except `MONITORING_METHODS`, so that it fails with PERMISSION_DENIED for those callers."""
+    """Wrap every method except `MONITORING_METHODS`, so that it fails with PERMISSION_DENIED for those callers.
+
+    Every request passes through here, so `must_wait_for_users` is called only while users are `required`.
+    """
     return {
-        path: method if path in MONITORING_METHODS else _restrict(path, method, must_wait_for_users, audit)
+        path: method if path in MONITORING_METHODS else _restrict(path, method, required, must_wait_for_users, audit)
         for path, method in methods.items()
     }
 
 
 def _restrict(
-    path: str, method: Method, must_wait_for_users: Callable[[Call], bool], audit: AuditSink | None
+    path: str,
+    method: Method,
+    required: RequiredCredentials,
+    must_wait_for_users: Callable[[Call], bool],
+    audit: AuditSink | None,
 ) -> Method:
     def deny(call: Call) -> None:
         reason = OBSERVER_DENIED_MESSAGE if call.principal.is_observer else USERS_REQUIRED_MESSAGE
@@ -56,7 +67,7 @@ def _restrict(
     if isinstance(method, UnaryMethod):
 
         def handle(call: Call, message: bytes) -> None:
-            if call.principal.is_observer or must_wait_for_users(call):
+            if call.principal.is_observer or (ETCD_USER in required.names and must_wait_for_users(call)):
                 deny(call)
             else:
                 method.handle(call, message)
@@ -64,7 +75,7 @@ def _restrict(
         return UnaryMethod(handle)
 
     def open_stream(call: Call) -> StreamHandler:
-        if call.principal.is_observer or must_wait_for_users(call):
+        if call.principal.is_observer or (ETCD_USER in required.names and must_wait_for_users(call)):
             deny(call)
             return EndedStream()
         return method.open(call)
