@@ -87,6 +87,9 @@ class QueueHarness:
     def clock(self) -> float:
         return self.now / 1000
 
+    def limit(self, version: int) -> int:
+        return version
+
     def format(self) -> int:
         return NEWEST
 
