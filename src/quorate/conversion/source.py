@@ -1,0 +1,19 @@
+"""Describes the old data that is being converted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """The context of one snapshot, command or local record that is converted.
+
+    A conversion raises `ValueError` for a layout that it does not know. Its caller then refuses the data as a whole.
+    """
+
+    format: int
+    """The format with which the data was written. Data from before formats had numbers counts as format 3."""
+    report: Callable[[str], None]
+    """Tells the operator about data that is kept, but has no counterpart in this release."""
