@@ -24,7 +24,7 @@ import click
 from prometheus_client.parser import text_string_to_metric_families
 
 import quorate
-from quorate.cli.main import PROVISIONAL_COMMANDS, PROVISIONAL_NOTE, SECTIONS, main
+from quorate.cli.main import SECTIONS, main
 from quorate.client.objects.errors import ERROR_TYPES_BY_CODE
 from quorate.common.docs_links import docs_link
 from quorate.common.runtime.histogram import Histogram
@@ -32,7 +32,7 @@ from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.wire.admin import BackupStatus, CrlStatus, GroupStatus, NodeStatus, QuotaStatus, RouterStatus
 from quorate.node.config.address import Address
-from quorate.node.config.config import PROVISIONAL_SECTIONS, ListenConfig, NodeConfig
+from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.config.reader import keys_of
 from quorate.node.monitoring.conditions import CONDITION_TYPES
 from quorate.node.monitoring.metrics import SERVICE_METRICS, NodeMetrics, PrometheusExporter
@@ -45,7 +45,6 @@ DOCS: Final = Path(__file__).resolve().parents[2] / "docs"
 PAGES_BY_LINK: Final = MappingProxyType(
     {docs_link(page): page for page in (file.relative_to(DOCS).as_posix() for file in DOCS.rglob("*.md"))}
 )
-PROVISIONAL: Final = "**[Provisional](stability.md):** a minor release may change this."
 
 
 def on_startup(**_: object) -> None:
@@ -80,9 +79,7 @@ def describe_command(parent: click.Context, name: str) -> Iterator[str]:
     assert command is not None
     context = click.Context(command, parent, info_name=name)
     yield f"### {context.command_path}"
-    if context.command_path.split()[1] in PROVISIONAL_COMMANDS:
-        yield PROVISIONAL
-    yield from help_paragraphs((command.help or "").removesuffix(PROVISIONAL_NOTE))
+    yield from help_paragraphs(command.help or "")
     yield f"```text\n{context.command_path} {' '.join(command.collect_usage_pieces(context))}\n```"
     records = [option.get_help_record(context) for option in command.params if isinstance(option, click.Option)]
     if rows := [(f"`{record[0]}`", option_help(record[1])) for record in records if record is not None]:
@@ -167,8 +164,6 @@ def settings(section: Any = NodeConfig, name: str = "") -> Iterator[str]:
             for listener in spec.listeners
         ]
     yield f"## `[{name}]`" if name else "## Top-level keys"
-    if name in PROVISIONAL_SECTIONS:
-        yield PROVISIONAL
     if name:
         yield inspect.cleandoc(section.__doc__)
     yield table(("Key", "Default", "Description"), rows)

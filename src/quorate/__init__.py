@@ -8,8 +8,6 @@ The main entry points are:
 - `StateMachine`, `Replicated` and `AsyncReplicated`, to embed a replicated state machine in your own program.
 - `Server`, to run a server in tests.
 
-The interfaces of objects and state machines are provisional.
-
 The other public modules are `crdt`, `testing`, `twophase`, `simulation`, `celery` and `pytest_plugin`.
 All others are private: see `docs/reference/stability.md`. The architecture is described in `docs/internals/design.md`.
 """

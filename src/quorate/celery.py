@@ -16,8 +16,6 @@ therefore describes its application in `quorate/celery-beat/NAME%app`, and a pro
 that is derived from the broker's URL would instead send every task twice if two hosts spell that URL differently.
 
 The client's thread renews the lease, so the leadership does not depend on how long beat sleeps between ticks.
-
-This module is provisional: see docs/reference/stability.md.
 """
 
 from __future__ import annotations

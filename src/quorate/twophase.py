@@ -1,7 +1,6 @@
 """Atomic transactions across PostgreSQL, MySQL and MariaDB databases, with the decisions in a Quorate or etcd cluster.
 
-SQL databases need the extra `quorate-cluster[sql]` and a driver. This module is provisional: see
-docs/reference/stability.md.
+SQL databases need the extra `quorate-cluster[sql]` and a driver.
 """
 
 from quorate.client.twophase.in_doubt import InDoubt

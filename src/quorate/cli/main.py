@@ -7,7 +7,6 @@ not import the server code that `quorate node` needs.
 from __future__ import annotations
 
 import importlib
-import inspect
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -51,8 +50,6 @@ SECTIONS = MappingProxyType(
 """Maps each help heading to its commands, in display order."""
 COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
 LAB_COMMANDS = (*SECTIONS["Learn"], *SECTIONS["Test"])
-PROVISIONAL_COMMANDS = (*LAB_COMMANDS, "serve", "schema", "object", "task", "twophase")
-PROVISIONAL_NOTE = "This command is provisional: a minor release may change it."
 WINDOWS_COMMANDS = ("get", "put", "delete", "ls", "watch", "config", "unlock", "lab", "docs")
 """The commands that also run on Windows. The others only show their help there."""
 
@@ -70,15 +67,13 @@ _SUBPACKAGES = MappingProxyType(
 """Maps each command to the subpackage of `quorate.cli` that contains its module."""
 
 
-def _complete_help(command: click.Command, is_provisional: bool) -> None:
-    """Add the summary and the note on stability to a command and its subcommands."""
+def _add_summaries(command: click.Command) -> None:
+    """Set the summary of a command and of its subcommands."""
     # Click wraps an explicit summary, but cuts off a derived one.
     command.short_help = command.get_short_help_str(limit=sys.maxsize)
-    if is_provisional and command.help and not command.help.endswith(PROVISIONAL_NOTE):
-        command.help = f"{inspect.cleandoc(command.help)}\n\n{PROVISIONAL_NOTE}"
     if isinstance(command, click.Group):
         for subcommand in command.commands.values():
-            _complete_help(subcommand, is_provisional)
+            _add_summaries(subcommand)
 
 
 @contextmanager
@@ -105,7 +100,7 @@ class LazyGroup(click.Group):
         module = importlib.import_module(f"quorate.cli.{_SUBPACKAGES[cmd_name]}.{name}")
         command = getattr(module, "compile_" if name == "compile" else name)
         assert isinstance(command, click.Command)
-        _complete_help(command, cmd_name in PROVISIONAL_COMMANDS)
+        _add_summaries(command)
         return command
 
     def resolve_command(

@@ -7,8 +7,6 @@ The package does no I/O, and reads no clock unless the caller passes one.
 Read `context` and `entries` first, which define the one representation and the one merge function of all types.
 `datatypes` implements the types as views of an `entry_store`, and `values` encodes their elements. `clocks` has
 Lamport, vector and hybrid logical clocks.
-
-This package is provisional: see docs/reference/stability.md.
 """
 
 from quorate.crdt.clocks import CausalOrder, VectorClock

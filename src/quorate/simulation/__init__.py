@@ -14,9 +14,8 @@ A run is determined by its seed, so every failure can be replayed exactly. The s
 
 Read `runtime/scheduler.py` first, then `runner/run.py`. The user guide is docs/guides/simulate.md.
 
-The names in `__all__` test your own code in the simulator, and check histories of operations for linearizability. They
-are provisional: see docs/reference/stability.md. Each is imported on first use, so that importing one sub-package does
-not load the whole server.
+The names in `__all__` test your own code in the simulator, and check histories of operations for linearizability. Each
+is imported on first use, so that importing one sub-package does not load the whole server.
 """
 
 from types import MappingProxyType

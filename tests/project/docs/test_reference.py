@@ -6,8 +6,6 @@ import re
 from collections.abc import Iterator
 
 import click
-import pytest
-from click.testing import CliRunner
 
 import quorate
 from quorate.cli.main import main
@@ -77,15 +75,3 @@ def test_etcd_metrics_are_described() -> None:
     rows = table_rows("".join(reference.etcd_metrics()))
     assert "`etcd_server_has_leader`" in [name for name, *_ in rows]
     assert all(description.endswith(".") for *_, description in rows)
-
-
-def test_provisional_commands_and_settings_are_marked() -> None:
-    text = render("cli.md") + render("configuration.md")
-    marked = set(re.findall(rf"^#+ (.*)\n\n{re.escape(reference.PROVISIONAL)}", text, re.MULTILINE))
-    assert {"quorate simulate", "quorate schema check", "`[replication]`"} <= marked
-    assert not {"quorate status", "quorate member add", "`[limits]`"} & marked
-
-
-@pytest.mark.parametrize(("command", "count"), [("schema", 1), ("schema check", 1), ("serve", 1), ("put", 0)])
-def test_help_says_whether_a_command_is_provisional(command: str, count: int) -> None:
-    assert CliRunner().invoke(main, [*command.split(), "--help"]).output.count("is provisional") == count

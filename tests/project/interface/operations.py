@@ -1,4 +1,4 @@
-"""Describes the stable interface for operators: commands, settings, variables, codes, conditions and metrics.
+"""Describes the documented interface for operators: commands, settings, variables, codes, conditions and metrics.
 
 The lines contain no descriptions, and nothing that depends on the machine or on the version of click.
 """
@@ -16,10 +16,10 @@ import msgspec.inspect
 
 from quorate.cli.common import errors
 from quorate.cli.kv import run_locked
-from quorate.cli.main import PROVISIONAL_COMMANDS, main
+from quorate.cli.main import main
 from quorate.node import main as node_main
-from quorate.node.config.config import PROVISIONAL_SECTIONS, SETTING_KEYS, make_config
-from quorate.node.config.shared_settings import declared_settings, is_listed
+from quorate.node.config.config import SETTING_KEYS, make_config
+from quorate.node.config.shared_settings import declared_settings
 from quorate.node.config.variables import CLIENT_VARIABLES, KEYS_BY_VARIABLE
 from quorate.node.host.memory_limit import client_memory_bytes, quota_bytes
 from quorate.node.monitoring.conditions import CONDITION_TYPES
@@ -49,10 +49,9 @@ def commands(command: click.Command = main, path: str = "quorate") -> Iterator[s
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in sorted(command.list_commands(context)):
-            if command is not main or name not in PROVISIONAL_COMMANDS:
-                subcommand = command.get_command(context, name)
-                assert subcommand is not None
-                yield from commands(subcommand, f"{path} {name}")
+            subcommand = command.get_command(context, name)
+            assert subcommand is not None
+            yield from commands(subcommand, f"{path} {name}")
 
 
 def _traits(parameter: click.Parameter) -> Iterator[str]:
@@ -108,8 +107,6 @@ def settings() -> Iterator[str]:
     """Yield each key with its type, its default and its valid values."""
     documented = {row[0].partition("<br>")[0]: row for row in _table_rows(reference.settings())}
     for key in sorted(SETTING_KEYS):
-        if is_listed(key, PROVISIONAL_SECTIONS):
-            continue
         heading, default, *_ = documented[re.sub(r"^tls\.\w+\.", "tls.", key)]
         traits = [heading.partition("<br>")[2].strip("*"), f"default {default.partition('<br>')[0]}"]
         metadata = declared_settings()[key][0].metadata if key in declared_settings() else {}
@@ -144,8 +141,7 @@ def agent_settings(section: Any = None, prefix: str = "") -> Iterator[str]:
 
 
 def variables() -> list[str]:
-    stable = [name for name, key in KEYS_BY_VARIABLE.items() if not is_listed(key, PROVISIONAL_SECTIONS)]
-    return sorted([*stable, *CLIENT_VARIABLES])
+    return sorted([*KEYS_BY_VARIABLE, *CLIENT_VARIABLES])
 
 
 # --- Errors and monitoring -------------------------------------------------------------------------------
@@ -164,7 +160,7 @@ def conditions() -> list[str]:
 
 def metrics() -> Iterator[str]:
     for listener, paragraphs in (("admin", reference.node_metrics()), ("etcd", reference.etcd_metrics())):
-        for name, kind, labels, description, *_ in _table_rows(paragraphs):
+        for name, kind, labels, *_ in _table_rows(paragraphs):
             # prometheus-client defines the process metrics, and only on Linux.
-            if not name.startswith("process_") and not description.startswith("Provisional"):
+            if not name.startswith("process_"):
                 yield f"{listener}: {name}{{{labels}}} {kind}"

@@ -16,11 +16,17 @@ import yaml
 from griffe import Attribute, Class, Expr, Function, Object, ParameterKind
 
 from scripts.docs import python_api
-from tests.support.paths import DOCS, ROOT
+from tests.support.paths import ROOT
 
-STABLE_MODULES: Final = ("quorate", "quorate.pytest_plugin", "quorate.testing")
-PROVISIONAL_MODULES: Final = ("quorate.celery", "quorate.crdt", "quorate.simulation", "quorate.twophase")
-PUBLIC_MODULES: Final = STABLE_MODULES + PROVISIONAL_MODULES
+PUBLIC_MODULES: Final = (
+    "quorate",
+    "quorate.celery",
+    "quorate.crdt",
+    "quorate.pytest_plugin",
+    "quorate.simulation",
+    "quorate.testing",
+    "quorate.twophase",
+)
 
 PRIVATE_SPECIAL_MEMBERS: Final = re.compile(
     r"__(slots|post_init|[gs]etstate|reduce|reduce_ex|del|repr|get_pydantic\w+)__"
@@ -43,22 +49,14 @@ def find_definition(path: str) -> Object:
 
 
 @cache
-def exports(modules: tuple[str, ...] = PUBLIC_MODULES) -> dict[str, Object]:
-    """Map the public path of each name in the modules' `__all__` to its definition."""
+def exports() -> dict[str, Object]:
+    """Map the public path of each name in the public modules' `__all__` to its definition."""
     paths = [
-        f"{module}.{name}" for module in modules for name in sorted(map(str, find_definition(module).exports or ()))
+        f"{module}.{name}"
+        for module in PUBLIC_MODULES
+        for name in sorted(map(str, find_definition(module).exports or ()))
     ]
     return {path: find_definition(path) for path in paths}
-
-
-def stable_exports() -> dict[str, Object]:
-    """Return the exports of the stable modules, without the names that the stability page calls provisional."""
-    page = (DOCS / "reference" / "stability.md").read_text(encoding="utf-8")
-    section = page.partition("### Provisional names")[2].partition("\n#")[0]
-    names = re.findall(r"`(\w+)`", section)
-    for link in re.findall(r"\((python/.+?)\)", section):
-        names += re.findall(r"::: quorate\.(\w+)", (DOCS / "reference" / link).read_text(encoding="utf-8"))
-    return {path: item for path, item in exports(STABLE_MODULES).items() if path.rpartition(".")[2] not in names}
 
 
 @cache
@@ -91,7 +89,7 @@ def parameters(function: Function) -> list[griffe.Parameter]:
 
 
 def describe() -> Iterator[str]:
-    for path, item in stable_exports().items():
+    for path, item in exports().items():
         if isinstance(item, Class):
             bases = ", ".join(public_bases(item))
             yield f"class {path}({bases})".removesuffix("()")

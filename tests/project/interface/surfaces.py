@@ -1,4 +1,4 @@
-"""Lists the parts of the stable interface. Each is described as text, of which `golden/` has the accepted version."""
+"""Lists the parts of the public interface. Each is described as text, of which `golden/` has the accepted version."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import pkgutil
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import ParamSpec, TypeVar
 
 import pytest
@@ -14,13 +14,11 @@ from griffe import Attribute, Class, Expr, ExprName, Function, Object
 import quorate
 from scripts.docs.python_api import public_members
 from tests.project.interface.python_names import (
-    PROVISIONAL_MODULES,
-    STABLE_MODULES,
+    PUBLIC_MODULES,
     exports,
     members,
     parameters,
     reference_options,
-    stable_exports,
 )
 from tests.support.paths import DOCS
 
@@ -46,8 +44,7 @@ def test_type_checkers_and_the_interpreter_see_the_same_names() -> None:
 
 def test_stability_page_lists_the_public_modules() -> None:
     page = (DOCS / "reference" / "stability.md").read_text(encoding="utf-8")
-    levels = dict(re.findall(r"^\| `(quorate[\w.]*)` \| (\w+) ", page, re.MULTILINE))
-    assert levels == dict.fromkeys(STABLE_MODULES, "Stable") | dict.fromkeys(PROVISIONAL_MODULES, "Provisional")
+    assert tuple(re.findall(r"^\| `(quorate[\w.]*)` \|", page, re.MULTILINE)) == PUBLIC_MODULES
 
 
 def test_reference_has_exactly_the_exported_names() -> None:
@@ -98,14 +95,13 @@ def mentioned_types(item: Object) -> Iterator[str]:
                     yield path
 
 
-@pytest.mark.parametrize("find_exports", [stable_exports, exports], ids=["stable", "public"])
-def test_signatures_mention_only_exported_types(find_exports: Callable[[], dict[str, Object]]) -> None:
-    exported = {item.path for item in find_exports().values()}
+def test_signatures_mention_only_exported_types() -> None:
+    exported = {item.path for item in exports().values()}
     missing = {
         f"{member.path} mentions {name}"
-        for path, item in find_exports().items()
+        for path, item in exports().items()
         for member in (item, *members(path).values())
         for name in mentioned_types(member)
-        if name not in exported and member.name not in ("simulate", "outbound")  # Their values are provisional.
+        if name not in exported
     }
     assert missing == set()

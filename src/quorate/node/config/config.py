@@ -616,8 +616,6 @@ _KNOWN_KEYS = (
 )
 SETTING_KEYS = tuple(key for key in _KNOWN_KEYS if key not in ("listen", "advertise", *_SECTION_TYPES))
 """The dotted key of every setting. `members` counts as one setting."""
-PROVISIONAL_SECTIONS = ("replication",)
-"""The sections that follow the implementation, so that any release may change them."""
 
 
 class _NodeConfigReader(SettingsReader):

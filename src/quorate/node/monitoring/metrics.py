@@ -463,7 +463,7 @@ def _service_metrics(groups: Sequence[GroupStatus], routers: Sequence[RouterStat
         yield family
     service_values = GaugeMetricFamily(
         "quorate_service_value",
-        "Provisional: further statistics about the replicated data (store) and this node's clients (frontend).",
+        "Further statistics about the replicated data (store) and this node's clients (frontend).",
         labels=["part", "name", *_GROUP_LABELS],
     )
     for labels, part, statistics in sources:
