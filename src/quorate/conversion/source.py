@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+
+from msgspec import MsgspecError
+
+from quorate.common.runtime.format_version import undecodable_error
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,3 +25,12 @@ class Source:
     """Tells the operator about data that is kept, but has no counterpart in this release."""
     protocol: str = ""
     """The `protocol` in a backup's header. Before format 5, nothing else recorded the protocol of each group."""
+
+
+@contextmanager
+def converting(subject: str) -> Iterator[None]:
+    """Raise `UnknownFormatError` if a conversion in the block meets a layout that it does not know."""
+    try:
+        yield
+    except (MsgspecError, ValueError, LookupError, TypeError, AttributeError, struct.error) as error:
+        raise undecodable_error(subject, error) from error

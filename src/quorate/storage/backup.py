@@ -30,7 +30,7 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeVar
@@ -44,6 +44,7 @@ from quorate.storage.disk import fsync
 from quorate.storage.disk.api import Disk
 from quorate.storage.rebuild import STAGED_SNAPSHOTS_DIR, discard_staged
 from quorate.storage.snapshots import (
+    FORMAT_VERSION,
     CorruptSnapshotError,
     ReadableFile,
     SnapshotInfo,
@@ -83,6 +84,10 @@ class CorruptBackupError(Exception):
 
 class AbortedBackupError(CorruptBackupError):
     """A backup file is incomplete because the node could not finish it. `reason` is the node's explanation."""
+
+
+class OldBackupError(format_version.UnknownFormatError):
+    """A backup is older than `format_version.FIRST`, so only `quorate.conversion` can read it."""
 
 
 class DataDirNotEmptyError(Exception):
@@ -290,7 +295,7 @@ def inspect(path: Path) -> BackupInfo:
 
     Raises `CorruptBackupError`, `UnknownFormatError` or `OSError`.
     """
-    with _BackupFile(path) as backup:
+    with BackupFile(path) as backup:
         return backup.verify()
 
 
@@ -299,7 +304,7 @@ def snapshot_reader(path: Path) -> tuple[BackupInfo, Callable[[int], Iterator[by
 
     Both raise `CorruptBackupError`, `UnknownFormatError` or `OSError`.
     """
-    with _BackupFile(path) as verified:
+    with BackupFile(path) as verified:
         info = verified.verify()
     groups = {group.group: group for group in info.groups}
 
@@ -313,7 +318,7 @@ def snapshot_reader(path: Path) -> tuple[BackupInfo, Callable[[int], Iterator[by
 @contextmanager
 def open_local_records(path: Path) -> Iterator[tuple[BackupInfo, Callable[[int], Iterator[bytes]]]]:
     """Like `snapshot_reader`, but the function reads the local records of a service, given its first group."""
-    with _BackupFile(path) as backup:
+    with BackupFile(path) as backup:
         yield backup.verify(), backup.local_records
 
 
@@ -325,7 +330,7 @@ async def unpack(path: Path, disk: Disk, skip: Container[int] = ()) -> list[Snap
 
     Raises `CorruptBackupError`, `UnknownFormatError`, `DiskFullError`, `OSError`, or any error of `prepare_staging`.
     """
-    with _BackupFile(path) as backup:
+    with BackupFile(path) as backup:
         info = backup.verify()
         prepare_staging(disk)
         try:
@@ -348,11 +353,13 @@ def prepare_staging(disk: Disk) -> None:
     discard_staged(disk)
 
 
-class _BackupFile:
+class BackupFile:
     """Verifies a backup file and reads the snapshots in it. Call `verify` first, because it locates them."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, old_versions: Sequence[int] = ()) -> None:
+        """With `old_versions`, read a backup that has one of those numbers, in order to convert its contents."""
         self._path = path
+        self._old_versions = old_versions
         self._file = path.open("rb")
         self._crc = 0
         self._offset = 0
@@ -362,15 +369,15 @@ class _BackupFile:
         self._local_start = 0, 0
         """The file offset after the last snapshot, and the checksum up to there."""
 
-    def __enter__(self) -> _BackupFile:
+    def __enter__(self) -> BackupFile:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._file.close()
 
-    def reopen(self) -> _BackupFile:
+    def reopen(self) -> BackupFile:
         """Return another reader for the snapshots that `verify` has located."""
-        other = _BackupFile(self._path)
+        other = BackupFile(self._path)
         other._first_chunk_offsets = self._first_chunk_offsets
         return other
 
@@ -385,7 +392,12 @@ class _BackupFile:
         # The first frame's checksum covers the preamble. Reading it before the version check distinguishes an unknown
         # format from a corrupt version number.
         kind, body = self._read_frame()
-        format_version.check(str(self._path), version, *format_version.readable())
+        if version < format_version.FIRST and not self._old_versions:
+            raise OldBackupError(
+                f"{self._path} is the backup of an older release. Save it with that release's own `quorate snapshot "
+                "save`, and restore it with this one"
+            )
+        format_version.check(str(self._path), version, *self._old_versions, *format_version.readable())
         if kind != _HEADER_FRAME:
             raise self._corruption_error(self._frame_offset, "the header is missing")
         header = self._decode(body, BackupHeader)
@@ -481,7 +493,7 @@ class _BackupFile:
             raise self._corruption_error(self._first_chunk_offsets[group.group], str(error)) from error
         info = SnapshotInfo(group.group, group.index, group.term, group.service, group.size_bytes, path)
         try:
-            yield from read_slices(_SnapshotView(self, group), info, path)
+            yield from read_slices(_SnapshotView(self, group), info, path, 1 if self._old_versions else FORMAT_VERSION)
         except CorruptSnapshotError as error:
             offset = self._file_offset(group, error.offset)
             reason = f"the snapshot of group {group.group} was already corrupt when the backup was made: {error.reason}"
@@ -540,7 +552,7 @@ class _BackupFile:
 class _SnapshotView:
     """Presents one snapshot inside a backup as if it were a standalone snapshot file."""
 
-    def __init__(self, backup: _BackupFile, group: BackupGroup) -> None:
+    def __init__(self, backup: BackupFile, group: BackupGroup) -> None:
         self._backup = backup
         self._group = group
 

@@ -13,7 +13,8 @@ The old WAL and identity file are moved to `before-recovery-N/` and are never de
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import msgspec
 
@@ -39,13 +40,13 @@ from quorate.storage.datadir.metadata import (
 from quorate.storage.datadir.quarantine import archive_renames
 from quorate.storage.disk.api import Disk
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
-from quorate.storage.wal.format import SaveMetadata, WalRecord
+from quorate.storage.wal.format import AppliedThrough, SaveMetadata, WalRecord
 from quorate.storage.wal.log import DEFAULT_SEGMENT_BYTES, WriteAheadLog
 
 STAGING_DIR = "recovering"
 STAGED_SNAPSHOTS_DIR = f"{STAGING_DIR}/snapshots"
-_STAGED_WAL_DIR = f"{STAGING_DIR}/log"
-_STAGED_IDENTITY_PATH = f"{STAGING_DIR}/{IDENTITY_FILE_NAME}"
+STAGED_WAL_DIR = f"{STAGING_DIR}/log"
+STAGED_IDENTITY_PATH = f"{STAGING_DIR}/{IDENTITY_FILE_NAME}"
 _WRITE_BATCH_BYTES = 1 << 20
 """The payload bytes to buffer before each write to the new WAL."""
 
@@ -110,8 +111,8 @@ def rebuild_data_dir(
     _check_extra_entries(groups, extra_entries)
     _check_snapshots(disk, groups, unpacked)
     discard_staged(disk, [info.path for info in unpacked])
-    try:
-        _write_wal(disk, groups, extra_entries, metadata, segment_bytes)
+    with staging(disk):
+        write_staged_wal(disk, groups, extra_entries, metadata, segment_bytes)
         Identity.create(
             disk,
             identity.cluster,
@@ -122,26 +123,37 @@ def rebuild_data_dir(
             founders=identity.founders,
             recovered_from=identity.recovered_from,
             format=format_version.NEWEST,
-            path=_STAGED_IDENTITY_PATH,
+            path=STAGED_IDENTITY_PATH,
         )
-        replaced_dirs = ("log", "snapshots") if unpacked else ("log",)
-        sync_directories(disk, ("", *replaced_dirs, STAGING_DIR, _STAGED_WAL_DIR, STAGED_SNAPSHOTS_DIR))
-        archive_dir = next_archive_dir(disk, "before-recovery")
-        installs = [(f"{_STAGED_WAL_DIR}/{name}", f"log/{name}") for name in disk.list(_STAGED_WAL_DIR)]
-        installs += [(info.path, info.path.removeprefix(f"{STAGING_DIR}/")) for info in unpacked]
-        installs.append((_STAGED_IDENTITY_PATH, IDENTITY_FILE_NAME))
-        plan = RenamePlan(
-            RenamePurpose.REBUILD,
-            archive_dir,
-            reason,
-            archive_renames(disk, replaced_dirs, archive_dir),
-            tuple(installs),
-        )
-        save_plan(disk, plan)
+        return install_staged(disk, RenamePurpose.REBUILD, "before-recovery", reason, unpacked)
+
+
+@contextmanager
+def staging(disk: Disk) -> Iterator[None]:
+    """Remove the staged files if the block fails before `install_staged` has saved its plan."""
+    try:
+        yield
     except BaseException:
         if load_plan(disk) is None:
             discard_staged(disk)
         raise
+
+
+def install_staged(
+    disk: Disk, purpose: RenamePurpose, archive_prefix: str, reason: str, snapshots: Sequence[SnapshotInfo]
+) -> str:
+    """Replace the WAL, the identity and, if any are given, the snapshots with the staged ones, as one operation.
+
+    Returns the name of the directory that holds the old files. Raises `OSError`.
+    """
+    replaced_dirs = ("log", "snapshots") if snapshots else ("log",)
+    sync_directories(disk, ("", *replaced_dirs, STAGING_DIR, STAGED_WAL_DIR, STAGED_SNAPSHOTS_DIR))
+    archive_dir = next_archive_dir(disk, archive_prefix)
+    installs = [(f"{STAGED_WAL_DIR}/{name}", f"log/{name}") for name in disk.list(STAGED_WAL_DIR)]
+    installs += [(info.path, info.path.removeprefix(f"{STAGING_DIR}/")) for info in snapshots]
+    installs.append((STAGED_IDENTITY_PATH, IDENTITY_FILE_NAME))
+    plan = RenamePlan(purpose, archive_dir, reason, archive_renames(disk, replaced_dirs, archive_dir), tuple(installs))
+    save_plan(disk, plan)
     execute_plan(disk, plan)
     return archive_dir
 
@@ -168,12 +180,12 @@ def finish_interrupted_rebuild(disk: Disk) -> str | None:
 
 def discard_staged(disk: Disk, keep: Sequence[str] = ()) -> None:
     """Remove the files staged in `recovering/`, except the snapshots in `keep`. They are only copies."""
-    for directory in (_STAGED_WAL_DIR, STAGED_SNAPSHOTS_DIR):
+    for directory in (STAGED_WAL_DIR, STAGED_SNAPSHOTS_DIR):
         for name in disk.list(directory):
             if f"{directory}/{name}" not in keep:
                 disk.remove(f"{directory}/{name}")
-    if disk.exists(_STAGED_IDENTITY_PATH):
-        disk.remove(_STAGED_IDENTITY_PATH)
+    if disk.exists(STAGED_IDENTITY_PATH):
+        disk.remove(STAGED_IDENTITY_PATH)
 
 
 def _check_extra_entries(groups: Mapping[int, RecoveredState], extra_entries: Mapping[int, Sequence[Entry]]) -> None:
@@ -205,7 +217,7 @@ def _check_snapshots(disk: Disk, groups: Mapping[int, RecoveredState], unpacked:
             )
 
 
-def _write_wal(
+def write_staged_wal(
     disk: Disk,
     groups: Mapping[int, RecoveredState],
     extra_entries: Mapping[int, Sequence[Entry]],
@@ -213,9 +225,9 @@ def _write_wal(
     segment_bytes: int,
 ) -> None:
     """Write the metadata, recovered state, recovered entries and extra entries of every group to the staged WAL."""
-    wal, _ = WriteAheadLog.open(disk, _STAGED_WAL_DIR, segment_bytes=segment_bytes)
+    wal, _ = WriteAheadLog.open(disk, STAGED_WAL_DIR, segment_bytes=segment_bytes)
     try:
-        for group in sorted({*groups, *extra_entries}):
+        for group in sorted({*groups, *extra_entries, *metadata}):
             recovered = groups.get(group, RecoveredState())
             records: list[WalRecord] = [SaveMetadata(metadata[group])] if group in metadata else []
             if recovered.compacted != CompactedThrough(0, 0):
@@ -230,6 +242,8 @@ def _write_wal(
                     wal.append(group, records)
                     wal.write()
                     records, batch_bytes = [], 0
+            if recovered.applied_index:
+                records.append(AppliedThrough(recovered.applied_index))
             wal.append(group, records)
             wal.write()
     finally:

@@ -41,7 +41,7 @@ from quorate.storage.checksum import crc32c
 from quorate.storage.disk.api import Disk, DiskFullError, File
 
 FORMAT_VERSION: Final = 2
-"""Version 1 has the same layout, but the contents of development formats."""
+"""Version 1 has the same layout, but the contents of formats up to 9."""
 _MAGIC: Final = b"QUORSNAP"
 _HEADER: Final = struct.Struct("<8sIIQQ32s")
 _CRC: Final = struct.Struct("<I")
@@ -445,7 +445,9 @@ class _SequentialReader:
         return data
 
 
-def read_slices(file: ReadableFile, info: SnapshotInfo, path: str) -> Iterator[bytes]:
+def read_slices(
+    file: ReadableFile, info: SnapshotInfo, path: str, oldest_version: int = FORMAT_VERSION
+) -> Iterator[bytes]:
     """Yield the slices of a snapshot file, verifying each one. `path` is used only in error messages.
 
     All format versions share the same header layout, so an unknown version can be distinguished from corruption.
@@ -461,7 +463,7 @@ def read_slices(file: ReadableFile, info: SnapshotInfo, path: str) -> Iterator[b
     crc = crc32c(header)
     if magic != _MAGIC or reader.read_exactly(_CRC.size) != _CRC.pack(crc):
         raise CorruptSnapshotError(path, 0, "the header is corrupt")
-    format_version.check(path, version, FORMAT_VERSION)
+    format_version.check(path, version, *range(oldest_version, FORMAT_VERSION + 1))
     header_fields = (group, index, term, service.rstrip(b"\0").decode("ascii", "replace"))
     if header_fields != (info.group, info.index, info.term, info.service):
         raise CorruptSnapshotError(

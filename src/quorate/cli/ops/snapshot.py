@@ -28,6 +28,7 @@ from quorate.cli.common.paths import UserPath
 from quorate.cli.common.progress import ProgressDisplay, spinner
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.cli.common.terminal import echo
+from quorate.cli.ops.backup_source import open_backup
 from quorate.cli.ops.config_template import (
     NodeSpec,
     Settings,
@@ -276,13 +277,13 @@ def inspect(location: str, as_json: bool, skip_hash_check: bool, log_dir: Path |
             data, text = etcd_snapshot.snapshot_to_dict(file, store), etcd_snapshot.describe_snapshot(file, store)
             echo(json.dumps(data, indent=2) if as_json else f"{location}: the checksum is valid\n\n{text}")
             return
-        info, _ = load_backup(file)
-        echo(
-            json.dumps(backup_to_dict(info), indent=2)
-            if as_json
-            else f"{location}: all checksums are valid\n\n{describe_backup(info)}"
-        )
-        _warn_about_missing_data(info)
+        with open_backup(file) as (_, info, _):
+            echo(
+                json.dumps(backup_to_dict(info), indent=2)
+                if as_json
+                else f"{location}: all checksums are valid\n\n{describe_backup(info)}"
+            )
+            _warn_about_missing_data(info)
 
 
 def is_zookeeper_dir(file: Path, log_dir: Path | None) -> bool:
@@ -290,27 +291,6 @@ def is_zookeeper_dir(file: Path, log_dir: Path | None) -> bool:
     if log_dir is not None and not file.is_dir():
         raise click.UsageError(f"--data-log-dir needs a ZooKeeper data directory, but {file} is not a directory")
     return file.is_dir()
-
-
-def load_backup(file: Path) -> tuple[BackupInfo, RecoverySource]:
-    """Verify the checksums of a backup and load every snapshot in it.
-
-    Raises:
-        CliError: The file is unreadable or corrupt.
-        UnknownFormatError: This release does not support the file's format.
-    """
-    from quorate.node.disaster_recovery import RecoveryError, inspect_backup
-    from quorate.storage.backup import CorruptBackupError, inspect
-
-    try:
-        with spinner(sys.stderr, f"verifying {file} ..."):
-            return inspect(file), inspect_backup(file)
-    except RecoveryError as error:
-        raise CliError(f"{file}: {error}. It cannot be restored; use another backup.") from error
-    except CorruptBackupError as error:
-        raise CliError(f"{error}. It cannot be restored; use another backup.") from error
-    except OSError as error:
-        raise CliError(f"cannot read {file}: {error.strerror}") from error
 
 
 def backup_to_dict(info: BackupInfo) -> dict[str, object]:
@@ -488,7 +468,7 @@ def restore(
     template = None if config is None else read_template(config, members[0][0].node if members else node_id)
     if template is not None:
         s3_endpoint = s3_endpoint or template.backup.s3_endpoint
-    with _local_file(location, s3_endpoint) as file:
+    with _local_file(location, s3_endpoint) as file, ExitStack() as stack:
         # Verify the source before creating DIR.
         source: RecoverySource | ImportedStore
         if is_zookeeper_dir(file, log_dir):
@@ -499,7 +479,7 @@ def restore(
         elif is_etcd_file(file):
             source = ImportedStore("etcd", "etcd snapshot", load_etcd_file(file, skip_hash_check=skip_hash_check))
         else:
-            info, source = load_backup(file)
+            file, info, source = stack.enter_context(open_backup(file))
             if info.header.omitted_groups and not is_partial:
                 raise CliError(f"{describe_partial(info)}. Use another backup, or accept the loss with --partial.")
         if isinstance(source, ImportedStore):

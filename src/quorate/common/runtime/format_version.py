@@ -6,7 +6,7 @@ reads and writes the previous one. Two consecutive releases can therefore run in
 format until every member can read the newer one (see docs/internals/formats.md).
 
 Adopting a format rewrites no data. An idle group keeps its snapshot and its log entries through any number of upgrades,
-so a release reads stored data of every format since `FIRST`.
+so a release reads stored data of every format since `FIRST`. `quorate.conversion` converts older data to that format.
 
 In addition, each file in a data directory has its own version number, which says how to read that file.
 """
@@ -21,7 +21,7 @@ from quorate._version import __version__
 from quorate.common.docs_links import docs_link
 
 FIRST: Final = 26
-"""The format of the first release, and of every store that has applied no entry. It is never raised afterwards."""
+"""The oldest format that the stores read, and that of every store that has applied no entry. It is never raised."""
 OLDEST: Final = 26
 """The oldest format that a cluster can use while it has a node of this release."""
 NEWEST: Final = 27
@@ -66,11 +66,7 @@ def check(subject: str, version: int, *supported: int) -> None:
             if len(supported) == 1
             else f"formats {', '.join(map(str, supported[:-1]))} and {supported[-1]}"
         )
-        advice = (
-            "use the newer release again"
-            if version > max(supported)
-            else "use the older release that wrote it, or start again with an empty data directory"
-        )
+        advice = "use the newer release again" if version > max(supported) else "use the older release that wrote it"
         raise UnknownFormatError(
             f"{subject} has format {version}, but Quorate {__version__} reads {supported_text}. Nothing was changed: "
             f"{advice} ({docs_link('operations/upgrade.md')})"

@@ -30,10 +30,11 @@ class CorruptRenamePlanError(Exception):
 
 
 class RenamePurpose(StrEnum):
-    """The operation for which a data directory's files are renamed together: a quarantine or a rebuild."""
+    """The operation for which a data directory's files are renamed together."""
 
     QUARANTINE = "quarantine"
     REBUILD = "rebuild"
+    CONVERSION = "conversion"
 
 
 class RenamePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

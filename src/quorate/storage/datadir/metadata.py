@@ -75,11 +75,22 @@ class UnfinishedRecoveryError(IdentityMismatchError):
         )
 
 
+class OldDirectoryError(format_version.UnknownFormatError):
+    """A data directory is older than `format_version.FIRST`, or its conversion was interrupted.
+
+    Only `quorate.conversion` can read it.
+    """
+
+    def __init__(self) -> None:
+        super().__init__("the data directory belongs to an older release: start its node to convert it")
+
+
 def check_no_pending_renames(disk: Disk) -> None:
     """Check that the data directory has no unfinished rename plan.
 
     Raises:
         UnfinishedRecoveryError: A rebuild was interrupted.
+        OldDirectoryError: A conversion was interrupted.
         CorruptIdentityError: A quarantine is pending, or the plan is corrupt.
     """
     try:
@@ -89,6 +100,8 @@ def check_no_pending_renames(disk: Disk) -> None:
     if plan is not None:
         if plan.purpose is RenamePurpose.REBUILD:
             raise UnfinishedRecoveryError(plan.archive_dir)
+        if plan.purpose is RenamePurpose.CONVERSION:
+            raise OldDirectoryError
         raise CorruptIdentityError(f"{PLAN_FILE_NAME}: the data was being moved to {plan.archive_dir}/: {plan.reason}")
 
 
@@ -410,6 +423,8 @@ def _decode(data: bytes) -> _IdentityRecord:
         raise CorruptIdentityError(f"{IDENTITY_FILE_NAME} is corrupt: {error}") from error
     try:
         version = msgspec.json.decode(payload, type=_FormatHeader).format
+        if version < format_version.FIRST:
+            raise OldDirectoryError
         format_version.check(IDENTITY_FILE_NAME, version, *format_version.runnable())
         return msgspec.json.decode(payload, type=_IdentityRecord)
     except (msgspec.DecodeError, ValueError) as error:

@@ -55,7 +55,7 @@ from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveE
 from quorate.storage.checksum import crc32c
 
 FORMAT_VERSION: Final = 3
-"""Version 2 has the same layout, but entries of development formats. It is refused even without an identity file."""
+"""Version 2 has the same layout, but entries of formats up to 9. It is refused even without an identity file."""
 
 SEGMENT_MAGIC: Final = b"QUORLOG\n"
 _SEGMENT_HEADER: Final = struct.Struct("<8sIIQQQQ12s")

@@ -1,0 +1,64 @@
+"""Lists the conversion steps of each service, and applies them to snapshots, commands and local records."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Any, Final
+
+from msgspec import msgpack
+
+from quorate.conversion.source import Source
+
+TARGET_FORMAT: Final = 26
+CLUSTER_GROUP: Final = 0
+_OLD_FORMATS: Final = frozenset({*range(3, 10), 15, 22})
+
+_SNAPSHOT_STEPS: Final[Mapping[str, tuple[Callable[[Iterator[bytes], Source], Iterator[bytes]], ...]]] = (
+    MappingProxyType(
+        {
+            "cluster": (),
+            "consul": (),
+            "etcd": (),
+            "objects": (),
+            "statemachine": (),
+            "zookeeper": (),
+        }
+    )
+)
+_COMMAND_STEPS: Final[Mapping[str, Callable[[bytes, Source], bytes]]] = MappingProxyType({})
+"""The services whose commands of format 22 differ from those of format 26."""
+_RECORD_STEPS: Final[tuple[Callable[[bytes, Source], Iterable[bytes]], ...]] = ()
+
+
+def format_of(snapshot_header: bytes) -> int:
+    """Return the format in the first chunk of a group's snapshot. Raises `ValueError` if it cannot be converted."""
+    _time_ms, _configuration, version, *_ = *msgpack.decode(snapshot_header, type=list[Any]), 3
+    if version not in _OLD_FORMATS:
+        raise ValueError(f"no release wrote format {version}")
+    return int(version)
+
+
+def convert_snapshot(service: str, chunks: Iterator[bytes], report: Callable[[str], None]) -> Iterator[bytes]:
+    """Convert the chunks of a group's snapshot: the group's header, and then the state of its store."""
+    header = next(chunks, b"")
+    source = Source(format_of(header), report)
+    yield msgpack.encode([*msgpack.decode(header)[:2], TARGET_FORMAT])
+    for step in _SNAPSHOT_STEPS[service]:
+        chunks = step(chunks, source)
+    yield from chunks
+
+
+def convert_commands(service: str, commands: list[bytes], source: Source) -> list[bytes]:
+    """Convert a batch of commands in a log entry of format 22."""
+    step = _COMMAND_STEPS.get(service)
+    return commands if step is None else [step(command, source) for command in commands]
+
+
+def convert_records(records: Iterable[bytes], source: Source) -> Iterator[bytes]:
+    """Convert the local records of eventually consistent objects."""
+    for record in records:
+        converted = [record]
+        for step in _RECORD_STEPS:
+            converted = [new for old in converted for new in step(old, source)]
+        yield from converted
