@@ -39,13 +39,13 @@ def convert_backup(
 
         with converting(f"the membership in {path}"):
             [cluster] = [group for group in info.groups if group.group == CLUSTER_GROUP]
-            source = Source(format_of(next(backup.slices(cluster), b"")), report)
-            _, *members = convert_snapshot(cluster.service, backup.slices(cluster), report)
+            source = Source(format_of(next(backup.slices(cluster), b"")), report, info.header.protocol)
+            _, *members = convert_snapshot(cluster.service, backup.slices(cluster), source)
         header, encoder = replace(info.header, members=b"".join(members)), BackupEncoder(TARGET_FORMAT)
         output.write(encoder.begin(header))
         for group in info.groups:
             with converting(f"the snapshot of {group.service} in {path}"):
-                chunks = convert_snapshot(group.service, counted(backup.slices(group)), report)
+                chunks = convert_snapshot(group.service, counted(backup.slices(group)), source)
                 output.writelines(_snapshot_frames(encoder, group, chunks))
         for first_group in info.local_bytes:
             with converting(f"an eventually consistent object in {path}"):

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final
 
 from msgspec import msgpack
 
+from quorate.conversion import eventual_before_22, membership, objects_22, objects_before_22
 from quorate.conversion.source import Source
 
 TARGET_FORMAT: Final = 26
@@ -17,18 +19,22 @@ _OLD_FORMATS: Final = frozenset({*range(3, 10), 15, 22})
 _SNAPSHOT_STEPS: Final[Mapping[str, tuple[Callable[[Iterator[bytes], Source], Iterator[bytes]], ...]]] = (
     MappingProxyType(
         {
-            "cluster": (),
+            "cluster": (membership.convert_snapshot,),
             "consul": (),
             "etcd": (),
-            "objects": (),
+            "objects": (objects_before_22.convert_snapshot, objects_22.convert_snapshot),
             "statemachine": (),
             "zookeeper": (),
         }
     )
 )
-_COMMAND_STEPS: Final[Mapping[str, Callable[[bytes, Source], bytes]]] = MappingProxyType({})
+_COMMAND_STEPS: Final[Mapping[str, Callable[[bytes, Source], bytes]]] = MappingProxyType(
+    {"cluster": membership.convert_command, "objects": objects_22.convert_command}
+)
 """The services whose commands of format 22 differ from those of format 26."""
-_RECORD_STEPS: Final[tuple[Callable[[bytes, Source], Iterable[bytes]], ...]] = ()
+_RECORD_STEPS: Final[tuple[Callable[[bytes, Source], Iterable[bytes]], ...]] = (
+    eventual_before_22.convert_local_record,
+)
 
 
 def format_of(snapshot_header: bytes) -> int:
@@ -39,10 +45,10 @@ def format_of(snapshot_header: bytes) -> int:
     return int(version)
 
 
-def convert_snapshot(service: str, chunks: Iterator[bytes], report: Callable[[str], None]) -> Iterator[bytes]:
+def convert_snapshot(service: str, chunks: Iterator[bytes], source: Source) -> Iterator[bytes]:
     """Convert the chunks of a group's snapshot: the group's header, and then the state of its store."""
     header = next(chunks, b"")
-    source = Source(format_of(header), report)
+    source = replace(source, format=format_of(header))
     yield msgpack.encode([*msgpack.decode(header)[:2], TARGET_FORMAT])
     for step in _SNAPSHOT_STEPS[service]:
         chunks = step(chunks, source)
