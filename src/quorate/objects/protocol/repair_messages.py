@@ -47,7 +47,8 @@ class ObjectRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         members.pop("tasks", None)  # `quorate object show` adds them.
         if not isinstance(name := members.pop("class", None), str):
             raise msgspec.ValidationError("Object missing required string `class`")
-        return msgspec.convert({**members, "class_name": name}, ObjectRecord)
+        # The exports of format 15 have no version. A class that has another one than 1 refuses the record.
+        return msgspec.convert({"version": 1, **members, "class_name": name}, ObjectRecord)
 
 
 def names_fit_audit_record(records: list[ObjectRecord]) -> bool:

@@ -362,7 +362,7 @@ def _split_holders(kind: str, path: bytes, claims: list[KeyVersion]) -> tuple[li
         case "queue":
             count = 0
         case "semaphore":
-            # Each client applies its own limit. An older client does not record it, and counts as a holder.
+            # Each client applies its own limit. A leased key without one, as in an old backup, counts as a holder.
             holders, waiters = list[KeyVersion](), list[KeyVersion]()
             for position, claim in enumerate(claims):
                 limit = _SEMAPHORE_LIMIT.match(claim.key, len(path))

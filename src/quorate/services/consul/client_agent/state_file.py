@@ -29,6 +29,8 @@ _log = logging.getLogger(__name__)
 NODE_ID_FILE: Final = "node-id"
 """Consul has the same file, so a host keeps its ID if it keeps its data directory."""
 STATE_FILE: Final = "agent-state.json"
+EARLY_FORMATS: Final = (15, 22)
+"""The released formats before `FIRST` that had client agents. Their state file has the same layout."""
 SAVE_TIMEOUT_S: Final = 7.0
 SAVE_INTERVAL_MS: Final = 5_000
 """The delay for changes that no request waits for, and before a failed write is repeated."""
@@ -82,7 +84,7 @@ def load_state(disk: Disk) -> SavedState:
     try:
         content = verify_checksum(disk.read(STATE_FILE), "state")
         version = msgspec.json.decode(content, type=_FormatHeader).format
-        format_version.check(STATE_FILE, version, *format_version.readable())
+        format_version.check(STATE_FILE, version, *EARLY_FORMATS, *format_version.readable())
         return msgspec.json.decode(content, type=SavedState)
     except (ValueError, msgspec.MsgspecError) as error:
         advice = "delete it, and repeat the registrations that were made through the API"
