@@ -449,6 +449,16 @@ def test_double_barrier_participant_rejoins_and_keeps_the_lowest_count(cluster: 
     assert cluster.run(client.double_barrier("name", count=10).enter()) == cluster.finish(waiting)
 
 
+def test_double_barrier_replaces_the_failed_round_of_an_old_client(cluster: Cluster) -> None:
+    client = cluster.client(cluster.leader)
+    # Commit fc94db04 left this value when the block of its only participant raised an exception.
+    cluster.run(client.put("quorate/double-barriers/name/round", b'{"d54fdf782a3f1d0.6":"old"}'))
+    first, second = (client.double_barrier("name", count=2) for _ in range(2))
+    waiting = cluster.start(first.enter())
+    assert not cluster.run(second.holders())
+    assert cluster.run(second.enter()) == cluster.finish(waiting)
+
+
 @pytest.mark.parametrize("create", [RpcLock, RpcElection])
 def test_rpc_whose_claim_was_recreated_fails_and_keeps_the_new_claim(cluster: Cluster, create: type[RpcLock]) -> None:
     holder, old = hold(cluster, create), create(cluster, cluster.follower)

@@ -274,10 +274,19 @@ def decode_stored(hint: Any, plain: Any) -> Any:
             if isinstance(plain, dict) and plain.keys() == {*json_names(model).values()}:
                 with suppress(InvalidFields):
                     matches.append(_validate(model, plain))
+    if len(matches) > 1:  # Validation coerces values, but only a model that writes this JSON can have stored it.
+        matches = [match for match in matches if _is_stored_as(match, plain)] or matches
     if len(matches) > 1:
         names = " or ".join(type(match).__name__ for match in matches)
         raise ValueError(f"the value could be {names}: give each class a different Literal field")
     return matches[0] if matches else _validate(hint, plain, by_name=True)
+
+
+def _is_stored_as(value: Any, plain: Any) -> bool:
+    try:
+        return json.dumps(encode_stored(value), sort_keys=True) == json.dumps(plain, sort_keys=True)  # 1 is not 1.0
+    except ValueError:
+        return True  # It cannot be ruled out.
 
 
 def ignored_members(cls: Any, members: dict[str, Any]) -> list[str]:

@@ -221,6 +221,19 @@ def test_union_member_is_identified_by_all_of_its_fields() -> None:
     assert from_json_value([{"item": "tea"}], hint) == [Gift(item="tea")]  # another program omitted the defaults
 
 
+def test_union_member_is_identified_by_the_json_types_of_its_fields() -> None:
+    class Price(BaseModel):
+        amount: float
+        tags: list[str] = []
+
+    class Quote(BaseModel):
+        amount: str
+        tags: list[str] = []
+
+    values = [Deposit(amount=1), Price(amount=1), Quote(amount="1")]
+    assert from_json_value(json.loads(encode_value(values)), list[Price | Deposit | Quote]) == values
+
+
 def test_union_members_with_the_same_json_are_refused() -> None:
     value, message = Withdrawal(amount=1), "could be Deposit or Withdrawal"
     for job in json.loads(encode_value(value)), {"amount": "1", "tags": []}:

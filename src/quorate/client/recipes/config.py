@@ -76,7 +76,8 @@ _StoredSettings: TypeAlias = Mapping[str, _StoredSetting]
 
 def _decode_setting(item: KeyValue) -> _StoredSetting:
     try:
-        return _StoredSetting(item, decode_json(item.value))
+        # Clients up to format 9 stored `math.inf` as `Infinity`.
+        return _StoredSetting(item, decode_json(item.value, allow_infinity=True))
     except ValueError as error:
         return _StoredSetting(item, error=str(error))
 

@@ -167,7 +167,8 @@ class BarrierClaim(Claim):
 
 def _last_member(round_items: Sequence[KeyValue]) -> int:
     """Return the revision that the round's key holds, or 0 if there is no round."""
-    return int(round_items[0].value) if round_items else 0
+    # The key outlives a failed round, so it may hold the JSON object in which clients up to format 22 listed members.
+    return int(round_items[0].value) if round_items and not round_items[0].value.startswith(b"{") else 0
 
 
 class AsyncDoubleBarrier(AsyncBaseLock):

@@ -13,14 +13,15 @@ MAX_DEPTH: Final = 100
 """A deeper value could be decoded, and still exceed the recursion limit when a caller copies or compares it."""
 
 
-def decode_json(data: bytes) -> Any:
-    """Return the decoded value.
+def decode_json(data: bytes, *, allow_infinity: bool = False) -> Any:
+    """Return the decoded value. `allow_infinity` accepts `Infinity` and `-Infinity`, which are not JSON.
 
     Raises:
         ValueError: The data is not JSON, is nested more than `MAX_DEPTH` deep, or has a number that is out of range.
     """
     try:
-        value = json.loads(data, parse_float=_finite_float, parse_constant=_finite_float)
+        parse_constant = _infinity if allow_infinity else _finite_float
+        value = json.loads(data, parse_float=_finite_float, parse_constant=parse_constant)
     except RecursionError:
         pass
     else:
@@ -37,6 +38,12 @@ def _finite_float(text: str) -> float:
     if not isfinite(number := float(text)):
         raise ValueError(f"{text:.30} is not a finite number")
     return number
+
+
+def _infinity(text: str) -> float:
+    if text == "NaN":  # It would pass a validator such as `if x < 0 or x > 100: raise`.
+        raise ValueError("NaN is not a number")
+    return float(text)
 
 
 def copy_containers(value: Any) -> Any:

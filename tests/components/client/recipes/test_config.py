@@ -97,6 +97,12 @@ def test_starting_process_raises_until_the_stored_settings_are_repaired(address:
         assert config == {"rollout": 10, "payments_enabled": False} and config.is_loaded
 
 
+def test_infinity_that_an_old_client_stored_is_read(address: str) -> None:
+    with quorate.Client(address) as client:
+        client.put("quorate/config/infinite/range", "[-Infinity, Infinity]")  # as stored by commit 5652e788
+        assert client.config("infinite")["range"] == [float("-inf"), float("inf")]
+
+
 def test_async_client_repairs_a_value_that_is_not_json(address: str) -> None:
     async def main() -> None:
         async with quorate.AsyncClient(address) as client:
