@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec import msgpack
 
-from quorate.conversion import eventual_before_22, membership, objects_22, objects_before_22
+from quorate.conversion import etcd, eventual_before_22, membership, objects_22, objects_before_22, recipes
 from quorate.conversion.source import Source
 
 TARGET_FORMAT: Final = 26
@@ -21,7 +21,7 @@ _SNAPSHOT_STEPS: Final[Mapping[str, tuple[Callable[[Iterator[bytes], Source], It
         {
             "cluster": (membership.convert_snapshot,),
             "consul": (),
-            "etcd": (),
+            "etcd": (etcd.convert_snapshot, recipes.convert_snapshot),
             "objects": (objects_before_22.convert_snapshot, objects_22.convert_snapshot),
             "statemachine": (),
             "zookeeper": (),
