@@ -46,6 +46,12 @@ def convert_command(command: bytes, source: Source) -> bytes:
     return command
 
 
+def convert_metadata(data: bytes, source: Source) -> bytes:
+    """Convert the cluster group's metadata in the WAL, which has a copy of the registry of schemas."""
+    version, topology, schemas = msgspec.msgpack.decode(data)
+    return msgspec.msgpack.encode([version, topology, schemas and _convert_registry(schemas, source)])
+
+
 def _founding_directory(versions: dict[int, int], protocol: str) -> list[Any]:
     """Return the directory of a cluster from the time when each service had a fixed group."""
     services = dict((*_FOUNDING_SERVICES, _STATE_MACHINE))

@@ -21,7 +21,7 @@ class Source:
 
     format: int
     """The format with which the data was written. Data from before formats had numbers counts as format 3."""
-    report: Callable[[str], None]
+    report: Callable[[str], object]
     """Tells the operator about data that is kept, but has no counterpart in this release."""
     protocol: str = ""
     """The `protocol` in a backup's header. Before format 5, nothing else recorded the protocol of each group."""

@@ -27,7 +27,6 @@ from quorate.node.disaster_recovery import (
     apply_recovery,
     protocol_of,
     snapshot_chunks,
-    stage_snapshot,
 )
 from quorate.node.groups.metadata import initial_metadata
 from quorate.node.revision_bump import RevisionBump, advance
@@ -41,7 +40,7 @@ from quorate.services.membership.store import MAX_CORE_NODES, MAX_MEMBERS, Clust
 from quorate.services.registry import SERVICES
 from quorate.storage.backup import open_local_records, prepare_staging
 from quorate.storage.disk.api import Disk
-from quorate.storage.rebuild import STAGED_SNAPSHOTS_DIR, NewIdentity, rebuild_data_dir
+from quorate.storage.rebuild import STAGED_SNAPSHOTS_DIR, NewIdentity, rebuild_data_dir, stage_snapshot
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 
 

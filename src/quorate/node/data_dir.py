@@ -7,8 +7,10 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 
+from quorate.common.docs_links import docs_link
 from quorate.consensus.api.records import RecoveredState
-from quorate.node.config.config import NodeConfig
+from quorate.node.config.address import NO_ADDRESS
+from quorate.node.config.config import NodeConfig, config_to_dict
 from quorate.node.config.protocols import (
     CLUSTER_GROUP,
     CLUSTER_SERVICE,
@@ -22,10 +24,11 @@ from quorate.node.sharding.local_log import is_local_group
 from quorate.node.storage.snapshotter import CorruptDataError
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
-from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity, IdentityMismatchError
+from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity, IdentityMismatchError, is_old_directory
 from quorate.storage.datadir.quarantine import has_quarantined_member, quarantine_at_next_start
 from quorate.storage.disk.api import Disk
 from quorate.storage.snapshots import CorruptSnapshotError, SnapshotStore
+from quorate.storage.wal.errors import WalSyncError
 from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.recovery import TornTail
 
@@ -74,6 +77,30 @@ class DataDirectory:
             for group, index in self._snapshot_indexes.items():
                 with suppress(OSError):  # The group's next snapshot tries again.
                     self.snapshots.remove_others(group, index)
+
+
+async def convert_if_old(config: NodeConfig, disk: Disk) -> None:
+    """Convert the directory if it is older than `format_version.FIRST`. Raises the errors of `convert_directory`."""
+    if not is_old_directory(disk):
+        return
+    from quorate.conversion.directory import convert_directory
+    from quorate.conversion.refusal import check_convertible
+
+    if disk.exists(IDENTITY_FILE_NAME):
+        admin = {} if config.listen.admin == NO_ADDRESS else {"admin": str(config.listen.admin)}
+        check_convertible(disk.read(IDENTITY_FILE_NAME), config_to_dict(config) | {"listen": admin})
+    try:
+        archive_dir = await convert_directory(disk, config.storage.segment_bytes, (config.cluster, config.node))
+    except (OSError, WalSyncError) as error:
+        raise OSError(
+            f"the conversion of the data directory failed: {error}. Nothing is lost, and the next start finishes it. "
+            "It needs free space for a second copy of the data"
+        ) from error
+    _log.warning(
+        "converted the data directory; its old files are in %s, which you can delete once the cluster works (see %s)",
+        config.data / archive_dir,
+        docs_link("operations/upgrade.md#data-of-formats-before-26"),
+    )
 
 
 def open_data_dir(

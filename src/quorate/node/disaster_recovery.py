@@ -92,11 +92,11 @@ from quorate.storage.backup import open_local_records, prepare_staging, snapshot
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.api import Disk
 from quorate.storage.rebuild import (
-    STAGED_SNAPSHOTS_DIR,
     NewIdentity,
     discard_staged,
     finish_interrupted_rebuild,
     rebuild_data_dir,
+    stage_snapshot,
 )
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 from quorate.storage.wal.recovery import read_wal_contents
@@ -604,23 +604,6 @@ def snapshot_chunks(store: Store, time_ms: int, configuration: bytes) -> Iterato
     yield msgspec.msgpack.encode(SnapshotHeader(time_ms, configuration, store.cluster_format))
     with closing(store.snapshot()) as chunks:
         yield from chunks
-
-
-async def stage_snapshot(
-    disk: Disk, group: int, index: int, term: int, service: str, chunks: Iterable[bytes]
-) -> SnapshotInfo:
-    """Write a snapshot to the staging directory. If that fails, everything staged so far is removed."""
-    try:
-        writer = SnapshotStore(disk, STAGED_SNAPSHOTS_DIR).create(group, index, term, service)
-        try:
-            for chunk in chunks:
-                await writer.write(chunk)
-            return await writer.finish()
-        finally:
-            writer.abort()
-    except BaseException:
-        discard_staged(disk)
-        raise
 
 
 async def _stage_stores(

@@ -15,6 +15,7 @@ from quorate.common.docs_links import docs_link
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason
+from quorate.node.data_dir import convert_if_old
 from quorate.node.node import Node
 from quorate.node.storage.snapshotter import CorruptDataError
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, CorruptIdentityError, Identity, read_identity
@@ -32,11 +33,13 @@ CORRUPTION_ERRORS = (CorruptWalError, CorruptSnapshotError, CorruptDataError, Co
 async def start_node(config: NodeConfig, disk: Disk, create_node: Callable[[NodeConfig], Node]) -> Node:
     """Create and start a node. If its data is corrupt, quarantine the data and retry with an empty directory.
 
-    If `config` does not specify a protocol, the retry uses that of the quarantined directory.
+    If `config` does not specify a protocol, the retry uses that of the quarantined directory. An old directory is
+    converted first. If that one is corrupt, it is refused and not quarantined, so that its own release still finds it.
 
     Raises one of `CORRUPTION_ERRORS` if the node cannot be resynced (see `can_resync`), and any other error of `Node`
     or `Node.start`.
     """
+    await convert_if_old(config, disk)
     peer_addresses = known_peer_addresses(config, disk)
     can_rejoin, is_rejoining = can_resync(config, disk), False
     identity = _try_read_identity(disk)

@@ -13,7 +13,7 @@ The old WAL and identity file are moved to `before-recovery-N/` and are never de
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import msgspec
@@ -126,6 +126,23 @@ def rebuild_data_dir(
             path=STAGED_IDENTITY_PATH,
         )
         return install_staged(disk, RenamePurpose.REBUILD, "before-recovery", reason, unpacked)
+
+
+async def stage_snapshot(
+    disk: Disk, group: int, index: int, term: int, service: str, chunks: Iterable[bytes]
+) -> SnapshotInfo:
+    """Write a snapshot to the staging directory. If that fails, everything staged so far is removed."""
+    try:
+        writer = SnapshotStore(disk, STAGED_SNAPSHOTS_DIR).create(group, index, term, service)
+        try:
+            for chunk in chunks:
+                await writer.write(chunk)
+            return await writer.finish()
+        finally:
+            writer.abort()
+    except BaseException:
+        discard_staged(disk)
+        raise
 
 
 @contextmanager

@@ -26,10 +26,10 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from quorate.cli.common.data_format import check_node_format
 from quorate.cli.common.discovery import LOCK_FILE, OBSERVERS_FILE, OPERATORS_FILE
 from quorate.cli.common.errors import CliError
 from quorate.common.platforms import IS_POSIX
-from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.user_files import read_text
 from quorate.node.config.config import (
     MAX_MEMBERS,
@@ -80,25 +80,10 @@ class ClusterMetadata:
         return self.enabled or self.services
 
 
-def check_node_format(data_dir: Path) -> None:
-    """Raise `UnknownFormatError` if this release cannot read one node's data directory."""
-    from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, check_identity_format
-
-    with contextlib.suppress(OSError):  # The node itself handles a missing or unreadable file.
-        check_identity_format((data_dir / IDENTITY_FILE_NAME).read_bytes())
-
-
 def check_data_format(path: Path) -> None:
     """Raise `CliError` if this release cannot read the data of a node. Call this before writing to the directory."""
     for node in range(MAX_MEMBERS):
-        data_dir = node_directory(path, node) / "data"
-        try:
-            check_node_format(data_dir)
-        except UnknownFormatError as error:
-            raise CliError(
-                f"{data_dir}: {error}. To start a new cluster, choose another directory with --data, or delete the "
-                "data with --fresh."
-            ) from error
+        check_node_format(node_directory(path, node) / "data", node_directory(path, node) / "node.toml")
 
 
 @contextlib.contextmanager

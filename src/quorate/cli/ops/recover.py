@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from quorate.cli.common.data_format import check_node_format
 from quorate.cli.common.errors import CliError
 from quorate.cli.common.paths import UserPath
 from quorate.cli.common.tables import render_table
@@ -118,11 +119,15 @@ def recover(
 def _recover_from_directory(data: Path, options: RecoveryOptions, yes: bool, template: NodeConfig | None) -> None:
     from quorate.node.disaster_recovery import inspect_data_dir, resume_recovery
     from quorate.node.disaster_recovery import recover as recover_directory
+    from quorate.storage.datadir.metadata import is_old_directory
 
     directory = find_data_dir(data)
     if template is None and directory != data and (data / "node.toml").exists():
         template = read_template(data / "node.toml", options.node)  # A node directory of `quorate up`.
+    check_node_format(directory)
     with _open_disk(directory) as disk:
+        if is_old_directory(disk):
+            _convert(disk, directory, yes)
         if (interrupted := resume_recovery(disk)) is not None:
             echo(describe_resumed_recovery(interrupted, directory, template))
             return
@@ -135,6 +140,16 @@ def _recover_from_directory(data: Path, options: RecoveryOptions, yes: bool, tem
     echo(f"recovered {directory}; its previous contents are in {directory / recovery.archive_dir}\n")
     bump, credentials = describe_bump(recovery.services, options.revision_bump), describe_credentials(source, template)
     echo(bump + credentials + format_next_steps(recovery, directory, template))
+
+
+def _convert(disk: PosixDisk, directory: Path, yes: bool) -> None:
+    from quorate.conversion.directory import convert_directory
+    from quorate.storage.wal.log import DEFAULT_SEGMENT_BYTES
+
+    if not yes:
+        click.confirm(f"{directory} belongs to an older release. Convert it, as its node's start would?", abort=True)
+    archive_dir = asyncio.run(convert_directory(disk, DEFAULT_SEGMENT_BYTES))
+    echo(f"converted {directory}; its old files are in {directory / archive_dir}\n")
 
 
 def find_data_dir(directory: Path) -> Path:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.common.cluster_dir import check_node_format
+from quorate.cli.common.data_format import check_node_format
 from quorate.cli.common.errors import EXIT_FAILURE, CliError
 from quorate.cli.common.paths import UserPath
 from quorate.cli.common.tables import format_bytes
@@ -146,7 +146,7 @@ def _load_term_formatters(disk: PosixDisk) -> dict[int, Callable[[int], str]]:
     try:
         identity = Identity.load(disk)
         records = {} if identity is None else group_records(ClusterStore(), identity.protocol)
-    except (CorruptIdentityError, IdentityMismatchError, RecoveryError):
+    except (CorruptIdentityError, IdentityMismatchError, RecoveryError, UnknownFormatError):
         return {}
     # The protocols of later groups are in the group directory. This command must also work if that cannot be read.
     with suppress(RecoveryError, CorruptWalError, CorruptSnapshotError, UnknownFormatError, OSError):

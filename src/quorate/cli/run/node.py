@@ -14,13 +14,14 @@ from typing import Any, NoReturn
 
 import click
 
+from quorate.cli.common.data_format import check_configured_format
 from quorate.cli.common.errors import InvalidConfigError
 from quorate.cli.common.paths import UserPath
 from quorate.cli.common.terminal import echo
 from quorate.common.docs_links import docs_help
 from quorate.node.config.config import ConfigError, NodeConfig, SettingValue
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES
-from quorate.node.config.variables import KEYS_BY_VARIABLE, ignored_variables, resolve_config
+from quorate.node.config.variables import KEYS_BY_VARIABLE, ignored_variables, resolve_config, variable_for
 from quorate.services.registry import SERVICES
 
 STOP_GRACE_S = 10.0
@@ -156,6 +157,9 @@ def load_node_config(file: Path | None, variables: Mapping[str, str], overrides:
     """Load a node's configuration and check its listeners, or raise `InvalidConfigError`."""
     for name in ignored_variables(variables):
         echo(f"Warning: the environment variable {name} is not a setting, and is ignored.", err=True)
+    if file is not None and file.is_file():
+        # This comes first, because the file of an old directory may have settings that no longer exist.
+        check_configured_format(file, overrides.get("data") or variables.get(variable_for("data")))
     try:
         return resolve_config(file, variables, overrides)
     except ConfigError as error:

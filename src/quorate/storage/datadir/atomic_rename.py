@@ -95,7 +95,7 @@ def execute_plan(disk: Disk, plan: RenamePlan) -> None:
     disk.sync_directory("")
 
 
-def encode_with_checksum(content: msgspec.Struct, key: str) -> bytes:
+def encode_with_checksum(content: object, key: str) -> bytes:
     """Encode `content` as a human-readable JSON document that holds it under `key`, next to its CRC-32C."""
     encoded = msgspec.json.encode(content)
     return msgspec.json.format(msgspec.json.encode({"crc32c": crc32c(encoded), key: msgspec.Raw(encoded)})) + b"\n"

@@ -392,6 +392,15 @@ def read_identity(disk: Disk, path: str) -> Identity:
     return Identity(disk, _decode(disk.read(path)))
 
 
+def is_old_directory(disk: Disk) -> bool:
+    """Return whether the directory must be converted before it is opened. Raises `UnknownFormatError` or `OSError`."""
+    try:
+        Identity.load(disk)
+    except (OldDirectoryError, CorruptIdentityError, IdentityMismatchError) as error:
+        return isinstance(error, OldDirectoryError)
+    return False
+
+
 def check_identity_format(data: bytes) -> None:
     """Raise `UnknownFormatError` if the content of an identity file is intact, but this release cannot read it."""
     with suppress(CorruptIdentityError):

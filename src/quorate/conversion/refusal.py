@@ -1,0 +1,47 @@
+"""Refuses a data directory of formats 3 to 15, with the commands that move its data through a backup."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any, Final
+
+from quorate.common.docs_links import docs_link
+from quorate.common.runtime import format_version
+from quorate.conversion.directory import CONVERTIBLE_FORMAT, old_identity
+
+_COMMITS: Final = MappingProxyType(
+    {3: "8b94893, a9374b5 or 5652e788", **dict.fromkeys(range(4, 10), "5652e788"), 15: "6a764fd7"}
+)
+
+
+def check_convertible(identity_file: bytes, settings: Mapping[str, Any], config_file: Path | None = None) -> None:
+    """Raise `UnknownFormatError` unless the old directory with this identity file can be converted in place.
+
+    Args:
+        identity_file: The content of the file, which has raised `OldDirectoryError`.
+        settings: The node's settings, of any release, as far as they are known. Their paths are ready to use.
+        config_file: The file that has these settings, if this release accepts it.
+    """
+    identity = old_identity(identity_file)
+    version, node = identity["format"], identity["node"]
+    if version not in _COMMITS:
+        format_version.check("the data directory", version, CONVERTIBLE_FORMAT, *format_version.runnable())
+        return
+    admin, endpoint = settings.get("admin", {}), settings.get("listen", {}).get("admin")
+    save = ["quorate", "snapshot", "save", "old.quorate", "--endpoint", endpoint or "127.0.0.1:4181"]
+    if token_file := admin.get("operator_token_file") or admin.get("operators"):
+        save += ["--token-file", token_file]
+    peer = identity["addresses"].get(str(node), "127.0.0.1:3181")
+    restore = ["quorate", "snapshot", "restore", "old.quorate", "--data", "restored", "--node", node, "--peer", peer]
+    if config_file is not None:
+        restore += ["--config", config_file]
+    raise format_version.UnknownFormatError(
+        f"the data directory has format {version}, which this release opens through a backup. Nothing was changed.\n"
+        f"With the release that wrote it (commit {_COMMITS[version]}), start the cluster as before"
+        f"{'' if endpoint else ', with an admin address'}, and run:\n\n  {shlex.join(map(str, save))}\n\n"
+        f"Stop that cluster. Then run, with this release:\n\n  {shlex.join(map(str, restore))}\n\n"
+        f"It prints how to start the new cluster (see {docs_link('operations/upgrade.md#data-of-formats-before-26')})"
+    )
