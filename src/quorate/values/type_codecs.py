@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from datetime import datetime
 from itertools import count, islice
 from typing import Any, Final, TypeAlias
 
@@ -361,7 +362,8 @@ class TextCodec(TypeCodec):
     is_immutable = True
 
     def __init__(self, value_type: type, build_codec: Callable[[type], TypeCodec]) -> None:
-        super().__init__((value_type,), (str,), build_codec)
+        # Stored states can also hold MessagePack's own timestamps, which are parsed as `datetime`.
+        super().__init__((value_type,), (str, datetime) if value_type is datetime else (str,), build_codec)
         self._value_type = value_type
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
