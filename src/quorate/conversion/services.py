@@ -9,7 +9,15 @@ from typing import Any, Final
 
 from msgspec import msgpack
 
-from quorate.conversion import etcd, eventual_before_22, membership, objects_22, objects_before_22, recipes
+from quorate.conversion import (
+    etcd,
+    eventual_before_22,
+    membership,
+    objects_22,
+    objects_before_22,
+    recipes,
+    state_machines,
+)
 from quorate.conversion.source import Source
 
 TARGET_FORMAT: Final = 26
@@ -23,7 +31,7 @@ _SNAPSHOT_STEPS: Final[Mapping[str, tuple[Callable[[Iterator[bytes], Source], It
             "consul": (),
             "etcd": (etcd.convert_snapshot, recipes.convert_snapshot),
             "objects": (objects_before_22.convert_snapshot, objects_22.convert_snapshot),
-            "statemachine": (),
+            "statemachine": (state_machines.convert_snapshot,),
             "zookeeper": (),
         }
     )

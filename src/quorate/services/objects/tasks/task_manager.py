@@ -310,7 +310,7 @@ def _describe(key: bytes, task: StoredTask, is_operator: bool) -> TaskInfo:
         cron=spec.cron or None,
         objects=tuple([name.path() for name in objects_of(task)]),
         node=task.node if task.attempt_id or failure is None else failure.node,
-        started_at=_to_datetime(task.started_ms) if task.attempt_id else None,
+        started_at=_to_datetime(task.started_ms) if task.attempt_id and task.started_ms else None,
     )
 
 
