@@ -27,6 +27,9 @@ _decode_entries: Final = msgspec.msgpack.Decoder(dict[tuple[str, int], msgspec.R
 
 def convert_local_record(record: bytes, source: Source) -> Iterator[bytes]:
     """Convert one record of a backup."""
+    if source.format >= 22:
+        yield record
+        return
     fields = decode(record, type=list[Any])
     if fields[:1] == [_LOAD_ROWS] and len(fields) == 5:
         fields[1] = [(key, _state(state)) for key, state in msgspec.convert(fields[1], list[tuple[bytes, bytes]])]

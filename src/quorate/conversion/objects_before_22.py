@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from urllib.parse import unquote
 
 import msgspec
@@ -28,6 +28,9 @@ _FIRST_SCHEMA: Final = 1
 releases are checked against that data as against any other.
 """
 _HEADER_LENGTHS: Final = MappingProxyType({1: 6, 2: 10, 3: 16, 5: 18})
+_HeaderStart: TypeAlias = tuple[int, int, int, int, int, list[int]]
+_ROW_COUNTS, _LOG_TIME, _EVICTED, _OPAQUE_BYTES, _CLOCK, _SHARD, _RECOVERY, _FENCE = 5, 6, 7, 8, 11, 12, 16, 17
+"""Positions in the header."""
 _OBJECTS, _RESULTS, _TASKS, _PREPARED, _TABLE_COUNT = 0, 1, 2, 5, 8
 _ALL_SLOTS: Final = ((0, 16_384, 1),)
 _OPAQUE_PREFIX: Final = b"\xff" * 6
@@ -47,11 +50,11 @@ _decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int, bytes]]).de
 
 def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]:
     """Convert the chunks of a shard's snapshot."""
+    if source.format >= 22:
+        yield from chunks
+        return
     header = decode(next(chunks, b""), type=list[Any])
-    if header[:1] != [1] or (version := next((each for each in _HEADER_LENGTHS if header[1:2] == [each]), 0)) == 0:
-        raise ValueError("objects: the header of a snapshot has an unknown version")
-    header, has_schemas = _header(header, version), version == 5
-    row_counts = header[5]
+    has_schemas, header = header[1:2] == [5], _header(header)
     # The header counts task markers and the bytes of results, so it comes out only after all rows were read.
     converted: deque[bytes] = deque()
     for chunk in chunks:
@@ -60,20 +63,20 @@ def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]
             rows = [(key, revision, _state(key, state, source)) for key, revision, state in _decode_rows(data)]
         elif table == _RESULTS:
             rows = [(key, revision, _result(result)) for key, revision, result in _decode_rows(data)]
-            header[8] += _opaque_bytes(rows) - _opaque_bytes(_decode_rows(data))
+            header[_OPAQUE_BYTES] += _opaque_bytes(rows) - _opaque_bytes(_decode_rows(data))
         elif table == _TASKS:
             old_rows = _decode_rows(data)
             rows = [new for row in old_rows for new in _task_rows(*row, has_schemas)]
-            row_counts[_TASKS] += len(rows) - len(old_rows)
+            header[_ROW_COUNTS][_TASKS] += len(rows) - len(old_rows)
         elif table == _PREPARED:
             rows = [(key, revision, _prepare(row, has_schemas, source)) for key, revision, row in _decode_rows(data)]
         else:
             converted.append(chunk)
             continue
         converted.append(encode((tag, rows, table)))
-    if header[8] and not has_schemas:
+    if header[_OPAQUE_BYTES] and not has_schemas:
         source.report(
-            f"objects: the idempotency keys of shard {header[12]} were recorded with checksums of the exact JSON text. "
+            f"objects: the idempotency keys of shard {header[_SHARD]} were recorded with checksums of the exact JSON text. "
             "A retry of such a request may be rejected as a reuse of its key instead of getting the recorded result"
         )
     yield encode(header)
@@ -88,18 +91,18 @@ def _padded(fields: Any, min_length: int, defaults: tuple[Any, ...], subject: st
     return [*fields, *defaults[len(fields) - min_length :]]
 
 
-def _header(old: list[Any], version: int) -> list[Any]:
-    _padded(old, _HEADER_LENGTHS[version], (), "the header of a snapshot")
-    revision, time_ms, horizon_ms, counts = msgspec.convert(old[2:6], tuple[int, int, int, list[int]])
+def _header(old: list[Any]) -> list[Any]:
+    tag, version, revision, time_ms, horizon_ms, counts = msgspec.convert(old[:6], _HeaderStart)
+    if tag != 1 or len(old) != _HEADER_LENGTHS.get(version):
+        raise ValueError("objects: the header of a snapshot has an unknown layout")
     defaults = (time_ms, None, 0, False, False, 0, 0, _ALL_SLOTS, 0, None, [], [])
     header = _padded([1, 6, *old[2:]], 6, defaults, "the header of a snapshot")
-    header[5] = _padded(counts, 3, (0,) * (_TABLE_COUNT - 3), "the list of tables")
-    log_time_ms, _, clock_ms = msgspec.convert([header[6], header[8], header[11]], tuple[int, int, int])
-    header[11] = max(clock_ms, log_time_ms)
-    if header[7] is None:  # Evictions were not recorded yet, so any result before the horizon may be gone.
-        header[7] = [(0, horizon_ms)] if revision else []
-    header[16] = _padded(header[16], 0, (0, 0, 0, None, None, (), 0, 0), "the state of a recovery")
-    header[17] = _padded(header[17], 0, (0, (), (), ()), "the fence")
+    header[_ROW_COUNTS] = _padded(counts, 3, (0,) * (_TABLE_COUNT - 3), "the list of tables")
+    header[_CLOCK] = max(header[_CLOCK], header[_LOG_TIME])
+    if header[_EVICTED] is None:  # Evictions were not recorded yet, so any result before the horizon may be gone.
+        header[_EVICTED] = [(0, horizon_ms)] if revision else []
+    header[_RECOVERY] = _padded(header[_RECOVERY], 0, (0, 0, 0, None, None, (), 0, 0), "the state of a recovery")
+    header[_FENCE] = _padded(header[_FENCE], 0, (0, (), (), ()), "the fence")
     return header
 
 
@@ -129,7 +132,7 @@ def _state(key: bytes, state: bytes, source: Source) -> bytes:
             path = key.decode().replace("\0", "/", 1)
             source.report(
                 f"objects: /{path} holds one list, dict or record in two places. __upgrade__() cannot convert it until "
-                "it has been changed once by the class version that stored it"
+                "it is stored again: change it once, and do so with the old release if its class has a newer version"
             )
     return bytes([state[0] + 1, _FIRST_SCHEMA]) + state[1:]
 
