@@ -1,4 +1,4 @@
-"""Tests that data and peers of a format that is no longer supported are refused, and that no file changes.
+"""Tests that directories and peers that this release cannot use are refused, and that no file changes.
 
 `format_9.tar.gz` holds a one-node directory of `quorate up` and its backup, as the last build of format 9 wrote them.
 """
@@ -29,6 +29,10 @@ from tests.support.net.socket_peers import free_ports
 
 DATA = "up/node-0/data"
 REFUSAL = r"has format \d, but Quorate .* Nothing was changed: use the older release that wrote it"
+COMMANDS = (
+    r"(?s)has format 9, .* Nothing was changed\..*5652e788.*\n  quorate snapshot save old.quorate --endpoint 127.0.0.1:"
+    r".*\n  quorate snapshot restore old.quorate --data restored --node 0 --peer 127.0.0.1:"
+)
 
 
 class Counter(quorate.StateMachine):
@@ -50,6 +54,7 @@ def old(tmp_path: Path) -> Path:
         f'cluster = "old"\nnode = 0\ndata = "{DATA}"\nservices = ["etcd"]\n[members]\n0 = {peer}\n'
         f"[listen]\npeer = {peer}\nadmin = {admin}\netcd = {etcd}\n"
     )
+    (tmp_path / "renamed.toml").write_text(f'data = "{DATA}"\nsecret = "secret"\n[admin]\noperators = "operators"\n')
     (tmp_path / "app.py").write_text("import quorate\nclass Counter(quorate.Object):\n    value: int = 0\n")
     return tmp_path
 
@@ -71,12 +76,21 @@ def contents_of(directory: Path) -> dict[Path, bytes | None]:
         f"wal inspect {DATA}",
         f"wal inspect {DATA} --verify-only",
         f"recover --yes --data {DATA}",
-        "snapshot inspect backup.quorate",
-        "snapshot restore backup.quorate --data new --node 0 --peer 127.0.0.1:1",
+        "node --config renamed.toml",
     ],
 )
 def test_command_refuses_old_data_and_changes_nothing(old: Path, command: str) -> None:
-    assert_refused(old, command)
+    assert_refused(old, command, COMMANDS)
+
+
+@pytest.mark.integration
+@pytest.mark.processes
+def test_restore_command_of_the_refusal_works(old: Path) -> None:
+    save, restore = re.findall(r"^  quorate (.*)", run(old, "node --config node.toml").stderr, re.MULTILINE)
+    assert f'admin = "{save.split()[-1]}"' in (old / "node.toml").read_text()
+    (old / "backup.quorate").rename(old / "old.quorate")
+    result = run(old, restore)
+    assert result.returncode == 0 and "restored old.quorate to restored" in result.stdout, result.stderr
 
 
 @pytest.mark.integration
@@ -95,9 +109,8 @@ def test_old_snapshots_without_identity_file_and_wal_are_refused(old: Path) -> N
     assert_refused(old, "node --config node.toml")
 
 
-def assert_refused(old: Path, command: str) -> None:
-    before = contents_of(old)
-    result = subprocess.run(
+def run(old: Path, command: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
         [sys.executable, "-m", "quorate", *command.split()],
         cwd=old,
         capture_output=True,
@@ -105,18 +118,23 @@ def assert_refused(old: Path, command: str) -> None:
         timeout=scaled(120),
         check=False,
     )
-    assert result.returncode and re.search(REFUSAL, result.stderr) and "Traceback" not in result.stderr, result.stderr
+
+
+def assert_refused(old: Path, command: str, message: str = REFUSAL) -> None:
+    before = contents_of(old)
+    result = run(old, command)
+    assert result.returncode and re.search(message, result.stderr) and "Traceback" not in result.stderr, result.stderr
     assert contents_of(old) == before
 
 
 def test_embedded_nodes_refuse_old_data_and_change_nothing(old: Path) -> None:
     before, members = contents_of(old), {0: f"127.0.0.1:{free_ports(1)[0]}"}
     with (
-        pytest.raises(quorate.CannotStart, match=REFUSAL),
+        pytest.raises(quorate.CannotStart, match=COMMANDS),
         quorate.Replicated(Counter, node=0, members=members, data_dir=old / DATA),
     ):
         pass
-    with pytest.raises(quorate.CannotStart, match=REFUSAL), quorate.Server(old / DATA):
+    with pytest.raises(quorate.CannotStart, match=COMMANDS), quorate.Server(old / DATA):
         pass
     assert contents_of(old) == before
 

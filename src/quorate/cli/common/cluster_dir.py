@@ -83,7 +83,8 @@ class ClusterMetadata:
 def check_data_format(path: Path) -> None:
     """Raise `CliError` if this release cannot read the data of a node. Call this before writing to the directory."""
     for node in range(MAX_MEMBERS):
-        check_node_format(node_directory(path, node) / "data", node_directory(path, node) / "node.toml")
+        directory = node_directory(path, node)
+        check_node_format(directory / "data", directory / "node.toml", path / OPERATORS_FILE)
 
 
 @contextlib.contextmanager

@@ -12,8 +12,11 @@ from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.user_files import read_text
 
 
-def check_node_format(data_dir: Path, config_file: Path | None = None) -> None:
-    """Raise `InvalidConfigError` for such a directory. The commands in its message use the node's `config_file`."""
+def check_node_format(data_dir: Path, config_file: Path | None = None, token_file: Path | None = None) -> None:
+    """Raise `InvalidConfigError` for such a directory.
+
+    The commands in the message use the node's `config_file`, and `token_file` in place of the one that it names.
+    """
     from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, OldDirectoryError, check_identity_format
 
     try:
@@ -26,7 +29,10 @@ def check_node_format(data_dir: Path, config_file: Path | None = None) -> None:
         except OldDirectoryError:
             from quorate.conversion.refusal import check_convertible
 
-            check_convertible(identity, *_old_settings(config_file))
+            settings, valid_file = _old_settings(config_file)
+            if token_file is not None and token_file.exists():
+                settings["admin"] = {"operator_token_file": token_file}
+            check_convertible(identity, settings, valid_file)
     except UnknownFormatError as error:
         raise InvalidConfigError(f"{data_dir}: {error}") from error
 
