@@ -77,7 +77,7 @@ def test_intact_backup_with_unknown_contents_is_refused(
 @pytest.mark.processes
 def test_full_disk_changes_nothing_and_second_restore_shows_a_progress_bar(backup: Path) -> None:
     directory, original = backup.parent, backup.read_bytes()
-    limit = 'ulimit -f 8 && exec "$@"'
+    limit = 'ulimit -f 8 && PYTHONDONTWRITEBYTECODE=1 exec "$@"'  # The limit would truncate cached modules too.
     full = subprocess.run(
         ["sh", "-c", limit, "sh", *RESTORE],
         cwd=directory,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tarfile
+from collections.abc import Iterator
 from contextlib import suppress
 from random import Random
 from typing import TypeVar
@@ -50,6 +51,13 @@ def files_of(disk: Disk, prefix: str = "") -> dict[str, bytes]:
     return {path: disk.read(prefix + path) for path in [*paths, "identity.json"] if disk.exists(prefix + path)}
 
 
+def all_files(disk: Disk) -> Iterator[tuple[str, bytes | bool]]:
+    for prefix in ("", "recovering/", f"{ARCHIVE_DIR}/"):
+        for directory in (prefix.rstrip("/"), f"{prefix}log", f"{prefix}snapshots"):
+            for path in (f"{directory}/{name}".lstrip("/") for name in disk.list(directory)):
+                yield path, "." in path and disk.read(path)
+
+
 @pytest.fixture(scope="module")
 def old() -> SimulatedDisk:
     return load(SimulatedDisk())
@@ -90,7 +98,9 @@ def test_second_start_finishes_after_a_crash_at_any_operation(old: SimulatedDisk
     disk = load(CrashPointDisk(power_losses=1))
     disk.start_recording()
     convert(disk)
-    images, expected, original = disk.crash_images, files_of(new), files_of(old)
+    images = {(*all_files(image),): image for image in disk.crash_images}.values()  # Reads repeat a state.
+    expected, original = files_of(new), files_of(old)
+    assert len(images) > 100
     assert {image.exists(PLAN_FILE_NAME) for image in images} == {False, True}
     for image in images:
         if image.exists(PLAN_FILE_NAME):
