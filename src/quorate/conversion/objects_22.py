@@ -4,6 +4,10 @@ Format 26 appends fields to tasks, to their failures and to recorded errors. The
 too, but replicas compare checksums of the bytes. A row from a converted snapshot must therefore equal the row that
 another replica builds from converted commands. The states of objects and the local logs of eventually consistent
 objects are the same in both formats.
+
+Four commands also behave differently in format 26: `StartAttempt` and `Postpone` record times, the declaration of a
+cron task changes its running attempt, and `Reconcile` raises revisions. No command of format 26 has the old effects, so
+a converted command has a prefix that makes the store omit the new ones.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ _SNAPSHOT_VERSION: Final = 6
 _OPAQUE_BYTES: Final = 8
 """The position in the snapshot's header of the total size of the results with opaque ids."""
 _OPAQUE_PREFIX: Final = b"\xff" * 6
+_FORMAT_22_PREFIX: Final = b"\xc1"
 _RESULTS, _TASKS, _PREPARED = 1, 2, 5
 _COMMIT, _POSTPONE, _PREPARE, _ADOPT, _START_ATTEMPT = 1, 2, 12, 18, 22
 _UNCHANGED_COMMANDS: Final = frozenset({10, 11, 13, 14, 15, 16, 17, 19, 20, 21, 30, 40})
@@ -55,7 +60,7 @@ def convert_command(command: bytes, source: Source) -> bytes:
     fields = decode(command, type=list[Any])
     tag = fields[0] if fields and type(fields[0]) is int else None
     if tag in _UNCHANGED_COMMANDS:
-        return command
+        return _FORMAT_22_PREFIX + command
     if tag == _COMMIT:
         _commit(fields)
     elif tag == _PREPARE:
@@ -71,7 +76,7 @@ def convert_command(command: bytes, source: Source) -> bytes:
         fields[4] = _rows(_decode_rows(encode(fields[4])), _task)
     else:
         raise ValueError(f"objects: a command has the unknown tag {tag}")
-    return encode(fields)
+    return _FORMAT_22_PREFIX + encode(fields)
 
 
 def _fields(value: Any, count: int, subject: str) -> list[Any]:

@@ -67,7 +67,7 @@ def start_epoch(store: State, first_index: int, map_version: int, *, has_data: b
     store.recent_writes.reset()
 
 
-def reconcile(store: State, command: Reconcile) -> ApplyResult:
+def reconcile(store: State, command: Reconcile, *, is_format_22: bool) -> ApplyResult:
     """Seal the store against the slot moves up to the command's version, and give it the command's slots, if any."""
     state, version, slots = store.recovery, command.version, command.slots
     if not all(0 <= start <= end <= SLOT_COUNT for start, end in slots or ()):
@@ -95,7 +95,7 @@ def reconcile(store: State, command: Reconcile) -> ApplyResult:
     store.ownership = Ownership(owned, max(store.ownership.version, command.map_version), to_purge)
     _purge_foreign_rows(store, subtract_slots([(0, SLOT_COUNT)], [*slots, *frozen]))
     store.revision = max(store.revision, command.min_revision) + 1
-    if command.min_revision:
+    if command.min_revision and not is_format_22:
         keys = store.objects.keys(b"", None, len(store.objects))
         returned = [key for start, end in frozen for key in keys if start <= object_slot(key) < end]
         _raise_revisions(store, returned, command.min_revision)

@@ -76,13 +76,15 @@ _DECISIONS_TABLE_INDEX: Final = 6
 EVICTION_BATCH_SIZE: Final = 16
 """One call of `apply` evicts up to this many old results, plus two for each result that it adds."""
 _TWO_PHASE_COMMANDS: Final = (Prepare, Resolve, Decide, Forget)
+_FORMAT_22_PREFIX: Final = b"\xc1"
+"""Precedes a command that was logged with format 22. No MessagePack value starts with this byte."""
 _COMMAND_DECODER: Final[msgspec.msgpack.Decoder[Command]] = msgspec.msgpack.Decoder(Command)
 
 
 def decode_command(data: bytes) -> Command:
     """Decode a command. Raises `UndecodableCommandError`."""
     try:
-        command = _COMMAND_DECODER.decode(data)
+        command = _COMMAND_DECODER.decode(data.removeprefix(_FORMAT_22_PREFIX))
         if type(command) is Adopt:
             slot_moves.check_row_encodings(command)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -118,6 +120,7 @@ class ObjectsStore(State):
         outcomes: list[ApplyResult] = []
         for data in commands:
             command = self._decode(data)
+            self.tasks.is_format_22 = is_format_22 = data.startswith(_FORMAT_22_PREFIX)
             if isinstance(command, Commit):
                 outcomes.append(self._commit(command, future_limit_key))
             elif isinstance(command, _TWO_PHASE_COMMANDS):
@@ -141,7 +144,7 @@ class ObjectsStore(State):
             elif isinstance(command, RetryTask | CancelTask):
                 outcomes.append(task_commands.change_task(self, command))
             else:
-                outcomes.append(recovery.reconcile(self, command))
+                outcomes.append(recovery.reconcile(self, command, is_format_22=is_format_22))
         if self.decisions.has_aborts():
             self.clock_ms = max(self.clock_ms, self.decisions.clock_to_limit_aborts_ms(MAX_ABORT_RECORDS))
             self.decisions.expire(self.clock_ms, EVICTION_BATCH_SIZE + len(commands))

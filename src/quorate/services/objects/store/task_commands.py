@@ -40,7 +40,8 @@ def start_attempt(store: State, command: StartAttempt) -> ApplyResult:
         must_wait = store.locks.is_task_locked(task) or store.tasks.is_other_run_active(key, task)
         if not is_unchanged or store.outbound_paused or must_wait:
             return Aborted(AbortReason.TASK_NOT_PENDING, key)
-        task = msgspec.structs.replace(task, node=command.node, started_ms=store.log_time_ms)
+        if not store.tasks.is_format_22:
+            task = msgspec.structs.replace(task, node=command.node, started_ms=store.log_time_ms)
         store.tasks.history.record_attempt(task, store.time_ms)
     return _update_task(store, key, msgspec.structs.replace(task, attempt_id=command.attempt_id))
 
@@ -67,7 +68,7 @@ def postpone(store: State, command: Postpone) -> ApplyResult:
         outcome_unknown=task.outcome_unknown or command.outcome_unknown,
         needs_isolation=task.needs_isolation or command.needs_isolation,
         kept_position_ms=position_ms(task) if keeps_position else None,
-        first_due_ms=0 if command.is_failure else task.first_due_ms or task.spec.due_ms,
+        first_due_ms=0 if command.is_failure or store.tasks.is_format_22 else task.first_due_ms or task.spec.due_ms,
     )
     result = (
         _replace_failed_task(store, postponed, command) if command.successors else _update_task(store, key, postponed)

@@ -57,6 +57,8 @@ class TaskTable:
         self.history: Final = RunHistory()
         self.has_new_work = False
         """Set when a task without a delay is added, and cleared by this node's scheduler. It is not replicated."""
+        self.is_format_22 = False
+        """Whether the current command was logged with format 22. Another replica may have applied it by those rules."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -165,7 +167,7 @@ class TaskTable:
         if current.attempt_id:
             # A retry must have the new start. The row keeps its revision, because a new one would renew the lease.
             spec, revision = replace(current.spec, cron_start_ms=new_ms), self.revision_of(key)
-        if spec != current.spec:
+        if spec != current.spec and not (current.attempt_id and self.is_format_22):
             self.update(key, replace(current, spec=spec), revision)
         return True
 
