@@ -15,9 +15,9 @@ import re
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Any, Final
 
-from msgspec import msgpack
+from msgspec import Struct, msgpack
 
 from quorate.conversion.source import Source
 
@@ -31,9 +31,10 @@ _VERSION_CHUNK: Final = b"\x92\x03"
 _REVISION, _SIZE_BYTES, _VERSION_COUNT = 2, 6, 8
 """Positions in the snapshot's header."""
 _VERSION_OVERHEAD_BYTES: Final = 256
+_VERSIONS_PER_CHUNK: Final = 1000
 
 
-class _Version(NamedTuple):
+class _Version(Struct, array_like=True, gc=False):
     key: bytes
     value: bytes
     create_revision: int
@@ -63,26 +64,28 @@ def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]
             while pending and not windows_s:
                 yield pending.popleft()
     for key, item in latest.items():
-        if key.startswith(_CONFIG) and _contains_nan(item.value):
+        if b"NaN" in item.value and key.startswith(_CONFIG) and _contains_nan(item.value):
             name = key.decode(errors="backslashreplace")
             source.report(f"the setting {name!r} contains NaN, which clients refuse: change it with quorate config set")
-    if copies := [*_limiter_copies(latest, windows_s)]:
-        header = msgpack.decode(pending[0])
-        header[_SIZE_BYTES] += sum(_VERSION_OVERHEAD_BYTES + len(key) + len(old.value) for key, old in copies)
+    if windows_s:
+        header = msgpack.decode(pending[0], type=list[Any])
+        copies = [*_limiter_copies(latest, windows_s, header[_REVISION])]
+        header[_SIZE_BYTES] += sum(_VERSION_OVERHEAD_BYTES + len(each.key) + len(each.value) for each in copies)
         header[_VERSION_COUNT] += len(copies)
-        pending[0], revision = msgpack.encode(header), header[_REVISION]
-        pending += (msgpack.encode([3, [[key, old.value, revision, revision, 1, old.lease]]]) for key, old in copies)
+        pending[0] = msgpack.encode(header)
+        for start in range(0, len(copies), _VERSIONS_PER_CHUNK):
+            pending.append(_VERSION_CHUNK + msgpack.encode(copies[start : start + _VERSIONS_PER_CHUNK]))
     while pending:
         yield pending.popleft()
 
 
-def _limiter_copies(latest: dict[bytes, _Version], windows_s: dict[int, int]) -> Iterator[tuple[bytes, _Version]]:
+def _limiter_copies(latest: dict[bytes, _Version], windows_s: dict[int, int], revision: int) -> Iterator[_Version]:
     """Yield the new key of each old limiter, unless a later client has already used that key."""
     for old in latest.values():
         if old.lease in windows_s and _OLD_LIMITER_KEY.fullmatch(old.key) and _HITS.fullmatch(old.value):
             key = b"%b/%d" % (old.key, windows_s[old.lease])
             if key not in latest:
-                yield key, old
+                yield _Version(key, old.value, revision, revision, 1, old.lease)
 
 
 def _contains_nan(value: bytes) -> bool:

@@ -97,10 +97,13 @@ def test_starting_process_raises_until_the_stored_settings_are_repaired(address:
         assert config == {"rollout": 10, "payments_enabled": False} and config.is_loaded
 
 
-def test_infinity_that_an_old_client_stored_is_read(address: str) -> None:
+def test_infinity_that_an_old_client_stored_is_read_but_nan_is_not(address: str) -> None:
     with quorate.Client(address) as client:
         client.put("quorate/config/infinite/range", "[-Infinity, Infinity]")  # as stored by commit 5652e788
         assert client.config("infinite")["range"] == [float("-inf"), float("inf")]
+        client.put("quorate/config/nan/rate", "NaN")
+        with pytest.raises(ValueError, match="NaN is not a number"):
+            client.config("nan")["rate"]
 
 
 def test_async_client_repairs_a_value_that_is_not_json(address: str) -> None:
