@@ -6,8 +6,7 @@
 | 2 and 3          | 4 to 9  | Opaque request ids, slots, two-phase commit and dead letters          |
 | 5                | 15      | Schema numbers in states and tasks, indexes, activities and callbacks |
 
-A snapshot of version 3 may hold rows of version 1. Structs have only gained trailing fields, and the encoding of the
-values in a state has not changed.
+A snapshot of version 3 may hold rows of version 1. The encoding of the values in a state has not changed.
 """
 
 from __future__ import annotations
@@ -76,8 +75,8 @@ def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]
         converted.append(encode((tag, rows, table)))
     if header[_OPAQUE_BYTES] and not has_schemas:
         source.report(
-            f"objects: the idempotency keys of shard {header[_SHARD]} were recorded with checksums of the exact JSON text. "
-            "A retry of such a request may be rejected as a reuse of its key instead of getting the recorded result"
+            f"objects: the idempotency keys of shard {header[_SHARD]} were recorded with checksums of the exact JSON. "
+            "A retry may be rejected as a reuse of its key instead of getting the recorded result"
         )
     yield encode(header)
     while converted:
@@ -182,7 +181,10 @@ def _task_rows(key: bytes, revision: int, data: bytes, has_schemas: bool) -> Ite
     Older stores added markers only when they were first resharded. Without one, deleting the object would no longer
     cancel the task once the two are on different shards.
     """
-    task = _task(decode(data), _STORED_TASK, has_schemas)
+    fields = decode(data, type=list[Any])
+    if not has_schemas and len(fields) == 6:
+        fields.insert(5, b"")  # The predecessor comes before the failure.
+    task = _task(fields, _STORED_TASK, has_schemas)
     due_ms, url, _, _, name, *_ = task[0]
     if name and not task[1] and task[4] == _PLAIN and url.startswith("/") and url.count("/") == 3:
         task[4] = _MARKED

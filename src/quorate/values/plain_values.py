@@ -170,7 +170,9 @@ class PlainState:
         if marker == "pairs":
             return self._fill_container({}, args[0], args[1]), ()
         if marker == REFERENCE_MARKER:
-            copy = self._copy(self._containers[next(self._shared)])
+            if (position := next(self._shared, None)) is None:
+                raise SerializationError("the state does not record which of its values is used in two places")
+            copy = self._copy(self._containers[position])
             return copy, self._markers_of(copy, None)
         value, markers = self._resolve(args[-1])
         if marker == "class" and isinstance(value, dict | list) and args[0] not in _COLLECTION_NAMES:
