@@ -27,12 +27,12 @@ def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]
                 directory, sharding, schemas = (*rest, [], [], [])[:3]
             case _:
                 raise ValueError("the membership has an unknown layout")
-        if version and not (directory and directory[0]):
-            directory = _founding_directory(versions, source.protocol)
         if len(sharding) == 12:
             # An epoch starts at the revision to which its recovery advanced the shard.
             replica_sets = [record[4] for record in directory[2].values() if record[4]]
             sharding.append(max([each[4][2] for each in replica_sets if each[4]], default=0))
+        if version and not (directory and directory[0]):
+            directory = _founding_directory(versions, source.protocol)
         state = [cluster_id, version, members, leaving, removed, versions, directory, sharding]
         yield msgspec.msgpack.encode([2, *state, _convert_registry(schemas, source) if schemas else []])
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 from msgspec import msgpack
 
 from quorate.conversion import (
+    consul,
     etcd,
     eventual_before_22,
     membership,
@@ -17,6 +18,7 @@ from quorate.conversion import (
     objects_before_22,
     recipes,
     state_machines,
+    zookeeper,
 )
 from quorate.conversion.source import Source
 
@@ -28,11 +30,11 @@ _SNAPSHOT_STEPS: Final[Mapping[str, tuple[Callable[[Iterator[bytes], Source], It
     MappingProxyType(
         {
             "cluster": (membership.convert_snapshot,),
-            "consul": (),
+            "consul": (consul.convert_snapshot,),
             "etcd": (etcd.convert_snapshot, recipes.convert_snapshot),
             "objects": (objects_before_22.convert_snapshot, objects_22.convert_snapshot),
             "statemachine": (state_machines.convert_snapshot,),
-            "zookeeper": (),
+            "zookeeper": (zookeeper.convert_snapshot,),
         }
     )
 )
