@@ -6,12 +6,12 @@ directory was added in format 5, and the registry of schemas got releases after 
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec
 
+from quorate.conversion.schemas import convert_schema, report_refused_types
 from quorate.conversion.source import Source
 
 _FOUNDING_SERVICES: Final = ((0, "cluster"), (1, "zookeeper"), (2, "etcd"), (3, "objects"), (4, "consul"))
@@ -41,7 +41,8 @@ def convert_command(command: bytes, source: Source) -> bytes:
     """Convert a command. Only the registration of a schema has changed."""
     match msgspec.msgpack.decode(command):
         case ["ChangeSchemas", group, version, ["RunSchema", node, digest, list(record), stranded]]:
-            change = ["RunSchema", node, digest, _convert_record(record, source), stranded]
+            report_refused_types(record[1], source)
+            change = ["RunSchema", node, digest, _convert_record(record), stranded]
             return msgspec.msgpack.encode(["ChangeSchemas", group, version, change])
     return command
 
@@ -72,22 +73,12 @@ def _convert_registry(registry: list[Any], source: Source) -> list[Any]:
         rest += [False, [], [], 0]
     if len(rest) != 7 or not releases.keys() >= {*members.values()}:
         raise ValueError("the registry of schemas has an unknown layout")
+    if records:
+        report_refused_types(records[-1][1], source)
     numbers = {node: releases[digest] for node, digest in members.items()}
-    return [version, group, [_convert_record(record, source) for record in records], numbers, *rest, releases]
+    return [version, group, [_convert_record(record) for record in records], numbers, *rest, releases]
 
 
-def _convert_record(record: list[Any], source: Source) -> list[Any]:
-    """Give a schema the digests that unchanged code has today, so that the code keeps its number and stranded parts.
-
-    The second half of a digest of format 22 is the hash of the structure. Format 15 hashed other things, so the code
-    registers again under the next number.
-    """
+def _convert_record(record: list[Any]) -> list[Any]:
     release, text, *rest = record
-    if source.format < 22:
-        return [release, text, release, *rest]
-    schema = msgspec.json.decode(text)
-    structure = schema["digest"] = release[32:]
-    functions = schema["functions"].items()
-    signatures = {part: msgspec.json.encode(layout["records"], order="sorted") for part, layout in functions}
-    defaults = hashlib.sha256(msgspec.json.encode((structure, signatures), order="sorted")).hexdigest()[:32]
-    return [f"{defaults}.{structure}", msgspec.json.encode(schema).decode(), release, *rest]
+    return [*convert_schema(text), release, *rest]

@@ -65,7 +65,9 @@ class StateSchema(msgspec.Struct, frozen=True):
     base_versions: dict[str, int] = {}
     """The version of each of the user's object classes from which this one inherits."""
     aliases: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
-    """The name that clients see for each `Record.field` with a pydantic alias, if any. It is not used for storage."""
+    """The name that clients see for each `Record.field` with a pydantic alias, if any. It is not used for storage.
+    An empty dict means that they are unknown.
+    """
 
     @property
     def name(self) -> str:
@@ -396,7 +398,7 @@ def _changed_aliases(registered: Sequence[Schema], new: Schema) -> tuple[str, ..
         schema = next((each for each in reversed(registered) if class_name in each.classes), new)
         old = schema.classes[class_name]
         is_returned = any(old.name in schema.results[part].records for part, _ in schema.public_functions())
-        if old.version != state.version or not (is_returned or schema.sends_states(class_name)):
+        if old.version != state.version or old.aliases == {} or not (is_returned or schema.sends_states(class_name)):
             continue
         before = old.json_layout().records
         for name, record in state.json_layout().records.items():
