@@ -6,7 +6,8 @@ A name has the form `LISTENER.KIND`. The names are stored in the cluster group, 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Final
 
 ADMIN_LOGIN: Final = "admin.login"
@@ -38,3 +39,10 @@ class RequiredCredentials:
     """The credentials in `optional_credentials` that are not in `names`. Callers may omit them, even if configured."""
     open_listeners: frozenset[str] = frozenset()
     """The listeners that `optional_credentials` or `insecure` names."""
+    callbacks: set[Callable[[], None]] = field(default_factory=set)
+    """Called by `update`, so before the node handles another request."""
+
+    def update(self, names: frozenset[str], waived: frozenset[str]) -> None:
+        self.names, self.waived = names, waived
+        for callback in self.callbacks:
+            callback()

@@ -126,11 +126,12 @@ class StreamHandler(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class UnaryMethod:
     """The server's handler for a gRPC method with one request message and one response message.
 
-    `handle(call, message)` responds with `Call.reply` or `Call.fail`, either immediately or later.
+    `handle(call, message)` responds with `Call.reply` or `Call.fail`, either immediately or later. It may be
+    replaced at any time, so read it only once the request is complete.
     """
 
     handle: Callable[[Call, bytes], None]

@@ -125,7 +125,7 @@ class CredentialRule:
 
     def _enforce(self, names: frozenset[str]) -> None:
         added = names - self.required.names
-        self.required.names, self.required.waived = names, self._optional - names
+        self.required.update(names, self._optional - names)
         for name in sorted(added):
             if (connections := self._listeners.get(listener_of(name))) is not None:
                 connections.evict_all()  # They were admitted without this credential.

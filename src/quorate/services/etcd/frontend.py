@@ -47,7 +47,7 @@ from quorate.services.etcd.rpc.audit_interceptor import with_audit
 from quorate.services.etcd.rpc.auth import AuthServer
 from quorate.services.etcd.rpc.auth_interceptor import AuthInterceptor
 from quorate.services.etcd.rpc.auto_compaction import AutoCompactor
-from quorate.services.etcd.rpc.caller_interceptor import restrict_callers
+from quorate.services.etcd.rpc.caller_interceptor import CallerInterceptor
 from quorate.services.etcd.rpc.cluster import ClusterServer
 from quorate.services.etcd.rpc.health import HealthServer
 from quorate.services.etcd.rpc.kv import KvServer, limit_txn_size
@@ -165,11 +165,17 @@ class EtcdFrontend:
         members = MemberDirectory(config.cluster, cluster_id, "http" if config.credentials is None else "https")
         self._maintenance = self._build_maintenance_server(group, members)
         self._health = HealthServer(config.is_disk_hung)
-        methods = self._build_methods(group, ClusterServer(config.cluster, members, self._header))
+        self._callers = CallerInterceptor(
+            self._build_methods(group, ClusterServer(config.cluster, members, self._header)),
+            config.required_credentials,
+            self._must_wait_for_users,
+            config.audit,
+            has_tls=config.credentials is not None,
+        )
         self._metrics = EtcdMetrics(
             store, group, self._write_queue, self._header, config.metrics, ETCD_VERSION, config.quota
         )
-        self._server = self._metrics.server = self._build_server(methods, group)
+        self._server = self._metrics.server = self._build_server(self._callers.methods, group)
         self._configure_fair_shares()
 
     def _configure_fair_shares(self) -> None:
@@ -232,7 +238,7 @@ class EtcdFrontend:
         )
 
     def _build_methods(self, group: Group, cluster: ClusterServer) -> Mapping[str, Method]:
-        """Return the handler of every gRPC method by path, wrapped in the interceptors."""
+        """Return the handler of every gRPC method by path, wrapped in all interceptors but `CallerInterceptor`."""
         kv = KvServer(self._store, self._write_queue, self._read_queue, self._options.max_txn_ops)
         auth = AuthServer(
             self._store,
@@ -290,13 +296,10 @@ class EtcdFrontend:
         elections = LockElectionServer(
             methods, self._config.memory.for_use(WATCHES), lambda: group.now_ms() - self._store.time_ms
         ).methods()
-        methods = {
+        return {
             **methods,
             **{path: StreamingMethod(require_leader.streaming(open_stream)) for path, open_stream in elections.items()},
         }
-        return restrict_callers(
-            methods, self._config.required_credentials, self._must_wait_for_users, self._config.audit
-        )
 
     def _awaits_users(self) -> bool:
         return ETCD_USER in self._config.required_credentials.names and not self._store.auth_store.enabled
@@ -308,6 +311,7 @@ class EtcdFrontend:
 
     async def start(self) -> None:
         config = self._config
+        self._callers.start()
         await self._server.start(
             config.host, config.port, config.credentials, secondary=config.secondary_addresses, start_serving=False
         )
@@ -322,6 +326,7 @@ class EtcdFrontend:
         self._require_leader.stop()
         self._passwords.stop()
         await self._server.stop()
+        self._callers.stop()
 
     @property
     def port(self) -> int:

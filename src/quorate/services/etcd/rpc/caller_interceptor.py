@@ -16,6 +16,7 @@ from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import AuditSink
 from quorate.services.etcd.common.config import ADMIN_METHOD
+from quorate.services.etcd.pipeline.decode import UnaryHandler
 from quorate.services.etcd.rpc.require_leader import EndedStream
 
 MONITORING_METHODS: Final = frozenset(
@@ -34,20 +35,43 @@ USERS_REQUIRED_MESSAGE: Final = (
 )
 
 
-def restrict_callers(
-    methods: Mapping[str, Method],
-    required: RequiredCredentials,
-    must_wait_for_users: Callable[[Call], bool],
-    audit: AuditSink | None,
-) -> Mapping[str, Method]:
-    """Wrap every method except `MONITORING_METHODS`, so that it fails with PERMISSION_DENIED for those callers.
+class CallerInterceptor:
+    """Wraps every method except `MONITORING_METHODS`, so that it fails with PERMISSION_DENIED for those callers.
 
-    Every request passes through here, so `must_wait_for_users` is called only while users are `required`.
+    Without TLS no client is an observer. Unary requests then bypass the wrapper while users are not required, because
+    it adds about 5% to the instructions of the cheapest read.
     """
-    return {
-        path: method if path in MONITORING_METHODS else _restrict(path, method, required, must_wait_for_users, audit)
-        for path, method in methods.items()
-    }
+
+    def __init__(
+        self,
+        methods: Mapping[str, Method],
+        required: RequiredCredentials,
+        must_wait_for_users: Callable[[Call], bool],
+        audit: AuditSink | None,
+        *,
+        has_tls: bool,
+    ) -> None:
+        self._required = required
+        self.methods: Final = dict(methods)
+        self._bypasses: list[tuple[UnaryMethod, UnaryHandler, UnaryHandler]] = []
+        """Each method that may bypass the wrapper, with its wrapped and its original handler."""
+        for path, method in methods.items():
+            if path not in MONITORING_METHODS:
+                wrapped = self.methods[path] = _restrict(path, method, required, must_wait_for_users, audit)
+                if not has_tls and isinstance(wrapped, UnaryMethod) and isinstance(method, UnaryMethod):
+                    self._bypasses.append((wrapped, wrapped.handle, method.handle))
+
+    def start(self) -> None:
+        self._required.callbacks.add(self._select_handlers)
+        self._select_handlers()
+
+    def stop(self) -> None:
+        """Stop following the requirements. Call this once the server handles no more requests."""
+        self._required.callbacks.discard(self._select_handlers)
+
+    def _select_handlers(self) -> None:
+        for method, wrapped, original in self._bypasses:
+            method.handle = wrapped if ETCD_USER in self._required.names else original
 
 
 def _restrict(
