@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
+from copy import deepcopy
 from typing import Any, Final
 
 import msgspec
@@ -38,7 +39,7 @@ def _hash(value: object) -> str:
 
 
 def _without_defaults(layout: dict[str, Any]) -> dict[str, Any]:
-    layout = msgspec.json.decode(msgspec.json.encode(layout))
+    layout = deepcopy(layout)
     for record in layout["records"].values():
         for field in record.get("fields", {}).values():
             if field[3] or field[2] == "varying":
