@@ -75,6 +75,17 @@ def test_older_generation_starts_only_after_all_newer_ones_are_abandoned(volume:
     assert (volume.path / "generation-10").exists()
 
 
+def test_data_of_a_chart_without_generations_is_generation_0(volume: Volume) -> None:
+    with closing(PosixDisk(volume.path / "data")) as disk:
+        Identity.create(disk, "production", 1, "a" * 32, "raft", cluster_id="b" * 32)
+    identity = (volume.path / "data" / "identity.json").read_bytes()
+    volume.start(1, "copy")
+    assert (volume.path / "generation-1" / "identity.json").read_bytes() == identity
+    directory = Path(volume.start(0, CHART_ABANDONED_GENERATIONS="[1]")["QUORATE_DATA"])
+    with closing(PosixDisk(directory)) as disk:
+        assert disk.read("identity.json") == identity
+
+
 def test_bootstrap_warns_and_cannot_return(volume: Volume) -> None:
     assert volume.start(0, QUORATE_JOIN="false")["QUORATE_JOIN"] == "false"
     assert volume.log == "WARNING: bootstrap is true\n"

@@ -5,6 +5,7 @@ Manifests can be applied in any order, so only the volume can tell whether they 
     generation-N/           The data directory of a generation. This script never changes or deletes one.
     generation-N.started    A node has started in the generation, even if it has only waited to join.
     generation-N.abandoned  The operator has given the generation up.
+    data/                   The data directory of a chart before generations. `generation-0` is then a link to it.
     join-only               A node has started with `bootstrap: false`.
     partial-copy/           The output of `copy` until it is complete.
 """
@@ -50,6 +51,13 @@ def mark(name: str) -> None:
     directory = os.open(VOLUME, os.O_RDONLY)
     os.fsync(directory)
     os.close(directory)
+
+
+def adopt_unnumbered_data() -> None:
+    """Make `data/` generation 0. It keeps its name, so that a rollback of the chart cannot start an empty node."""
+    if (VOLUME / "data").is_dir() and not (VOLUME / "generation-0").exists():
+        mark("generation-0.started")
+        (VOLUME / "generation-0").symlink_to("data")
 
 
 def check_generation_is_current() -> None:
@@ -153,6 +161,7 @@ def copy_previous_generation() -> None:
 
 
 if __name__ == "__main__":
+    adopt_unnumbered_data()
     match sys.argv[1:]:
         case ["node", *options]:
             start_node(options)
