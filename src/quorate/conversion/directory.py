@@ -90,7 +90,7 @@ async def convert_directory(disk: Disk, segment_bytes: int, owner: tuple[str, in
         for note in notes:
             _log.warning("%s", note)
         reason = "\n".join([f"the data directory was converted from format {CONVERTIBLE_FORMAT}", *notes])
-        return rebuild.install_staged(disk, atomic_rename.RenamePurpose.CONVERSION, "before-upgrade", reason, snapshots)
+        return rebuild.install_staged(disk, atomic_rename.CONVERSION_ARCHIVE_PREFIX, reason, snapshots)
 
 
 def _intact_snapshot(disk: Disk, group: int, log: RecoveredState) -> SnapshotInfo:

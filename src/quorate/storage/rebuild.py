@@ -125,7 +125,7 @@ def rebuild_data_dir(
             format=format_version.NEWEST,
             path=STAGED_IDENTITY_PATH,
         )
-        return install_staged(disk, RenamePurpose.REBUILD, "before-recovery", reason, unpacked)
+        return install_staged(disk, "before-recovery", reason, unpacked)
 
 
 async def stage_snapshot(
@@ -156,9 +156,7 @@ def staging(disk: Disk) -> Iterator[None]:
         raise
 
 
-def install_staged(
-    disk: Disk, purpose: RenamePurpose, archive_prefix: str, reason: str, snapshots: Sequence[SnapshotInfo]
-) -> str:
+def install_staged(disk: Disk, archive_prefix: str, reason: str, snapshots: Sequence[SnapshotInfo]) -> str:
     """Replace the WAL, the identity and, if any are given, the snapshots with the staged ones, as one operation.
 
     Returns the name of the directory that holds the old files. Raises `OSError`.
@@ -169,7 +167,8 @@ def install_staged(
     installs = [(f"{STAGED_WAL_DIR}/{name}", f"log/{name}") for name in disk.list(STAGED_WAL_DIR)]
     installs += [(info.path, info.path.removeprefix(f"{STAGING_DIR}/")) for info in snapshots]
     installs.append((STAGED_IDENTITY_PATH, IDENTITY_FILE_NAME))
-    plan = RenamePlan(purpose, archive_dir, reason, archive_renames(disk, replaced_dirs, archive_dir), tuple(installs))
+    archived = archive_renames(disk, replaced_dirs, archive_dir)
+    plan = RenamePlan(RenamePurpose.REBUILD, archive_dir, reason, archived, tuple(installs))
     save_plan(disk, plan)
     execute_plan(disk, plan)
     return archive_dir

@@ -23,6 +23,8 @@ from quorate.storage.disk.api import Disk, File
 
 PLAN_FILE_NAME: Final = "unfinished.json"
 REASON_FILE_NAME: Final = "WHY.txt"
+CONVERSION_ARCHIVE_PREFIX: Final = "before-upgrade"
+"""Starts the `archive_dir` of a rebuild that converts an old directory, which the node itself finishes."""
 
 
 class CorruptRenamePlanError(Exception):
@@ -30,11 +32,10 @@ class CorruptRenamePlanError(Exception):
 
 
 class RenamePurpose(StrEnum):
-    """The operation for which a data directory's files are renamed together."""
+    """The operation for which a data directory's files are renamed together: a quarantine or a rebuild."""
 
     QUARANTINE = "quarantine"
     REBUILD = "rebuild"
-    CONVERSION = "conversion"
 
 
 class RenamePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -27,6 +27,7 @@ import msgspec
 from quorate.common.runtime import format_version
 from quorate.consensus.api.replica import NodeId
 from quorate.storage.datadir.atomic_rename import (
+    CONVERSION_ARCHIVE_PREFIX,
     PLAN_FILE_NAME,
     CorruptRenamePlanError,
     RenamePurpose,
@@ -98,10 +99,10 @@ def check_no_pending_renames(disk: Disk) -> None:
     except CorruptRenamePlanError as error:
         raise CorruptIdentityError(str(error)) from error
     if plan is not None:
+        if plan.archive_dir.startswith(CONVERSION_ARCHIVE_PREFIX):
+            raise OldDirectoryError
         if plan.purpose is RenamePurpose.REBUILD:
             raise UnfinishedRecoveryError(plan.archive_dir)
-        if plan.purpose is RenamePurpose.CONVERSION:
-            raise OldDirectoryError
         raise CorruptIdentityError(f"{PLAN_FILE_NAME}: the data was being moved to {plan.archive_dir}/: {plan.reason}")
 
 
