@@ -75,8 +75,8 @@ def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]
         converted.append(encode((tag, rows, table)))
     if header[_OPAQUE_BYTES] and not has_schemas:
         source.report(
-            f"objects: the idempotency keys of shard {header[_SHARD]} were recorded with checksums of the exact JSON. "
-            "A retry may be rejected as a reuse of its key instead of getting the recorded result"
+            f"objects: do not retry the requests whose idempotency keys shard {header[_SHARD]} has recorded. A retry "
+            "may be rejected as a reuse of its key, and a transaction with several hash tags may run again"
         )
     yield encode(header)
     while converted:
