@@ -94,7 +94,7 @@ def _header(old: list[Any]) -> list[Any]:
     tag, version, revision, time_ms, horizon_ms, counts = msgspec.convert(old[:6], _HeaderStart)
     if tag != 1 or len(old) != _HEADER_LENGTHS.get(version):
         raise ValueError("objects: the header of a snapshot has an unknown layout")
-    defaults = (time_ms, None, 0, False, False, 0, 0, _ALL_SLOTS, 0, None, [], [])
+    defaults: tuple[Any, ...] = (time_ms, None, 0, False, False, 0, 0, _ALL_SLOTS, 0, None, [], [])
     header = _padded([1, 6, *old[2:]], 6, defaults, "the header of a snapshot")
     header[_ROW_COUNTS] = _padded(counts, 3, (0,) * (_TABLE_COUNT - 3), "the list of tables")
     header[_CLOCK] = max(header[_CLOCK], header[_LOG_TIME])
