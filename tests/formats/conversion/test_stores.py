@@ -1,7 +1,7 @@
 """Tests the conversions of the membership, etcd, ZooKeeper and Consul.
 
 The sample holds snapshots of the stores, by the commit whose code wrote them. For the membership of fc94db04, it holds
-a log instead, in which each command is followed by the state after it.
+logs instead, in which each command is followed by the state after it.
 """
 
 from __future__ import annotations
@@ -79,12 +79,24 @@ def test_schemas_of_format_15_keep_their_members() -> None:
     assert store.directory.groups[3].service == "objects"
 
 
-def test_replica_that_replays_the_log_equals_one_with_a_later_snapshot() -> None:
-    log, store = SAMPLES["fc94db04"]["cluster"], ClusterStore()
+def replay(name: str) -> ClusterStore:
+    """Apply a log, and check after each command that the state equals the converted snapshot."""
+    log, store = SAMPLES["fc94db04"][name], ClusterStore()
     for command, state in zip(log[::2], log[1::2], strict=True):
         [result] = store.apply([membership.convert_command(command, Source(22, pytest.fail))], 0)
         assert result.problem is None
         assert store.serialize() == load_members([state], 22).serialize()
+    return store
+
+
+def test_revert_with_another_default_drops_access_rules_as_it_did() -> None:
+    schemas = replay("revert").schemas
+    assert schemas.records[0].structure == schemas.records[2].structure
+    assert schemas.records[1].disabled and not schemas.disabled
+
+
+def test_replica_that_replays_the_log_equals_one_with_a_later_snapshot() -> None:
+    store = replay("cluster")
     schemas = store.schemas
     assert (schemas.members, schemas.rollback_number) == ({2: 5}, 3)
     assert (schemas.stranded, schemas.held) == ((SchemaPart(4, "customer"),), (("customer", "read"),))

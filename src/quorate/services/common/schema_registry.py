@@ -17,6 +17,9 @@ from quorate.objects.protocol.schema_parts import SchemaPart
 AccessRule: TypeAlias = tuple[str, str]
 """A class, and an operation on it that clients may not use. See `Catalogue.disabled`."""
 
+_FORMAT_22_RELEASE_CHARS: Final = 64
+"""Only a command that was logged with format 22 has so long a release. That format did not recognize reverts."""
+
 
 class CodeRefusedError(Exception):
     """A local or single-member cluster has code that cannot read the stored data. `reason` says what to change."""
@@ -184,7 +187,7 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
         confirmed = () if self.retirement is None else self.retirement.parts
         rules, running = {*records[-1].disabled}, {*members.values()}
         # A new release with an earlier schema may be a rebuilt revert, which knows nothing about the newer secrets.
-        known = {record.structure for record in self.records}
+        known = {each.structure for each in self.records if len(change.release) != _FORMAT_22_RELEASE_CHARS}
         is_revert = not previous and change.record is not None and change.record.structure in known
         is_rollback = change.node is None or self.is_older(previous) or is_revert
         held = {*(self.disabled if is_rollback else self.held)} - rules
