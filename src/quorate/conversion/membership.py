@@ -24,7 +24,8 @@ def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]
     for chunk in chunks:
         match msgspec.msgpack.decode(chunk):
             case [1 | 2, cluster_id, version, members, leaving, removed, dict(versions), *rest] if len(rest) <= 3:
-                directory, sharding, schemas = (*rest, [], [], [])[:3]
+                optional: list[Any] = [*rest, [], [], []]
+                directory, sharding, schemas = optional[:3]
             case _:
                 raise ValueError("the membership has an unknown layout")
         if len(sharding) == 12:
