@@ -41,11 +41,11 @@ def all_structs() -> Iterator[type[msgspec.Struct]]:
 
 
 def structs_that_need_a_sample() -> Iterator[type[msgspec.Struct]]:
-    """Yield every tagged or array-like struct, except for abstract base classes."""
+    """Yield every tagged or array-like struct, except for abstract base classes and the layouts of old formats."""
     for struct in all_structs():
         config = struct.__struct_config__
         is_serialized = config.tag is not None or (config.array_like and not struct.__subclasses__())
-        if is_serialized and not struct.__module__.startswith(SIMULATOR_PACKAGE):
+        if is_serialized and not struct.__module__.startswith((SIMULATOR_PACKAGE, "quorate.conversion.")):
             yield struct
 
 

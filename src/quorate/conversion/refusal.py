@@ -17,13 +17,16 @@ _COMMITS: Final = MappingProxyType(
 )
 
 
-def check_convertible(identity_file: bytes, settings: Mapping[str, Any], config_file: Path | None = None) -> None:
+def check_convertible(
+    identity_file: bytes, settings: Mapping[str, Any], config_file: Path | None = None, token_file: Path | None = None
+) -> None:
     """Raise `UnknownFormatError` unless the old directory with this identity file can be converted in place.
 
     Args:
         identity_file: The content of the file, which has raised `OldDirectoryError`.
-        settings: The node's settings, of any release, as far as they are known. Their paths are ready to use.
-        config_file: The file that has these settings, if this release accepts it.
+        settings: The node's settings, of any release, as far as they are known.
+        config_file: The file that has these settings.
+        token_file: The operator's token. If it exists, it replaces the one in the settings, which may have moved.
     """
     identity = old_identity(identity_file)
     version, node = identity["format"], identity["node"]
@@ -32,8 +35,10 @@ def check_convertible(identity_file: bytes, settings: Mapping[str, Any], config_
         return
     admin, endpoint = settings.get("admin", {}), settings.get("listen", {}).get("admin")
     save = ["quorate", "snapshot", "save", "old.quorate", "--endpoint", endpoint or "127.0.0.1:4181"]
-    if token_file := admin.get("operator_token_file") or admin.get("operators"):
-        save += ["--token-file", token_file]
+    if token_file is not None and token_file.exists():
+        save += ["--token-file", str(token_file)]
+    elif name := admin.get("operator_token_file") or admin.get("operators"):
+        save += ["--token-file", str((config_file or Path()).parent / name)]
     peer = identity["addresses"].get(str(node), "127.0.0.1:3181")
     restore = ["quorate", "snapshot", "restore", "old.quorate", "--data", "restored", "--node", node, "--peer", peer]
     if config_file is not None:

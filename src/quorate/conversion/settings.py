@@ -1,4 +1,4 @@
-"""Translates the settings that were renamed before format 22. The configuration file itself is never rewritten."""
+"""Translates the settings that were renamed before format 22. A restore prints them as a new configuration."""
 
 from __future__ import annotations
 

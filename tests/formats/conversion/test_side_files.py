@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from quorate.cli.common.errors import InvalidConfigError
+from quorate.cli.ops.config_template import read_template
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.conversion.settings import REPLACEMENTS
 from quorate.node.config.config import SETTING_KEYS, ConfigError, config_to_dict, load_config
@@ -27,14 +29,13 @@ def test_every_replacement_is_a_setting_and_no_former_key_is() -> None:
     assert {*REPLACEMENTS.values()} <= {*SETTING_KEYS} and REPLACEMENTS.keys().isdisjoint(SETTING_KEYS)
 
 
-def test_settings_of_format_22_need_no_translation(caplog: pytest.LogCaptureFixture) -> None:
+def test_settings_of_format_22_need_no_translation() -> None:
     config = load_config(SAMPLES / "node-fc94db04.toml")
     assert (config.limits.max_request_bytes, config.secret_file) == (1_300_000, SAMPLES / "secret")
-    assert caplog.messages == []
 
 
-def test_renamed_settings_keep_their_values(caplog: pytest.LogCaptureFixture) -> None:
-    settings = config_to_dict(load_config(SAMPLES / "node-a9374b5.toml"))
+def test_renamed_settings_keep_their_values(capsys: pytest.CaptureFixture[str]) -> None:
+    settings = config_to_dict(read_template(SAMPLES / "node-a9374b5.toml", None))
     expected = {
         "admin.allowed_hosts": ["q.example.com"],
         "admin.observer_token_file": str(SAMPLES / "observers"),
@@ -55,16 +56,17 @@ def test_renamed_settings_keep_their_values(caplog: pytest.LogCaptureFixture) ->
     }
     assert {key: settings[key.split(".")[0]][key.split(".")[1]] for key in expected} == expected
     assert settings["secret_file"] == str(SAMPLES / "secret")
-    assert "node-a9374b5.toml: limits.hold_ms is replaced by limits.leader_wait_timeout_ms\n" in caplog.text
+    assert "node-a9374b5.toml: limits.hold_ms is replaced by limits.leader_wait_timeout_ms\n" in capsys.readouterr().err
 
 
-def test_consul_secrets_move_to_files_and_are_not_shown(caplog: pytest.LogCaptureFixture) -> None:
-    settings = config_to_dict(load_config(SAMPLES / "node-6a764fd7.toml"))
+def test_consul_secrets_move_to_files_and_are_not_shown(capsys: pytest.CaptureFixture[str]) -> None:
+    settings = config_to_dict(read_template(SAMPLES / "node-6a764fd7.toml", None))
     assert settings["consul"]["acl_management_token_file"] == str(SAMPLES / "consul-acl-management-token")
     assert settings["consul"]["dns_service_ttl_s"] == {"web": 30, "*": 5}
     assert settings["outbound"] == {"exempt": ["10.0.0.0/8"]}
-    assert "write the secret to the file consul-dns-token" in caplog.text
-    assert "dns-secret" not in caplog.text + str(settings)
+    warnings = capsys.readouterr().err
+    assert "write the secret to the file consul-dns-token" in warnings
+    assert "dns-secret" not in warnings + str(settings)
 
 
 @pytest.mark.parametrize(
@@ -79,8 +81,13 @@ def test_consul_secrets_move_to_files_and_are_not_shown(caplog: pytest.LogCaptur
 )
 def test_invalid_former_settings_are_refused(tmp_path: Path, lines: str, problem: str) -> None:
     (tmp_path / "node.toml").write_text(MINIMAL + lines)
-    with pytest.raises(ConfigError, match=problem):
-        load_config(tmp_path / "node.toml")
+    with pytest.raises(InvalidConfigError, match=problem):
+        read_template(tmp_path / "node.toml", None)
+
+
+def test_node_has_no_aliases_for_former_keys() -> None:
+    with pytest.raises(ConfigError, match="hold_ms: no such setting"):
+        load_config(SAMPLES / "node-a9374b5.toml")
 
 
 @pytest.mark.parametrize("commit", ["6a764fd7", "fc94db04"])

@@ -29,10 +29,8 @@ def check_node_format(data_dir: Path, config_file: Path | None = None, token_fil
         except OldDirectoryError:
             from quorate.conversion.refusal import check_convertible
 
-            settings, valid_file = _old_settings(config_file)
-            if token_file is not None and token_file.exists():
-                settings["admin"] = {"operator_token_file": token_file}
-            check_convertible(identity, settings, valid_file)
+            settings = _read_settings(config_file) if config_file is not None else {}
+            check_convertible(identity, settings, config_file if settings else None, token_file)
     except UnknownFormatError as error:
         raise InvalidConfigError(f"{data_dir}: {error}") from error
 
@@ -43,19 +41,6 @@ def check_configured_format(config_file: Path, data_override: object) -> None:
         check_node_format(Path(str(data_override)), config_file)
     elif isinstance(data := _read_settings(config_file).get("data"), str):
         check_node_format(config_file.parent / data, config_file)
-
-
-def _old_settings(file: Path | None) -> tuple[dict[str, Any], Path | None]:
-    """Return the settings in an old node's file, and the file itself if this release accepts it."""
-    from quorate.node.config.config import ConfigError, config_to_dict, load_config
-
-    if file is None:
-        return {}, None
-    with suppress(ConfigError):
-        return config_to_dict(load_config(file)), file
-    settings = _read_settings(file)
-    admin = settings.get("admin", {})
-    return settings | {"admin": {key: file.parent / str(value) for key, value in admin.items()}}, None
 
 
 def _read_settings(file: Path) -> dict[str, Any]:

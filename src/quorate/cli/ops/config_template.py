@@ -17,10 +17,19 @@ from pathlib import Path, PurePath
 from typing import Any, TypeAlias
 
 from quorate.cli.common.errors import InvalidConfigError
+from quorate.cli.common.terminal import echo
 from quorate.common.security.ip_addresses import is_loopback
 from quorate.common.user_files import read_text
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
-from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, SettingValue, listen_value, load_config
+from quorate.node.config.config import (
+    ConfigError,
+    ListenConfig,
+    NodeConfig,
+    SettingValue,
+    listen_value,
+    load_config,
+    make_config,
+)
 from quorate.node.config.protocols import CLUSTER_SERVICE, format_protocols, parse_stored_protocols
 from quorate.node.config.reader import toml_key, toml_value
 from quorate.services.registry import SERVICES, listeners_of
@@ -52,7 +61,7 @@ class NodeSpec:
 
 
 def read_template(file: Path, node: int | None, *, override_node: bool = False) -> NodeConfig:
-    """Load the configuration of a former node, written for `quorate node` or for `quorate serve`.
+    """Load the configuration of a former node, written for `quorate node` or for `quorate serve` of any release.
 
     Args:
         file: The configuration file.
@@ -63,6 +72,7 @@ def read_template(file: Path, node: int | None, *, override_node: bool = False) 
         InvalidConfigError: The file cannot be read or is invalid.
     """
     overrides: dict[str, SettingValue] = {}
+    settings: dict[str, Any] = {}
     with suppress(OSError, ValueError, TypeError):  # `load_config` reports these.
         settings = tomllib.loads(read_text(file))
         if node is not None and (override_node or "node" not in settings):
@@ -72,7 +82,15 @@ def read_template(file: Path, node: int | None, *, override_node: bool = False) 
             overrides |= {} if "services" in settings else {"services": "objects"}
             overrides |= {} if "code" in settings.get("objects", ()) else {"objects.code": CLASSES_PLACEHOLDER}
     try:
-        return load_config(file, overrides)
+        try:
+            return load_config(file, overrides)
+        except ConfigError:
+            from quorate.conversion.settings import convert_settings
+
+            converted = convert_settings(settings, lambda change: echo(f"warning: {file}: {change}", err=True))
+            if converted == settings:
+                raise
+            return make_config(converted, overrides, source=str(file), directory=file.parent)
     except ConfigError as error:
         raise InvalidConfigError(str(error)) from error
 

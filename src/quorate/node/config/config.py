@@ -17,7 +17,6 @@ from __future__ import annotations
 import difflib
 import itertools
 import json
-import logging
 import re
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -63,8 +62,6 @@ from quorate.services.settings import REDACTED, ClientLimits, int_setting, memor
 from quorate.storage.s3 import URL_PATTERN, is_url
 
 SettingValue: TypeAlias = str | int
-
-_log = logging.getLogger(__name__)
 
 MAX_REVISION_BUMP = 10**15
 """Keeps revisions below 2**53, the largest integer that JavaScript clients read exactly."""
@@ -434,7 +431,7 @@ def redacted_settings(config: NodeConfig) -> dict[str, Any]:
 
 
 def load_config(path: Path, overrides: Mapping[str, SettingValue] | None = None) -> NodeConfig:
-    """Read and validate a TOML configuration file, which may have the keys of an earlier release.
+    """Read and validate a TOML configuration file.
 
     Args:
         path: The file. Relative paths in it are resolved against its directory.
@@ -456,13 +453,6 @@ def load_config(path: Path, overrides: Mapping[str, SettingValue] | None = None)
         raise ConfigError(str(path), [f"cannot be read: {error.strerror}"]) from error
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(str(path), [f"is not valid TOML: {error}"]) from error
-    try:
-        return make_config(settings, overrides, source=str(path), directory=path.parent)
-    except ConfigError:
-        from quorate.conversion.settings import convert_settings
-
-        # Logging is not configured yet, so Python prints the message to standard error.
-        settings = convert_settings(settings, lambda change: _log.warning("Warning: %s: %s", path, change))
     return make_config(settings, overrides, source=str(path), directory=path.parent)
 
 
