@@ -9,10 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.common.runtime.format_version import NEWEST, readable
+from quorate.common.runtime.format_version import NEWEST
 from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema
 from tests.formats.class_names import CLASS_NAMES, class_names
-from tests.formats.frozen.archive import archive_path
 
 FORMAT_CHANGED_MESSAGE = 'an on-disk format changed. See "Changing a format" in docs/internals/formats.md'
 CASES = [(name, version) for name, format_ in FORMATS.items() for version in range(format_.since, NEWEST + 1)]
@@ -50,8 +49,3 @@ def test_stored_types_match_the_golden_schema() -> None:
 
 def test_classes_keep_their_stored_names() -> None:
     assert class_names() == require_golden_file(CLASS_NAMES, NEWEST).read_text(), FORMAT_CHANGED_MESSAGE
-
-
-@pytest.mark.parametrize("version", readable())
-def test_format_has_a_frozen_cluster(version: int) -> None:
-    assert archive_path(version).exists(), "run `python -m tests.formats.frozen`"

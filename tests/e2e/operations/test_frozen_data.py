@@ -29,20 +29,28 @@ from tests.support.renamed_source import copy_with_renamed_classes
 
 pytestmark = pytest.mark.processes
 
+CONVERTED_FORMAT = 22
 CLUSTER_OPTIONS = {"name": CLUSTER_NAME, "services": contents.SERVICES, "protocol": None}
 
 
-@pytest.fixture(params=readable())
-def batches(request: pytest.FixtureRequest, tmp_path: Path) -> list[contents.Batch]:
+@pytest.fixture(params=[CONVERTED_FORMAT, *readable()])
+def version(request: pytest.FixtureRequest) -> int:
+    return int(request.param)
+
+
+@pytest.fixture
+def batches(version: int, tmp_path: Path) -> list[contents.Batch]:
     """Extract the archive of one format into `tmp_path`, and return the description of its data."""
-    extract_archive(archive_path(request.param), tmp_path)
+    extract_archive(archive_path(version), tmp_path)
     return msgspec.json.decode((tmp_path / BATCHES).read_bytes(), type=list[contents.Batch])
 
 
 @pytest.fixture
-def directories(batches: list[contents.Batch], tmp_path: Path) -> dict[int, Path]:
+def directories(version: int, batches: list[contents.Batch], tmp_path: Path) -> dict[int, Path]:
     """Return the extracted data directory of each node."""
     directories = {node: tmp_path / f"node-{node}" / "data" for node in range(3)}
+    if version == CONVERTED_FORMAT:
+        return directories
     with pytest.MonkeyPatch.context() as earlier_release:  # Earlier upgrades of an idle node change only this file.
         earlier_release.setattr("quorate.common.runtime.format_version.OLDEST", readable()[0])
         for directory in directories.values():

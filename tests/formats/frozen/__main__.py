@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import hashlib
 import os
 import socket
 import sys
@@ -16,7 +17,7 @@ import msgspec
 
 from quorate.common.runtime.format_version import NEWEST
 from tests.formats.frozen import contents
-from tests.formats.frozen.archive import BACKUP, BATCHES, CLUSTER_NAME, archive_path, write_archive
+from tests.formats.frozen.archive import BACKUP, BATCHES, CHECKSUMS, CLUSTER_NAME, archive_path, write_archive
 from tests.support.e2e.cluster import Cluster, Node, eventually, succeed
 from tests.support.paths import ROOT
 
@@ -65,15 +66,16 @@ def generate(directory: Path) -> dict[str, bytes]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.formats.frozen", description=__doc__)
-    parser.add_argument("--overwrite", action="store_true", help="replace the archive of an unreleased format")
+    argparse.ArgumentParser(prog="python -m tests.formats.frozen", description=__doc__).parse_args()
     path = archive_path(NEWEST)
-    if not parser.parse_args().overwrite and path.exists():
-        sys.exit(f"{path} exists. Pass --overwrite only if format {NEWEST} has never been released.")
+    if path.exists() or path.name in CHECKSUMS.read_text().split():
+        sys.exit(f"Format {NEWEST} is already frozen, and its archive is never replaced.")
     os.environ["QUORATE_ADMIN_TOKEN"] = contents.ADMIN_TOKEN
     with TemporaryDirectory() as directory:
         write_archive(path, generate(Path(directory)))
-    print(f"wrote {path}")
+    with CHECKSUMS.open("a") as checksums:
+        checksums.write(f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n")
+    print(f"wrote {path}, and added it to {CHECKSUMS.name}")
 
 
 if __name__ == "__main__":
