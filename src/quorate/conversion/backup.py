@@ -9,7 +9,8 @@ from typing import BinaryIO, Final
 
 from msgspec.structs import replace
 
-from quorate.conversion.services import CLUSTER_GROUP, TARGET_FORMAT, convert_records, convert_snapshot, format_of
+from quorate.conversion.eventual_before_22 import convert_local_record
+from quorate.conversion.services import CLUSTER_GROUP, TARGET_FORMAT, convert_snapshot, format_of
 from quorate.conversion.source import Source, converting
 from quorate.storage.backup import CHUNK_BYTES, UNKNOWN_SIZE, BackupEncoder, BackupFile, BackupGroup, BackupInfo
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStream
@@ -49,8 +50,8 @@ def convert_backup(
                 output.writelines(_snapshot_frames(encoder, group, chunks))
         for first_group in info.local_bytes:
             with converting(f"an eventually consistent object in {path}"):
-                for record in convert_records(counted(backup.local_records(first_group)), source):
-                    output.writelines(encoder.local_record(first_group, record))
+                for record in counted(backup.local_records(first_group)):
+                    output.writelines(encoder.local_record(first_group, convert_local_record(record, source)))
         output.write(encoder.finish())
     return replace(info, header=header)
 

@@ -9,9 +9,7 @@ completes.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from contextlib import closing
-from functools import partial
 from typing import Any, Final
 
 from msgspec import json, msgpack
@@ -71,10 +69,10 @@ async def convert_directory(disk: Disk, segment_bytes: int, owner: tuple[str, in
     metadata = {group: kept.metadata for group, kept in wal.retention.items() if kept.metadata is not None}
     old_snapshots = [_intact_snapshot(disk, group, log) for group, log in wal.groups.items() if log.compacted.index]
     for group, log in wal.groups.items():
-        with converting(f"the log of group {group}"):
-            convert = _payload_conversion(group, metadata, source)
-            entries = tuple(Entry(each.index, each.term, convert(each.payload)) for each in log.entries)
-            wal.groups[group] = replace(log, entries=entries)
+        if group < _FIRST_LOCAL_GROUP and log.entries:  # The local logs need no conversion.
+            with converting(f"the log of group {group}"):
+                service = "cluster" if group == services.CLUSTER_GROUP else msgpack.decode(metadata[group])[1]
+                wal.groups[group] = replace(log, entries=tuple(_entry(each, service, source) for each in log.entries))
     if services.CLUSTER_GROUP in metadata:
         with converting("the list of groups in the WAL"):
             metadata[services.CLUSTER_GROUP] = membership.convert_metadata(metadata[services.CLUSTER_GROUP], source)
@@ -104,33 +102,20 @@ def _intact_snapshot(disk: Disk, group: int, log: RecoveredState) -> SnapshotInf
     raise CorruptSnapshotError("snapshots", 0, f"group {group} has no snapshot at index {log.compacted.index}")
 
 
-def _payload_conversion(group: int, metadata: dict[int, bytes], source: Source) -> Callable[[bytes], bytes]:
-    if group >= _FIRST_LOCAL_GROUP:
-        return lambda payload: msgpack.encode([*services.convert_records(msgpack.decode(payload), source)])
-    service = "cluster" if group == services.CLUSTER_GROUP else msgpack.decode(metadata[group])[1]
-
-    def convert(payload: bytes) -> bytes:
-        if not payload or is_configuration(payload):
-            return payload
-        time_ms, batches, version = msgpack.decode(payload)
-        if version != CONVERTIBLE_FORMAT:
-            raise ValueError(f"an entry has format {version}")
-        batches = [[*sender, services.convert_commands(service, commands, source)] for *sender, commands in batches]
-        return msgpack.encode([time_ms, batches, services.TARGET_FORMAT])
-
-    return convert
+def _entry(entry: Entry, service: str, source: Source) -> Entry:
+    if not entry.payload or is_configuration(entry.payload):
+        return entry
+    time_ms, batches, version = msgpack.decode(entry.payload)
+    if version != CONVERTIBLE_FORMAT:
+        raise ValueError(f"entry {entry.index} has format {version}")
+    batches = [[*sender, services.convert_commands(service, commands, source)] for *sender, commands in batches]
+    return Entry(entry.index, entry.term, msgpack.encode([time_ms, batches, services.TARGET_FORMAT]))
 
 
 async def _stage_snapshot(disk: Disk, info: SnapshotInfo, source: Source) -> SnapshotInfo:
-    convert = (
-        services.convert_records
-        if info.group >= _FIRST_LOCAL_GROUP
-        else partial(services.convert_snapshot, info.service)
-    )
-    with converting(info.path), closing(SnapshotStore(disk).open(info)) as chunks:
-        return await rebuild.stage_snapshot(
-            disk, info.group, info.index, info.term, info.service, convert(chunks, source)
-        )
+    with converting(info.path), closing(SnapshotStore(disk).open(info)) as old:
+        chunks = old if info.group >= _FIRST_LOCAL_GROUP else services.convert_snapshot(info.service, old, source)
+        return await rebuild.stage_snapshot(disk, info.group, info.index, info.term, info.service, chunks)
 
 
 def _tear_staged_wal(disk: Disk) -> None:

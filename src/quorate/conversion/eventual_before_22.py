@@ -7,7 +7,6 @@ equal entries must have only one encoding.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
 from functools import reduce
 from hashlib import blake2b
 from operator import xor
@@ -25,19 +24,17 @@ _MAX_SMALL_ENTRIES: Final = 128
 _decode_entries: Final = msgspec.msgpack.Decoder(dict[tuple[str, int], msgspec.Raw]).decode
 
 
-def convert_local_record(record: bytes, source: Source) -> Iterator[bytes]:
+def convert_local_record(record: bytes, source: Source) -> bytes:
     """Convert one record of a backup."""
     if source.format >= 22:
-        yield record
-        return
+        return record
     fields = decode(record, type=list[Any])
     if fields[:1] == [_LOAD_ROWS] and len(fields) == 5:
         fields[1] = [(key, _state(state)) for key, state in msgspec.convert(fields[1], list[tuple[bytes, bytes]])]
-        yield encode(fields)
-    elif fields[:2] == [_UPDATE, []] or fields[:1] in ([_SET_IDENTITY], [_SET_VIEWS]):
-        yield record
-    else:
-        raise ValueError("objects: a record of eventually consistent objects has an unknown layout")
+        return encode(fields)
+    if fields[:2] == [_UPDATE, []] or fields[:1] in ([_SET_IDENTITY], [_SET_VIEWS]):
+        return record
+    raise ValueError("objects: a record of eventually consistent objects has an unknown layout")
 
 
 def _state(state: bytes) -> bytes:

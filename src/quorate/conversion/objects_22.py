@@ -30,8 +30,8 @@ _RESULTS, _TASKS, _PREPARED = 1, 2, 5
 _COMMIT, _POSTPONE, _PREPARE, _ADOPT, _START_ATTEMPT = 1, 2, 12, 18, 22
 _UNCHANGED_COMMANDS: Final = frozenset({10, 11, 13, 14, 15, 16, 17, 19, 20, 21, 30, 40})
 
-_decode_chunk: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw, int]).decode
-_decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int, bytes]]).decode
+decode_chunk: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw, int]).decode
+decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int, bytes]]).decode
 
 
 def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]:
@@ -42,12 +42,12 @@ def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]
     # The header counts the bytes of results, so it waits for their table. Loaded rows need more memory than this.
     converted: deque[bytes] = deque()
     for chunk in chunks:
-        tag, data, table = _decode_chunk(chunk)
+        tag, data, table = decode_chunk(chunk)
         if table in (_RESULTS, _TASKS, _PREPARED):
-            rows = _decode_rows(data)
+            rows = decode_rows(data)
             new_rows = _rows(rows, {_RESULTS: _result, _TASKS: _task, _PREPARED: _prepare}[table])
             if table == _RESULTS:
-                header[_OPAQUE_BYTES] += _opaque_bytes(new_rows) - _opaque_bytes(rows)
+                header[_OPAQUE_BYTES] += opaque_bytes(new_rows) - opaque_bytes(rows)
             chunk = encode((tag, new_rows, table))
         converted.append(chunk)
     yield encode(header)
@@ -72,8 +72,8 @@ def convert_command(command: bytes, source: Source) -> bytes:
         _fields(fields, 6, "StartAttempt").append(None)  # node
     elif tag == _ADOPT:
         _fields(fields, 8, "Adopt")
-        fields[3] = _rows(_decode_rows(encode(fields[3])), _result)
-        fields[4] = _rows(_decode_rows(encode(fields[4])), _task)
+        fields[3] = _rows(decode_rows(encode(fields[3])), _result)
+        fields[4] = _rows(decode_rows(encode(fields[4])), _task)
     else:
         raise ValueError(f"objects: a command has the unknown tag {tag}")
     return _FORMAT_22_PREFIX + encode(fields)
@@ -89,7 +89,7 @@ def _rows(rows: list[tuple[bytes, int, bytes]], convert: Callable[[Any], Any]) -
     return [(key, revision, encode(convert(decode(data)))) for key, revision, data in rows]
 
 
-def _opaque_bytes(rows: list[tuple[bytes, int, bytes]]) -> int:
+def opaque_bytes(rows: list[tuple[bytes, int, bytes]]) -> int:
     return sum(len(data) for key, _, data in rows if key >= _OPAQUE_PREFIX)
 
 

@@ -20,6 +20,7 @@ from urllib.parse import unquote
 import msgspec
 from msgspec.msgpack import Ext, decode, encode
 
+from quorate.conversion.objects_22 import decode_chunk, decode_rows, opaque_bytes
 from quorate.conversion.source import Source
 
 _FIRST_SCHEMA: Final = 1
@@ -32,7 +33,6 @@ _ROW_COUNTS, _LOG_TIME, _EVICTED, _OPAQUE_BYTES, _CLOCK, _SHARD, _RECOVERY, _FEN
 """Positions in the header."""
 _OBJECTS, _RESULTS, _TASKS, _PREPARED, _TABLE_COUNT = 0, 1, 2, 5, 8
 _ALL_SLOTS: Final = ((0, 16_384, 1),)
-_OPAQUE_PREFIX: Final = b"\xff" * 6
 _PLAIN, _MARKED, _MARKER = 0, 1, 2
 _MARKER_DELAY_MS: Final = 5_000
 
@@ -42,9 +42,6 @@ _CALLBACK: Final = (b"{}", False)
 _TASK: Final = (None, _PLAIN, b"")
 _STORED_TASK: Final = (*_TASK, None, 0, False, False, None, False)
 _CACHED_RESULT: Final = (None, None, None, 0)
-
-_decode_chunk: Final = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw, int]).decode
-_decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int, bytes]]).decode
 
 
 def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]:
@@ -57,18 +54,18 @@ def convert_snapshot(chunks: Iterator[bytes], source: Source) -> Iterator[bytes]
     # The header counts task markers and the bytes of results, so it comes out only after all rows were read.
     converted: deque[bytes] = deque()
     for chunk in chunks:
-        tag, data, table = _decode_chunk(chunk)
+        tag, data, table = decode_chunk(chunk)
         if table == _OBJECTS and not has_schemas:
-            rows = [(key, revision, _state(key, state, source)) for key, revision, state in _decode_rows(data)]
+            rows = [(key, revision, _state(key, state, source)) for key, revision, state in decode_rows(data)]
         elif table == _RESULTS:
-            rows = [(key, revision, _result(result)) for key, revision, result in _decode_rows(data)]
-            header[_OPAQUE_BYTES] += _opaque_bytes(rows) - _opaque_bytes(_decode_rows(data))
+            rows = [(key, revision, _result(result)) for key, revision, result in decode_rows(data)]
+            header[_OPAQUE_BYTES] += opaque_bytes(rows) - opaque_bytes(decode_rows(data))
         elif table == _TASKS:
-            old_rows = _decode_rows(data)
+            old_rows = decode_rows(data)
             rows = [new for row in old_rows for new in _task_rows(*row, has_schemas)]
             header[_ROW_COUNTS][_TASKS] += len(rows) - len(old_rows)
         elif table == _PREPARED:
-            rows = [(key, revision, _prepare(row, has_schemas, source)) for key, revision, row in _decode_rows(data)]
+            rows = [(key, revision, _prepare(row, has_schemas, source)) for key, revision, row in decode_rows(data)]
         else:
             converted.append(chunk)
             continue
@@ -103,10 +100,6 @@ def _header(old: list[Any]) -> list[Any]:
     header[_RECOVERY] = _padded(header[_RECOVERY], 0, (0, 0, 0, None, None, (), 0, 0), "the state of a recovery")
     header[_FENCE] = _padded(header[_FENCE], 0, (0, (), (), ()), "the fence")
     return header
-
-
-def _opaque_bytes(rows: list[tuple[bytes, int, bytes]]) -> int:
-    return sum(len(data) for key, _, data in rows if key >= _OPAQUE_PREFIX)
 
 
 def _result(data: bytes) -> bytes:

@@ -1,8 +1,8 @@
-"""Lists the conversion steps of each service, and applies them to snapshots, commands and local records."""
+"""Lists the conversion steps of each service, and applies them to snapshots and commands."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final
@@ -12,7 +12,6 @@ from msgspec import msgpack
 from quorate.conversion import (
     consul,
     etcd,
-    eventual_before_22,
     membership,
     objects_22,
     objects_before_22,
@@ -42,9 +41,6 @@ _COMMAND_STEPS: Final[Mapping[str, Callable[[bytes, Source], bytes]]] = MappingP
     {"cluster": membership.convert_command, "objects": objects_22.convert_command}
 )
 """The services whose commands of format 22 differ from those of format 26."""
-_RECORD_STEPS: Final[tuple[Callable[[bytes, Source], Iterable[bytes]], ...]] = (
-    eventual_before_22.convert_local_record,
-)
 
 
 def format_of(snapshot_header: bytes) -> int:
@@ -69,12 +65,3 @@ def convert_commands(service: str, commands: list[bytes], source: Source) -> lis
     """Convert a batch of commands in a log entry of format 22."""
     step = _COMMAND_STEPS.get(service)
     return commands if step is None else [step(command, source) for command in commands]
-
-
-def convert_records(records: Iterable[bytes], source: Source) -> Iterator[bytes]:
-    """Convert the local records of eventually consistent objects."""
-    for record in records:
-        converted = [record]
-        for step in _RECORD_STEPS:
-            converted = [new for old in converted for new in step(old, source)]
-        yield from converted

@@ -306,7 +306,11 @@ class ScalarCodec(TypeCodec):
         )
 
     def decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
-        return plain if type(plain) in self._plain_types else super().decode(plain, decoded)
+        if type(plain) in self._plain_types:
+            return plain
+        if type(plain) is bool and int in self._plain_types:  # Up to format 15, objects could store one as a number.
+            return int(plain)
+        return super().decode(plain, decoded)
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
         if type(value) is int and not MIN_INT <= value <= MAX_INT:

@@ -86,6 +86,16 @@ def test_states_keep_their_versions_and_shared_values(version: int) -> None:
     assert state_part("cart", state_of(store, b"cart\0c1")).number == 1
 
 
+def test_bool_that_was_stored_as_a_number_is_read_as_one() -> None:
+    class Tally(quorate.Object):
+        count: int = 0
+        history: list[int] = []
+
+    state = encode([1, 1, {"count": True, "history": [2, False]}])
+    tally = object_type_of(Tally).decode_state("a", 1, state)
+    assert repr((tally.count, tally.history)) == "(1, [2, 0])"
+
+
 def test_ambiguous_shared_value_is_reported_and_never_guessed() -> None:
     reports: list[str] = []
     store = load(3, reports)
@@ -129,8 +139,7 @@ def test_eventual_states_get_their_only_encoding(version: int) -> None:
     old, new = ObjectTable(), ObjectTable()
     for record in SAMPLES[version][1]:
         old.replay(record)
-        for converted in convert_local_record(record, Source(version, pytest.fail)):
-            new.replay(converted)
+        new.replay(convert_local_record(record, Source(version, pytest.fail)))
     assert dict(new.rows()) == {key: encode_entries(decode_entries(state)) for key, state in old.rows()}
     assert sorted(is_large(state) for _, state in new.rows()) == [False, False, True]
 
