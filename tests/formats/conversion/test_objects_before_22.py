@@ -89,11 +89,11 @@ def test_states_keep_their_versions_and_shared_values(version: int) -> None:
 def test_bool_that_was_stored_as_a_number_is_read_as_one() -> None:
     class Tally(quorate.Object):
         count: int = 0
-        history: list[int] = []
+        history: tuple[int, ...] = ()
 
     state = encode([1, 1, {"count": True, "history": [2, False]}])
     tally = object_type_of(Tally).decode_state("a", 1, state)
-    assert repr((tally.count, tally.history)) == "(1, [2, 0])"
+    assert repr((tally.count, tally.history)) == "(1, (2, 0))"
 
 
 def test_ambiguous_shared_value_is_reported_and_never_guessed() -> None:
