@@ -12,7 +12,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from quorate.conversion.objects_22 import convert_command, convert_snapshot
+from quorate.conversion.objects_22 import convert_command
+from quorate.conversion.services import convert_commands, convert_snapshot
 from quorate.conversion.source import Source
 from quorate.services.objects.store.store import ObjectsStore
 
@@ -26,7 +27,8 @@ EXCERPTS = msgspec.msgpack.decode(
 def load(chunks: list[bytes]) -> ObjectsStore:
     store = ObjectsStore()
     loader = store.restore()
-    for chunk in convert_snapshot(iter(chunks), SOURCE):
+    _, *converted = convert_snapshot("objects", iter([msgspec.msgpack.encode([0, None, 22]), *chunks]), SOURCE)
+    for chunk in converted:
         loader.feed(chunk)
     loader.finish()
     return store
@@ -37,7 +39,7 @@ def test_replica_that_replays_the_log_equals_one_with_a_later_snapshot(index: in
     before, entries, after = EXCERPTS[index]
     store = load(before)
     for time_ms, commands, old_results in entries:
-        results = store.apply([convert_command(command, SOURCE) for command in commands], time_ms)
+        results = store.apply(convert_commands("objects", commands, SOURCE), time_ms)
         assert [each if isinstance(each, int) else each.reason.name for each in results] == old_results
     assert [*store.snapshot()] == [*load(after).snapshot()]
 
