@@ -10,31 +10,53 @@ ports, which must be free, and saves the backup. The script prints the best time
 from __future__ import annotations
 
 import argparse
-import asyncio
+import json
 import os
+import resource
 import subprocess
 import sys
 import tempfile
 import time
+from base64 import b64encode
+from collections.abc import Iterable
 from pathlib import Path
+from urllib.request import Request, urlopen
+
+from kazoo.client import KazooClient
 
 import quorate
 from quorate.conversion.backup import convert_backup
 
-URLS = {"etcd": "127.0.0.1:2379", "zookeeper": "zookeeper://127.0.0.1:2181", "consul": "consul://127.0.0.1:8500"}
 VALUE = b"v" * 100
-WRITERS = 200
+BATCH = 50
 RUNS = 3
 
 
-async def write_keys(url: str, keys: int) -> None:
-    async with quorate.AsyncClient(url, timeout=120) as client:
+def write_etcd(batches: Iterable[list[str]]) -> None:
+    with quorate.Client("127.0.0.1:2379") as client:
+        for keys in batches:
+            with client.transaction() as transaction:
+                for key in keys:
+                    transaction.put(key, VALUE)
 
-        async def write(first: int) -> None:
-            for number in range(first, keys, WRITERS):
-                await client.put(f"/bench-{number:09}", VALUE)
 
-        await asyncio.gather(*map(write, range(WRITERS)))
+def write_zookeeper(batches: Iterable[list[str]]) -> None:
+    client = KazooClient("127.0.0.1:2181")
+    client.start()
+    for keys in batches:
+        with client.transaction() as transaction:
+            for key in keys:
+                transaction.create(f"/{key}", VALUE)
+    client.stop()
+
+
+def write_consul(batches: Iterable[list[str]]) -> None:
+    for keys in batches:
+        body = [{"KV": {"Verb": "set", "Key": key, "Value": b64encode(VALUE).decode()}} for key in keys]
+        urlopen(Request("http://127.0.0.1:8500/v1/txn", json.dumps(body).encode(), method="PUT")).close()
+
+
+WRITERS = {"etcd": write_etcd, "zookeeper": write_zookeeper, "consul": write_consul}
 
 
 def save_old_backup(python: str, directory: Path, service: str, keys: int) -> None:
@@ -42,7 +64,7 @@ def save_old_backup(python: str, directory: Path, service: str, keys: int) -> No
     with subprocess.Popen([*command, "up", "--nodes", "1"], cwd=directory, stdout=subprocess.PIPE, text=True) as up:
         try:
             assert up.stdout is not None and any("Ctrl-C" in line for line in up.stdout), "the old node did not start"
-            asyncio.run(write_keys(URLS[service], keys))
+            WRITERS[service]([f"bench-{first + each:09}" for each in range(BATCH)] for first in range(0, keys, BATCH))
             subprocess.run([*command, "snapshot", "save", "old"], cwd=directory, check=True, stdout=subprocess.DEVNULL)
         finally:
             up.terminate()
@@ -57,13 +79,14 @@ def restore(backup: Path, data: str) -> tuple[float, float]:
     )
     _, process.returncode, usage = os.wait4(process.pid, 0)
     assert process.returncode == 0, "the restore failed"
+    assert usage.ru_maxrss > resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, "the peak was inherited: use more keys"
     return time.monotonic() - started, usage.ru_maxrss / 1024
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("old_python")
-    parser.add_argument("--service", choices=URLS, default="etcd")
+    parser.add_argument("--service", choices=WRITERS, default="etcd")
     parser.add_argument("--keys", type=int, default=500_000)
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
