@@ -17,6 +17,8 @@ import pytest
 
 import quorate
 from quorate.cli.common.cluster_dir import locked_directory, remove_cluster
+from quorate.cli.common.data_format import check_configured_format
+from quorate.cli.common.errors import InvalidConfigError
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.net.peer.handshake import parse_probe_reply
 from quorate.net.peer.handshake_messages import HandshakeError
@@ -137,6 +139,21 @@ def test_embedded_nodes_refuse_old_data_and_change_nothing(old: Path) -> None:
     with pytest.raises(quorate.CannotStart, match=COMMANDS), quorate.Server(old / DATA):
         pass
     assert contents_of(old) == before
+
+
+@pytest.mark.parametrize(
+    ("lines", "options"),
+    [
+        ('[admin]\noperators = "tokens"', " --token-file {old}/tokens"),
+        ('[tls]\nca = "ca.pem"', " --ca {old}/ca.pem --cert OPERATOR.pem --key OPERATOR.key"),
+        ('listen = "anywhere"\nadmin = 1', ""),
+    ],
+)
+def test_save_command_of_the_refusal_has_the_credentials(old: Path, lines: str, options: str) -> None:
+    (old / "node.toml").write_text(f'data = "{DATA}"\n{lines}')
+    with pytest.raises(InvalidConfigError) as refusal:
+        check_configured_format(old / "node.toml", None)
+    assert f"--endpoint 127.0.0.1:4181{options.format(old=old)}\n" in refusal.value.message
 
 
 def test_fresh_deletes_an_old_cluster(old: Path) -> None:

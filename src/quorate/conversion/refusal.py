@@ -33,12 +33,15 @@ def check_convertible(
     if version not in _COMMITS:
         format_version.check("the data directory", version, CONVERTIBLE_FORMAT, *format_version.runnable())
         return
-    admin, endpoint = settings.get("admin", {}), settings.get("listen", {}).get("admin")
+    admin, listen, tls = (each if type(each) is dict else {} for each in map(settings.get, ("admin", "listen", "tls")))
+    endpoint, directory = listen.get("admin"), (config_file or Path()).parent
     save = ["quorate", "snapshot", "save", "old.quorate", "--endpoint", endpoint or "127.0.0.1:4181"]
     if token_file is not None and token_file.exists():
         save += ["--token-file", str(token_file)]
     elif name := admin.get("operator_token_file") or admin.get("operators"):
-        save += ["--token-file", str((config_file or Path()).parent / name)]
+        save += ["--token-file", str(directory / str(name))]
+    if ca := tls.get("ca"):
+        save += ["--ca", str(directory / str(ca)), "--cert", "OPERATOR.pem", "--key", "OPERATOR.key"]
     peer = identity["addresses"].get(str(node), "127.0.0.1:3181")
     restore = ["quorate", "snapshot", "restore", "old.quorate", "--data", "restored", "--node", node, "--peer", peer]
     if config_file is not None:

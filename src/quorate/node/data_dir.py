@@ -26,7 +26,7 @@ from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity, IdentityMismatchError, is_old_directory
 from quorate.storage.datadir.quarantine import has_quarantined_member, quarantine_at_next_start
-from quorate.storage.disk.api import Disk
+from quorate.storage.disk.api import Disk, DiskFullError
 from quorate.storage.snapshots import CorruptSnapshotError, SnapshotStore
 from quorate.storage.wal.errors import WalSyncError
 from quorate.storage.wal.log import WriteAheadLog
@@ -92,9 +92,10 @@ async def convert_if_old(config: NodeConfig, disk: Disk) -> None:
     try:
         archive_dir = await convert_directory(disk, config.storage.segment_bytes, (config.cluster, config.node))
     except (OSError, WalSyncError) as error:
+        advice = ". It needs free space for a second copy of the data" if isinstance(error, DiskFullError) else ""
         raise OSError(
-            f"the conversion of the data directory failed: {error}. Nothing is lost, and the next start finishes it. "
-            "It needs free space for a second copy of the data"
+            f"the conversion of the data directory failed: {error}. Nothing is lost, and the next start finishes "
+            f"it{advice}"
         ) from error
     _log.warning(
         "converted the data directory; its old files are in %s, which you can delete once the cluster works (see %s)",

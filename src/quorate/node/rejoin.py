@@ -34,7 +34,7 @@ async def start_node(config: NodeConfig, disk: Disk, create_node: Callable[[Node
     """Create and start a node. If its data is corrupt, quarantine the data and retry with an empty directory.
 
     If `config` does not specify a protocol, the retry uses that of the quarantined directory. An old directory is
-    converted first. If that one is corrupt, it is refused and not quarantined, so that its own release still finds it.
+    converted first. If its WAL or a snapshot is corrupt, it is refused, so that its own release still finds it.
 
     Raises one of `CORRUPTION_ERRORS` if the node cannot be resynced (see `can_resync`), and any other error of `Node`
     or `Node.start`.

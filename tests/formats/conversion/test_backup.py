@@ -75,6 +75,19 @@ def test_intact_backup_with_unknown_contents_is_refused(
 
 @pytest.mark.integration
 @pytest.mark.processes
+def test_sigterm_deletes_the_converted_copy(backup: Path) -> None:
+    code = (
+        "import pathlib, signal, sys; from quorate.cli.ops.backup_source import open_backup\n"
+        "with open_backup(pathlib.Path(sys.argv[1])) as (copy, _, _):\n"
+        "    print(copy, flush=True); signal.raise_signal(signal.SIGTERM)"
+    )
+    result = subprocess.run([sys.executable, "-c", code, backup], capture_output=True, text=True, check=False)
+    temporary = backup.parent / "tmp"
+    assert result.returncode and result.stdout.startswith(str(temporary)) and not [*temporary.iterdir()]
+
+
+@pytest.mark.integration
+@pytest.mark.processes
 def test_full_disk_changes_nothing_and_second_restore_shows_a_progress_bar(backup: Path) -> None:
     directory, original = backup.parent, backup.read_bytes()
     limit = 'ulimit -f 8 && PYTHONDONTWRITEBYTECODE=1 exec "$@"'  # The limit would truncate cached modules too.

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory, gettempdir
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from quorate.cli.common.errors import CliError
@@ -39,8 +40,7 @@ def open_backup(file: Path) -> Iterator[tuple[Path, BackupInfo, RecoverySource]]
                 with spinner(sys.stderr, f"verifying {file} ..."):
                     info = inspect(file)
             except OldBackupError:
-                path = Path(stack.enter_context(TemporaryDirectory(prefix="quorate-")), file.name)
-                info = _convert(file, path)
+                path, info = _convert(file, stack)
             with spinner(sys.stderr, f"loading {file} ..."):
                 source = inspect_backup(path)
         except UnknownFormatError as error:
@@ -54,9 +54,12 @@ def open_backup(file: Path) -> Iterator[tuple[Path, BackupInfo, RecoverySource]]
         yield path, info, source
 
 
-def _convert(file: Path, copy: Path) -> BackupInfo:
+def _convert(file: Path, stack: ExitStack) -> tuple[Path, BackupInfo]:
+    """Return a converted copy, which `stack` deletes, and the description of the original."""
     from quorate.conversion.backup import convert_backup
 
+    # The copy has all of the cluster's secrets, so SIGTERM must delete it too.
+    stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
     notes: list[str] = []
     with ProgressDisplay(sys.stderr) as display:
 
@@ -64,13 +67,14 @@ def _convert(file: Path, copy: Path) -> BackupInfo:
             display.update(lambda: f"converting {file}: {format_bytes(done)} of {format_bytes(total)}", done, total)
 
         try:
+            copy = Path(stack.enter_context(TemporaryDirectory(prefix="quorate-")), file.name)
             with copy.open("xb") as output:
                 info = convert_backup(file, output, notes.append, on_progress)
         except OSError as error:
             raise CliError(
-                f"cannot convert {file} in {gettempdir()}: {error.strerror}. Nothing was changed. The converted copy "
-                "needs about the size of the backup; set TMPDIR to use another directory."
+                f"cannot convert {file}: {error.strerror}. Nothing was changed. The temporary copy needs about the "
+                "size of the backup; set TMPDIR to use another directory."
             ) from error
     for note in dict.fromkeys(notes):
         echo(f"warning: {note}", err=True)
-    return info
+    return copy, info

@@ -663,7 +663,7 @@ def format_next_steps(recovery: RecoveryResult, data_dir: Path, template: NodeCo
         security_note = (
             "These settings require client certificates."
             if "tls" in settings
-            else "WARNING: these settings require no credentials, and data of format 26 records no required ones.\n"
+            else "WARNING: these settings require no credentials, and data before format 27 records no required ones.\n"
             "Every user of this machine can read and change all data that the cluster does not protect by itself."
         )
         note = (
