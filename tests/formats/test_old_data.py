@@ -146,6 +146,7 @@ def test_embedded_nodes_refuse_old_data_and_change_nothing(old: Path) -> None:
     [
         ('[admin]\noperators = "tokens"', " --token-file {old}/tokens"),
         ('[tls]\nca = "ca.pem"', " --ca {old}/ca.pem --cert OPERATOR.pem --key OPERATOR.key"),
+        ('[listen]\nadmin = "0.0.0.0:4181"', ""),
         ('listen = "anywhere"\nadmin = 1', ""),
     ],
 )

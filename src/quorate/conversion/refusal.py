@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,6 +16,8 @@ from quorate.conversion.directory import CONVERTIBLE_FORMAT, old_identity
 _COMMITS: Final = MappingProxyType(
     {3: "8b94893, a9374b5 or 5652e788", **dict.fromkeys(range(4, 10), "5652e788"), 15: "6a764fd7"}
 )
+_UNUSED_PEER: Final = "127.0.0.1:1"
+"""The peer address of `quorate.Server`."""
 
 
 def check_convertible(
@@ -34,22 +37,26 @@ def check_convertible(
         format_version.check("the data directory", version, CONVERTIBLE_FORMAT, *format_version.runnable())
         return
     admin, listen, tls = (each if type(each) is dict else {} for each in map(settings.get, ("admin", "listen", "tls")))
+    peer = identity["addresses"].get(str(node), _UNUSED_PEER)
+    peer = "127.0.0.1:3181" if peer == _UNUSED_PEER else peer
     endpoint, directory = listen.get("admin"), (config_file or Path()).parent
-    save = ["quorate", "snapshot", "save", "old.quorate", "--endpoint", endpoint or "127.0.0.1:4181"]
+    # A certificate is valid for the node's own host, and not for a wildcard.
+    address = re.sub(r"^(0\.0\.0\.0|\[::\])(?=:)", peer.rpartition(":")[0], str(endpoint or "127.0.0.1:4181"))
+    save = ["quorate", "snapshot", "save", "old.quorate", "--endpoint", address]
     if token_file is not None and token_file.exists():
         save += ["--token-file", str(token_file)]
     elif name := admin.get("operator_token_file") or admin.get("operators"):
         save += ["--token-file", str(directory / str(name))]
     if ca := tls.get("ca"):
         save += ["--ca", str(directory / str(ca)), "--cert", "OPERATOR.pem", "--key", "OPERATOR.key"]
-    peer = identity["addresses"].get(str(node), "127.0.0.1:3181")
     restore = ["quorate", "snapshot", "restore", "old.quorate", "--data", "restored", "--node", node, "--peer", peer]
     if config_file is not None:
         restore += ["--config", config_file]
+    how = "as before" if endpoint else "with an admin port, as the page below explains for embedded nodes"
     raise format_version.UnknownFormatError(
         f"the data directory has format {version}, which this release opens through a backup. Nothing was changed.\n"
-        f"With the release that wrote it (commit {_COMMITS[version]}), start the cluster as before"
-        f"{'' if endpoint else ', with an admin address'}, and run:\n\n  {shlex.join(map(str, save))}\n\n"
+        f"With the release that wrote it (commit {_COMMITS[version]}), start the cluster {how}, and run:"
+        f"\n\n  {shlex.join(map(str, save))}\n\n"
         f"Stop that cluster. Then run, with this release:\n\n  {shlex.join(map(str, restore))}\n\n"
         f"It prints how to start the new cluster (see {docs_link('operations/upgrade.md#data-of-formats-before-26')})"
     )

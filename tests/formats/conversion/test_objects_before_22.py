@@ -20,9 +20,11 @@ import quorate
 from quorate.conversion import objects_22, objects_before_22
 from quorate.conversion.eventual_before_22 import convert_local_record
 from quorate.conversion.source import Source
+from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import SchemaMismatchError, object_type_of
 from quorate.objects.protocol.eventual import decode_entries, encode_entries, is_large
 from quorate.objects.protocol.schema_parts import state_part
+from quorate.objects.worker.history import SchemaHistory
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, CachedResult, Resolve, StoredTask, TaskRole
 from quorate.services.objects.store.store import ObjectsStore
@@ -94,6 +96,31 @@ def test_bool_that_was_stored_as_a_number_is_read_as_one() -> None:
     state = encode([1, 1, {"count": True, "history": [2, False]}])
     tally = object_type_of(Tally).decode_state("a", 1, state)
     assert repr((tally.count, tally.history)) == "(1, (2, 0))"
+
+
+def test_object_of_an_earlier_version_is_never_read_without_its_upgrade() -> None:
+    def define(has_upgrade: bool) -> type[quorate.Object]:
+        class Price(quorate.Object, version=2):
+            cents: int = 0
+
+            if has_upgrade:
+
+                @classmethod
+                def __upgrade__(cls, state: dict[str, Any], version: int) -> None:
+                    state["cents"] *= 100
+
+        return Price
+
+    def read(*releases: type[quorate.Object]) -> Any:
+        schemas = [UserCode([each]).schema for each in releases]
+        price = object_type_of(releases[-1])
+        formats = SchemaHistory(schemas[-1], schemas).formats(price)
+        return price.decode_state("a", 1, encode([1, 1, {"cents": 3}]), formats)
+
+    assert read(define(True)).cents == 300
+    assert read(define(False)).cents == 3  # This class has never needed one.
+    with pytest.raises(SchemaMismatchError, match="no __upgrade__"):
+        read(define(True), define(False))
 
 
 def test_ambiguous_shared_value_is_reported_and_never_guessed() -> None:

@@ -128,6 +128,10 @@ class StateFormats:
         """Return the codec for the states of a schema. Raises `NewerSchema` or `SchemaMismatchError`."""
         return self._codec
 
+    def needs_upgrade(self, number: int, version: int) -> bool:
+        """Return whether the code of a schema already needed its `__upgrade__` for a state of this class version."""
+        return False
+
     def add_omitted_fields(self, number: int, state: PlainState) -> None:
         """Complete a state of an older class version with the fields that this version gained after that schema."""
 
@@ -521,6 +525,8 @@ class ObjectType(Generic[O]):
         try:
             if version == self.version:
                 fields = codec.decode(bytes(stored.fields))
+            elif not self.has_upgrade and formats.needs_upgrade(stored.schema, version):
+                raise SerializationError("the class has no __upgrade__() any more")
             else:
                 load = partial(stored.to_plain, formats, edit)
                 fields = formats.migrate(stored.schema, load, partial(self._upgrade_fields, key, version))

@@ -227,6 +227,11 @@ class _StateHistory(StateFormats):
             )
             raise SchemaMismatchError(summary, problem)
 
+    def needs_upgrade(self, number: int, version: int) -> bool:
+        # The objects from before schemas had numbers all have the first one, whatever their class version.
+        state = self._states.get(number)
+        return state is not None and state.has_upgrade and version < state.version
+
     def add_omitted_fields(self, number: int, state: PlainState) -> None:
         if number not in self._states:
             return
