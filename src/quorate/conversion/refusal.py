@@ -52,7 +52,7 @@ def check_convertible(
     restore = ["quorate", "snapshot", "restore", "old.quorate", "--data", "restored", "--node", node, "--peer", peer]
     if config_file is not None:
         restore += ["--config", config_file]
-    how = "as before" if endpoint else "with an admin port, as the page below explains for embedded nodes"
+    how = "as before" if endpoint or config_file else "with an admin port (for an embedded node, see the page below)"
     raise format_version.UnknownFormatError(
         f"the data directory has format {version}, which this release opens through a backup. Nothing was changed.\n"
         f"With the release that wrote it (commit {_COMMITS[version]}), start the cluster {how}, and run:"
