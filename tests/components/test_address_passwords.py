@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 import traceback
 from collections.abc import Callable
@@ -73,6 +74,7 @@ def mistyped(scheme: str, *, every_pair: bool = True) -> list[str]:
 
 
 def leaks(output: str) -> bool:
+    output = re.sub(r" at 0x[0-9a-f]+>", ">", output)  # A memory address can contain the digits by chance.
     return any(part in output for part in ("hunter", "sesame", "4711"))
 
 

@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.common.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
+from quorate.conversion.directory import convert_directory
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.storage.datadir.metadata import (
@@ -22,6 +23,7 @@ from quorate.storage.datadir.metadata import (
     compute_cluster_id,
     is_cluster_id,
     is_incarnation,
+    is_old_directory,
 )
 from quorate.storage.disk.api import DiskFullError
 from tests.support.storage.crashed_disks import after_kill, after_power_loss
@@ -220,7 +222,8 @@ def test_unsupported_format_error_names_versions_and_remedy(version: int, advice
     with pytest.raises(
         UnknownFormatError, match=rf"format {version}, but Quorate .* reads format.* {NEWEST}\..*{advice}"
     ):
-        Identity.load(disk)
+        assert is_old_directory(disk)
+        asyncio.run(convert_directory(disk, 1 << 16))
 
 
 def test_bit_flip_in_format_number_is_reported_as_corruption() -> None:
