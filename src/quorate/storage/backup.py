@@ -44,7 +44,6 @@ from quorate.storage.disk import fsync
 from quorate.storage.disk.api import Disk
 from quorate.storage.rebuild import STAGED_SNAPSHOTS_DIR, discard_staged
 from quorate.storage.snapshots import (
-    FORMAT_VERSION,
     CorruptSnapshotError,
     ReadableFile,
     SnapshotInfo,
@@ -493,7 +492,7 @@ class BackupFile:
             raise self._corruption_error(self._first_chunk_offsets[group.group], str(error)) from error
         info = SnapshotInfo(group.group, group.index, group.term, group.service, group.size_bytes, path)
         try:
-            yield from read_slices(_SnapshotView(self, group), info, path, 1 if self._old_versions else FORMAT_VERSION)
+            yield from read_slices(_SnapshotView(self, group), info, path, [1] if self._old_versions else [])
         except CorruptSnapshotError as error:
             offset = self._file_offset(group, error.offset)
             reason = f"the snapshot of group {group.group} was already corrupt when the backup was made: {error.reason}"

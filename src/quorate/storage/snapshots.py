@@ -445,9 +445,7 @@ class _SequentialReader:
         return data
 
 
-def read_slices(
-    file: ReadableFile, info: SnapshotInfo, path: str, oldest_version: int = FORMAT_VERSION
-) -> Iterator[bytes]:
+def read_slices(file: ReadableFile, info: SnapshotInfo, path: str, old_versions: Iterable[int] = ()) -> Iterator[bytes]:
     """Yield the slices of a snapshot file, verifying each one. `path` is used only in error messages.
 
     All format versions share the same header layout, so an unknown version can be distinguished from corruption.
@@ -463,7 +461,7 @@ def read_slices(
     crc = crc32c(header)
     if magic != _MAGIC or reader.read_exactly(_CRC.size) != _CRC.pack(crc):
         raise CorruptSnapshotError(path, 0, "the header is corrupt")
-    format_version.check(path, version, *range(oldest_version, FORMAT_VERSION + 1))
+    format_version.check(path, version, *old_versions, FORMAT_VERSION)
     header_fields = (group, index, term, service.rstrip(b"\0").decode("ascii", "replace"))
     if header_fields != (info.group, info.index, info.term, info.service):
         raise CorruptSnapshotError(
