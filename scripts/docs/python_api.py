@@ -54,7 +54,7 @@ API_PACKAGES: Final = (
 ITERATOR_WRAPPERS: Final = frozenset({"blocking_iterator", "blocking_page_iterator"})
 WRAPPERS: Final = frozenset({"blocking", "passthrough", "wrapping", *ITERATOR_WRAPPERS})
 """The functions of `quorate.client.concurrency.sync_wrapper` that turn an asynchronous method into a blocking one."""
-GUARANTEES_LINK: Final = re.compile(r"\s+See\s+`quorate\.client\.recipes\.\w+`\s+for\s+the\s+guarantees\.")
+GUARANTEES_LINK: Final = re.compile(r"\s+See\s+`quorate\.client\.(?:recipes|jobs)\.\w+`\s+for\s+the\s+guarantees\.")
 EXAMPLE: Final = re.compile(r"^Example:\n((?: {4}.*\n?|\n)+)", re.MULTILINE)
 CODE_BLOCK_OR_NAME: Final = re.compile(r"```.*?```|(?<!\[)`(?:quorate\.)?([A-Z]\w+)(\.\w+)?`", re.DOTALL)
 

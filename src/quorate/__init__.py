@@ -21,6 +21,17 @@ from quorate._version import __version__ as __version__
 
 if TYPE_CHECKING:
     from quorate.client.async_client import AsyncClient
+    from quorate.client.jobs.job import AsyncJob, Job
+    from quorate.client.jobs.queue import (
+        AsyncQueue,
+        DeadLetter,
+        DedupId,
+        JobRequest,
+        PartiallyEnqueued,
+        Queue,
+        QueueCounts,
+        QueueEmpty,
+    )
     from quorate.client.kv.lease import AsyncLease, Lease, LeaseLike
     from quorate.client.kv.transaction import AsyncKVTransaction, KVTransaction, LockLike
     from quorate.client.kv.watch import AsyncWatch, Watch
@@ -42,18 +53,7 @@ if TYPE_CHECKING:
     from quorate.client.recipes.discovery import AsyncRegistration, AsyncService, Instance, Registration, Service
     from quorate.client.recipes.double_barrier import AsyncDoubleBarrier, DoubleBarrier
     from quorate.client.recipes.election import AsyncElection, Election, Leader
-    from quorate.client.recipes.job import AsyncJob, Job
     from quorate.client.recipes.lock import AsyncLock, Lock
-    from quorate.client.recipes.queue import (
-        AsyncQueue,
-        DeadLetter,
-        DedupId,
-        JobRequest,
-        PartiallyEnqueued,
-        Queue,
-        QueueCounts,
-        QueueEmpty,
-    )
     from quorate.client.recipes.rate_limiter import AsyncLimiter, Limiter, RateLimitResult
     from quorate.client.recipes.rwlock import AsyncReadWriteLock, AsyncRWLockHandle, ReadWriteLock, RWLockHandle
     from quorate.client.recipes.semaphore import AsyncPermit, AsyncSemaphore, Permit, Semaphore
@@ -135,9 +135,9 @@ _NAMES_BY_MODULE = MappingProxyType(
         ),
         "quorate.client.recipes.double_barrier": ("AsyncDoubleBarrier", "DoubleBarrier"),
         "quorate.client.recipes.election": ("AsyncElection", "Election", "Leader"),
-        "quorate.client.recipes.job": ("AsyncJob", "Job"),
+        "quorate.client.jobs.job": ("AsyncJob", "Job"),
         "quorate.client.recipes.lock": ("AsyncLock", "Lock"),
-        "quorate.client.recipes.queue": (
+        "quorate.client.jobs.queue": (
             "AsyncQueue",
             "DeadLetter",
             "DedupId",

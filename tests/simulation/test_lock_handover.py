@@ -13,7 +13,7 @@ import pytest
 
 from quorate.client.async_client import AsyncClient
 from quorate.client.etcd.client import EtcdClient
-from quorate.client.recipes.job import AsyncJob
+from quorate.client.jobs.job import AsyncJob
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.lock import AsyncZnodeLock

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from quorate.client.jobs.queue import AsyncQueue
 from quorate.client.kv.keys import AsyncKVClient
 from quorate.client.recipes.barrier import AsyncBarrier
 from quorate.client.recipes.config import AsyncConfig
@@ -14,7 +15,6 @@ from quorate.client.recipes.discovery import AsyncRegistration, AsyncService
 from quorate.client.recipes.double_barrier import AsyncDoubleBarrier
 from quorate.client.recipes.election import AsyncElection
 from quorate.client.recipes.lock import AsyncLock
-from quorate.client.recipes.queue import AsyncQueue
 from quorate.client.recipes.rate_limiter import AsyncLimiter
 from quorate.client.recipes.rwlock import AsyncReadWriteLock
 from quorate.client.recipes.semaphore import AsyncSemaphore

@@ -8,6 +8,7 @@ from typing import Any, Self, Unpack
 from quorate.client.async_client import AsyncClient
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
+from quorate.client.jobs.queue import Queue
 from quorate.client.kv.lease import Lease
 from quorate.client.kv.transaction import KVTransaction
 from quorate.client.kv.watch import Watch
@@ -19,7 +20,6 @@ from quorate.client.recipes.discovery import Registration, Service
 from quorate.client.recipes.double_barrier import DoubleBarrier
 from quorate.client.recipes.election import Election
 from quorate.client.recipes.lock import Lock
-from quorate.client.recipes.queue import Queue
 from quorate.client.recipes.rate_limiter import Limiter
 from quorate.client.recipes.rwlock import ReadWriteLock
 from quorate.client.recipes.semaphore import Semaphore

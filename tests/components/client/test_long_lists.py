@@ -10,8 +10,8 @@ import pytest
 
 import quorate
 from quorate.client.consul.kv_adapter import ConsulKVClient
+from quorate.client.jobs.upkeep import TAKE_BATCH_SIZE
 from quorate.client.kv.keys import SCAN_PAGE_SIZE
-from quorate.client.recipes.job_transitions import TAKE_BATCH_SIZE
 from quorate.client.twophase.decision_log import PAGE_KEYS, DecisionLog
 from quorate.client.zookeeper.kv_adapter import READ_BATCH_SIZE, ZooKeeperKVClient
 from tests.support.client.recipe_helpers import TIMEOUT_S, revoke_session

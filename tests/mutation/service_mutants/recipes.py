@@ -9,8 +9,9 @@ from tests.mutation.mutant import Change, Check, Mutant
 _CAS_LOOP: Final = "quorate.client.shared.cas_loop"
 _PREFIX_CACHE: Final = "quorate.client.shared.prefix_cache"
 _LOCK_BASE: Final = "quorate.client.recipes.lock_base"
-_JOB: Final = "quorate.client.recipes.job"
-_JOB_TRANSITIONS: Final = "quorate.client.recipes.job_transitions"
+_JOB: Final = "quorate.client.jobs.job"
+_JOB_TRANSITIONS: Final = "quorate.client.jobs.transitions"
+_JOB_UPKEEP: Final = "quorate.client.jobs.upkeep"
 _RATE_LIMITER: Final = "quorate.client.recipes.rate_limiter"
 _WAIT_QUEUE: Final = "quorate.client.recipes.wait_queue"
 _EXACTLY_ONCE: Final = "quorate.client.shared.exactly_once"
@@ -152,7 +153,7 @@ MUTANTS: Final = (
         "job_taken_from_living_worker",
         "A worker keeps its job while its session lives: other workers reclaim the job immediately",
         Change(
-            _JOB_TRANSITIONS,
+            _JOB_UPKEEP,
             "result=Compare.EQUAL,",
             "result=Compare.GREATER,",
         ),
@@ -162,7 +163,7 @@ MUTANTS: Final = (
         "jobs_of_dead_workers_not_reclaimed",
         "No job is lost: the jobs of dead workers are never reclaimed",
         Change(
-            _JOB_TRANSITIONS,
+            _JOB_UPKEEP,
             "if now_s - self._last_recovery_s < consumers * POLL_INTERVAL_S:",
             "if now_s >= consumers:",
         ),

@@ -55,7 +55,7 @@ def test_documentation_and_examples_use_only_public_modules() -> None:
         "import quorate.errors",
         "from quorate import Client, errors",
         "from quorate.celery import (\n    Scheduler,\n    Client,\n)",
-        "from quorate.client.recipes.queue import Queue",
+        "from quorate.client.jobs.queue import Queue",
         "Use `quorate.testing.cluster.Cluster()`.",
     ],
 )

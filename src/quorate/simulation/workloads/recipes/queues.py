@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorate.client.async_client import AsyncClient
-from quorate.client.recipes.queue import QueueEmpty
+from quorate.client.jobs.queue import QueueEmpty
 from quorate.client.shared.context import CLOSE_TIMEOUT_S
 from quorate.common.retry_policy import Backoff
 from quorate.simulation.harness.workload import ClientWorld

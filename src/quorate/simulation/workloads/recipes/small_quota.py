@@ -14,7 +14,7 @@ from typing import Final
 
 from quorate.client.async_client import AsyncClient
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.recipes.queue import AsyncQueue
+from quorate.client.jobs.queue import AsyncQueue
 from quorate.common.retry_policy import Backoff
 from quorate.errors import LockLost, OutcomeUnknown, Refused
 from quorate.net.wire.etcd.errors import EtcdError

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 
-from quorate.client.recipes.job import JobRecord, QueuePolicy
+from quorate.client.jobs.job import JobRecord, QueuePolicy
 from quorate.common.retry_policy import Backoff, RetryPolicy
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError

@@ -44,8 +44,7 @@ from quorate.client.concurrency.handoff import AcquisitionHandoff
 from quorate.client.concurrency.shutdown_signals import ShutdownWatch
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.kv.expiry import whole_seconds
-from quorate.client.recipes.job import (
+from quorate.client.jobs.job import (
     AsyncJob,
     Job,
     JobRecord,
@@ -58,14 +57,15 @@ from quorate.client.recipes.job import (
     public_id,
     without_growth,
 )
-from quorate.client.recipes.job_transitions import (
-    POLL_INTERVAL_S,
+from quorate.client.jobs.transitions import (
     JobConsumer,
     JobProducer,
     NewJob,
     TakeResult,
     atomic_groups,
 )
+from quorate.client.jobs.upkeep import POLL_INTERVAL_S
+from quorate.client.kv.expiry import whole_seconds
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import encode_key, prefix_range_end
@@ -147,7 +147,7 @@ class AsyncQueue:
     """A distributed job queue with at-least-once delivery, for asyncio code.
 
     Create it with `AsyncClient.queue`. Iterating over it takes one job after another and never ends. See
-    `quorate.client.recipes.queue` for the guarantees.
+    `quorate.client.jobs.queue` for the guarantees.
 
     Example:
         ```python
@@ -292,7 +292,9 @@ class AsyncQueue:
         shutdown = ShutdownWatch()
         shutdown.start()
         try:
-            async with wait_deadline(timeout, operation, failover, lambda: self._consumer.last_move_s) as deadline_s:
+            async with wait_deadline(
+                timeout, operation, failover, lambda: self._consumer.upkeep.last_move_s
+            ) as deadline_s:
                 result = await self._consumer.take(deadline_s)
                 if not isinstance(result, AsyncJob) and not has_passed(deadline_s):
                     result = await self._wait_for_job(deadline_s)
@@ -320,7 +322,7 @@ class AsyncQueue:
                         return result
                     with suppress(TimeoutError):
                         async with asyncio.timeout_at(deadline_s):
-                            await self._consumer.wait_for_job(result)
+                            await self._consumer.upkeep.wait_for_job(result)
             finally:
                 # Release in the background. Otherwise the caller could be cancelled here, after taking a job but before
                 # receiving it.
@@ -444,7 +446,7 @@ class Queue(SyncWrapper[AsyncQueue]):
     """A distributed job queue with at-least-once delivery, for blocking code.
 
     Create it with `Client.queue`. Iterating over it takes one job after another and never ends. See
-    `quorate.client.recipes.queue` for the guarantees.
+    `quorate.client.jobs.queue` for the guarantees.
 
     Example:
         ```python

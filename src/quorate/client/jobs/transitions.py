@@ -1,6 +1,6 @@
-"""The producer and consumer sides of a job queue: batched puts and takes, and recovery of orphaned jobs.
+"""The producer and consumer sides of a job queue, which batch the puts and the takes of a client.
 
-See `quorate.client.recipes.job` for the key layout.
+See `quorate.client.jobs.job` for the key layout.
 """
 
 from __future__ import annotations
@@ -9,14 +9,11 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from heapq import nsmallest
-from itertools import accumulate
 from math import inf
 from typing import Final, NamedTuple, TypeAlias
 
 from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError, NotExecuted
-from quorate.client.kv.expiry import ExpiryLeases, commit_expiring, expiry_leases
-from quorate.client.recipes.job import (
+from quorate.client.jobs.job import (
     MAX_JOB_BYTES,
     AsyncJob,
     JobRecord,
@@ -26,10 +23,12 @@ from quorate.client.recipes.job import (
     requeue_op,
     without_growth,
 )
+from quorate.client.jobs.upkeep import JOB_OVERHEAD_BYTES, MAX_TXN_BYTES, TAKE_BATCH_SIZE, JobUpkeep, limit_to_txn_size
+from quorate.client.kv.expiry import ExpiryLeases, commit_expiring, expiry_leases
 from quorate.client.shared.batcher import Batcher
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import CommitResult, SessionEnded
-from quorate.client.shared.session import SESSIONS_PREFIX, Session
+from quorate.client.shared.session import Session
 from quorate.client.shared.values import prefix_range_end
 from quorate.common.text import get_logger
 from quorate.errors import Refused, Unavailable
@@ -40,27 +39,16 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     RangeRequest,
     RequestOp,
     TxnRequest,
-    WatchCreateRequest,
 )
 
 LOG: Final = get_logger("quorate.client.queue")
-MAX_TXN_BYTES: Final = 1 << 20
-"""The maximum size of the jobs in one transaction. etcd accepts requests of up to 1.5 MiB."""
-JOB_OVERHEAD_BYTES: Final = 16 << 10
-"""Added to each job's size, so that a transaction has at most 64 jobs. etcd's limit is 128 operations."""
 MAX_GROUP_KEYS: Final = 100
 """The maximum number of keys that one atomic group of new jobs writes. A job's ID has two digits for its position."""
-TAKE_BATCH_SIZE: Final = 16
 MAX_CANDIDATES: Final = 16
 MAX_STRIDE: Final = 16
 MAX_PEEK_BYTES: Final = MAX_CANDIDATES * MAX_JOB_BYTES
-POLL_INTERVAL_S: Final = 1.0
-"""How often a queue is checked for jobs whose workers have died."""
 MIN_MOVING_S: Final = 0.2
 """A take with a timeout moves due and orphaned jobs for half of its remaining time, but for at least this long."""
-MAX_SEARCH_S: Final = 0.8
-"""How long it then searches the remaining due jobs for the most urgent ones."""
-SEARCH_PAGE_SIZE: Final = 5000
 
 TakeResult: TypeAlias = AsyncJob | int
 """A job, or the revision at which the queue was found empty."""
@@ -167,14 +155,13 @@ class JobProducer:
 
 
 class JobConsumer:
-    """Takes jobs from one queue in batches, promotes delayed jobs and recovers the jobs of dead workers."""
+    """Takes plain jobs from one queue, batching the concurrent takes of a client into one transaction."""
 
     def __init__(self, context: ClientContext, policy: QueuePolicy, ttl_s: float) -> None:
         self._context = context
         self._policy = policy
         self._ttl_s = ttl_s
         self._waiting_prefix = policy.waiting_key(b"")
-        self._delayed_prefix = policy.root + b"later/"
         self._taken_prefix = policy.root + b"taken/"
         self._batcher: Batcher[bool, TakeResult | None] = Batcher(
             context, self._take_batch, TAKE_BATCH_SIZE, on_abandoned=self._requeue_abandoned
@@ -185,16 +172,9 @@ class JobConsumer:
         """The distance between the later candidates. It grows if other consumers take even `MAX_CANDIDATES` jobs
         between a take's read and its write, because the take would otherwise lose every time.
         """
-        self._next_due_ms = 0
-        """When the earliest delayed job is due, in Unix milliseconds, or 0 if there is none."""
-        self._searched_until = self._searched_min_id = b""
-        """The last search left no delayed job before this key whose ID is less than this one."""
-        self._worker_count = 1
-        self._last_recovery_s = 0.0
         self._move_until_s: list[float] = []
         """For each waiting caller, the loop time until which it can wait for jobs to be moved."""
-        self.last_move_s = -inf
-        """The loop time at which the cluster last responded to a move of due or waiting jobs."""
+        self.upkeep = JobUpkeep(context, policy, self._is_out_of_time)
 
     async def take(self, deadline_s: float | None = None, *, is_first_waiter: bool = False) -> TakeResult:
         """Take the first ready job, or return the revision at which there was none.
@@ -212,7 +192,6 @@ class JobConsumer:
             self._move_until_s.remove(until_s)
         return result
 
-    @property
     def _is_out_of_time(self) -> bool:
         return asyncio.get_running_loop().time() >= min(self._move_until_s, default=0.0)
 
@@ -225,9 +204,7 @@ class JobConsumer:
         backoff = self._context.etcd.backoff()
         while True:
             try:
-                await self._recover_orphans(
-                    1 if any(first_waiter_flags) else self._worker_count, len(first_waiter_flags)
-                )
+                await self.upkeep.recover_orphans(len(first_waiter_flags), is_shared=not any(first_waiter_flags))
                 results = await self._try_take(len(first_waiter_flags))
             except SessionEnded:
                 continue  # any jobs that were taken are recovered as orphans of that session
@@ -251,7 +228,7 @@ class JobConsumer:
         has_room = 2 * sum(len(job.value) for job in jobs) <= MAX_PEEK_BYTES
         later = jobs[count + adjacent :]
         first_gap = later[1] if self._stride > 1 and len(later) > 1 else None
-        jobs = _limit_to_txn_size([*jobs[: count + adjacent], *later[:: self._stride]])
+        jobs = limit_to_txn_size([*jobs[: count + adjacent], *later[:: self._stride]])
         taken = await self._claim_jobs(jobs, count) if jobs else []
         if jobs and not taken:
             if self._candidate_count == MAX_CANDIDATES and has_room:
@@ -262,7 +239,7 @@ class JobConsumer:
             self._stride = 1  # The burst has ended.
             return []
         if taken:
-            self.last_move_s = asyncio.get_running_loop().time()
+            self.upkeep.last_move_s = asyncio.get_running_loop().time()
             # A claim contains the payload of every candidate, so keep only one more than this take needed.
             skipped = [*map(job_id_of, jobs)].index(job_id_of(taken[0]._item))
             wanted = min(skipped + 2, MAX_CANDIDATES) if skipped else 1
@@ -297,78 +274,14 @@ class JobConsumer:
         read_waiting = RangeRequest(
             key=self._waiting_prefix, range_end=prefix_range_end(self._waiting_prefix), limit=limit
         )
-        read_delayed = RangeRequest(
-            key=self._delayed_prefix, range_end=prefix_range_end(self._delayed_prefix), limit=1, keys_only=True
-        )
-        request = TxnRequest(success=[RequestOp(request_range=read_waiting), RequestOp(request_range=read_delayed)])
+        request = TxnRequest(success=[RequestOp(request_range=read_waiting), self.upkeep.read_next_due_op])
         for may_be_due in True, False:
             response = await self._context.etcd.txn(request)
-            jobs, delayed_jobs = (response.response_range.kvs for response in response.responses)
-            self._next_due_ms = (
-                int(delayed_jobs[0].key.removeprefix(self._delayed_prefix).split(b"/")[0]) if delayed_jobs else 0
-            )
-            if not (may_be_due and delayed_jobs and self._next_due_ms <= self._policy.now_ms()):
+            jobs = response.responses[0].response_range.kvs
+            if not (self.upkeep.is_due(response.responses[1]) and may_be_due):
                 break
-            await self._move_due(jobs)
+            await self.upkeep.move_due(jobs)
         return [*jobs], response.responses[0].response_range.count, response.header.revision
-
-    async def _move_due(self, candidates: Sequence[KeyValue]) -> None:
-        """Move all due jobs to the waiting state, because the last of them may have the highest priority.
-
-        If a caller's time runs out first, move only the most urgent of the remaining ones. The previous search for them
-        is continued if it shows that the waiting `candidates` are more urgent than the jobs that it left.
-        """
-        key, range_end = self._delayed_prefix, self._delayed_prefix + b"%015d/" % (self._policy.now_ms() + 1)
-        etcd, limit = self._context.etcd, TAKE_BATCH_SIZE
-        backoff = etcd.backoff()
-        while not self._is_out_of_time:
-            page = await etcd.range(RangeRequest(key=key, range_end=range_end, limit=limit))
-            if not (jobs := _limit_to_txn_size(page.kvs)):
-                return
-            has_moved_last = await self._move_to_waiting(jobs)
-            if len(jobs) == len(page.kvs) and not page.more:
-                return
-            key = jobs[-1].key + b"\0"
-            if has_moved_last:
-                # Few large jobs fit into a transaction, and the rest of a page is read again.
-                limit = min(2 * len(jobs), MAX_TXN_BYTES // JOB_OVERHEAD_BYTES)
-            else:
-                # Another consumer is moving the same jobs. Sending them too would only slow it down.
-                limit = 1
-                await backoff.sleep()
-        if candidates and job_id_of(candidates[-1]) <= self._searched_min_id:
-            key = max(key, self._searched_until)
-        else:
-            self._searched_min_id = b"\xff"
-        await self._move_most_urgent(key, range_end)
-
-    async def _move_most_urgent(self, key: bytes, range_end: bytes) -> None:
-        """Move enough delayed jobs for one take. Their keys show their order, and are much faster to read than move."""
-        etcd, loop = self._context.etcd, asyncio.get_running_loop()
-        until_s, urgent = loop.time() + MAX_SEARCH_S, list[KeyValue]()
-        while True:
-            page = await etcd.range(RangeRequest(key=key, range_end=range_end, limit=SEARCH_PAGE_SIZE, keys_only=True))
-            self.last_move_s = loop.time()
-            urgent = nsmallest(TAKE_BATCH_SIZE, [*urgent, *page.kvs], key=job_id_of)
-            key = page.kvs[-1].key + b"\0" if page.more else range_end
-            if not page.more or loop.time() >= until_s:
-                break
-        self._searched_until = key
-        if len(urgent) == TAKE_BATCH_SIZE:
-            self._searched_min_id = min(self._searched_min_id, job_id_of(urgent[-1]))
-        reads = [RequestOp(request_range=RangeRequest(key=job.key)) for job in urgent]
-        response = await etcd.txn(TxnRequest(success=reads))
-        jobs = [job for read in response.responses for job in read.response_range.kvs]
-        while batch := _limit_to_txn_size(jobs):
-            await self._move_to_waiting(batch)
-            del jobs[: len(batch)]
-
-    async def _move_to_waiting(self, jobs: Sequence[KeyValue]) -> bool:
-        """Move delayed jobs in one transaction. Return False if another consumer has already moved the last one."""
-        moves = [move_job_op(job, self._waiting_prefix + job_id_of(job), job.value) for job in jobs]
-        response = await self._context.etcd.txn(TxnRequest(success=moves))
-        self.last_move_s = asyncio.get_running_loop().time()
-        return response.responses[-1].response_txn.succeeded
 
     async def _claim_jobs(self, jobs: list[KeyValue], count: int) -> list[AsyncJob]:
         """Take up to `count` of `jobs`, skipping those that other consumers took first. Raises `SessionEnded`."""
@@ -411,77 +324,3 @@ class JobConsumer:
         jobs = (await self._context.etcd.range(read)).kvs
         moves = [requeue_op(job, self._waiting_prefix + job_id_of(job)) for job in jobs]
         await self._context.etcd.txn(TxnRequest(success=moves))
-
-    # --- waiting and recovery --------------------------------------------------------------------------
-
-    async def wait_for_job(self, revision: int) -> None:
-        """Wait until a job is added after `revision` or a delayed job is due, but at most `POLL_INTERVAL_S`."""
-        request = WatchCreateRequest(
-            key=self._waiting_prefix,
-            range_end=prefix_range_end(self._waiting_prefix),
-            start_revision=revision + 1,
-            filters=[WatchCreateRequest.NODELETE],
-        )
-        due_s = (self._next_due_ms - self._policy.now_ms()) / 1000 if self._next_due_ms else POLL_INTERVAL_S
-        watch = self._context.etcd.watch(request)
-        try:
-            async with asyncio.timeout(min(max(due_s, 0), POLL_INTERVAL_S)):
-                async for response in watch:
-                    if response.events:
-                        return
-        except TimeoutError:
-            return
-        finally:
-            watch.cancel()
-
-    async def _recover_orphans(self, consumers: int, wanted: int) -> None:
-        """Requeue the jobs of workers whose sessions have ended, counting their attempts as failed.
-
-        The interval between checks is multiplied by `consumers`, because that many consumers share the work. Once a
-        caller's time has run out, only the `wanted` jobs of the current take are requeued.
-        """
-        now_s = asyncio.get_running_loop().time()
-        if now_s - self._last_recovery_s < consumers * POLL_INTERVAL_S:
-            return
-        self._last_recovery_s = now_s
-        read_taken = RangeRequest(
-            key=self._taken_prefix, range_end=prefix_range_end(self._taken_prefix), keys_only=True
-        )
-        keys = (await self._context.etcd.range(read_taken)).kvs
-        session_ids = [*dict.fromkeys(job.key.removeprefix(self._taken_prefix).split(b"/")[0] for job in keys)]
-        self._worker_count = max(len(session_ids), 1)
-        for offset in range(0, len(session_ids), TAKE_BATCH_SIZE):
-            reads = [self._read_orphans_op(each) for each in session_ids[offset : offset + TAKE_BATCH_SIZE]]
-            response = await self._context.etcd.txn(TxnRequest(success=reads))
-            orphan_reads = [response.response_txn for response in response.responses if response.response_txn.succeeded]
-            for job in (job for txn in orphan_reads for job in txn.responses[0].response_range.kvs):
-                fail_op, if_full = self._policy.fail_job_ops(job, "its worker disappeared")
-                try:
-                    await self._context.etcd.txn(TxnRequest(success=[fail_op]))
-                except EtcdClientError as error:
-                    if error.error not in STORAGE_ERRORS:
-                        raise
-                    await self._context.etcd.txn(TxnRequest(success=[if_full]))
-                wanted -= 1
-                if wanted <= 0 and self._is_out_of_time:
-                    self._last_recovery_s = -inf  # The next take continues.
-                    return
-
-    def _read_orphans_op(self, session_id: bytes) -> RequestOp:
-        """Return an operation that reads a session's jobs only if it has ended. A live session always has keys."""
-        session_prefix, taken_prefix = SESSIONS_PREFIX + session_id + b"/", self._taken_prefix + session_id + b"/"
-        has_ended = Compare(
-            key=session_prefix,
-            range_end=prefix_range_end(session_prefix),
-            target=Compare.CREATE,
-            result=Compare.EQUAL,
-            create_revision=0,
-        )
-        jobs = RangeRequest(key=taken_prefix, range_end=prefix_range_end(taken_prefix))
-        return RequestOp(request_txn=TxnRequest(compare=[has_ended], success=[RequestOp(request_range=jobs)]))
-
-
-def _limit_to_txn_size(jobs: Sequence[KeyValue]) -> list[KeyValue]:
-    """Return the longest prefix of `jobs` that one transaction can move."""
-    sizes = accumulate(len(job.value) + JOB_OVERHEAD_BYTES for job in jobs)
-    return [job for job, size in zip(jobs, sizes, strict=True) if size <= MAX_TXN_BYTES]

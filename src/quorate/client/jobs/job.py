@@ -47,6 +47,7 @@ from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue
 
 T = TypeVar("T")
 LOG: Final = get_logger("quorate.client.queue")
+WORKER_LOST: Final = "its worker disappeared"
 MAX_ERROR_LENGTH: Final = 500
 MAX_JOB_BYTES: Final = 256 << 10
 MAX_ID_LENGTH: Final = 100
@@ -206,6 +207,14 @@ class QueuePolicy:
 
     def dead_key(self, job_id: bytes) -> bytes:
         return self.root + b"dead/" + job_id
+
+    def promote_op(self, job: KeyValue) -> RequestOp:
+        """Return an operation that moves a delayed job to the waiting state."""
+        return move_job_op(job, self.waiting_key(job_id_of(job)), job.value)
+
+    def recover_ops(self, job: KeyValue) -> tuple[RequestOp, RequestOp]:
+        """Return the `fail_job_ops` for a job whose worker's session has ended."""
+        return self.fail_job_ops(job, WORKER_LOST)
 
     def fail_job_ops(self, job: KeyValue, error: str) -> tuple[RequestOp, RequestOp]:
         """Return two operations that each requeue a failed job, or make it a dead letter if it has no attempts left.
