@@ -64,10 +64,12 @@ class NewJob(NamedTuple):
     dedup_key: bytes
     """The key that marks the job's deduplication ID as used, or empty if the job has none."""
     dedup_window_s: int
+    index_prefix: bytes = b""
+    """If set, the key `index_prefix + ID` is written with the job. It holds `prefix`, so the ID locates the job."""
 
     @property
     def key_count(self) -> int:
-        return 2 if self.dedup_key else 1
+        return 1 + bool(self.dedup_key) + bool(self.index_prefix)
 
 
 def atomic_groups(jobs: Sequence[NewJob]) -> Iterator[list[NewJob]]:
@@ -131,6 +133,8 @@ class JobProducer:
                 if job.dedup_key in existing or job.dedup_key in markers:
                     continue
                 puts.append((PutRequest(key=job.prefix + job_id, value=job.value), None))
+                if job.index_prefix:
+                    puts.append((PutRequest(key=job.index_prefix + job_id, value=job.prefix), None))
                 if job.dedup_key:
                     markers[job.dedup_key] = job_id
                     leases = expiry_leases(self._context, job.dedup_window_s)
