@@ -82,6 +82,7 @@ if TYPE_CHECKING:
         ObjectExists,
         ObjectNotFound,
         OutcomeUnknown,
+        PermanentError,
         QuorateError,
         Refused,
         SessionLost,
@@ -94,6 +95,7 @@ if TYPE_CHECKING:
     from quorate.objects.model.base import now
     from quorate.objects.model.deferred_calls import TaskBuilder, TaskHandle
     from quorate.objects.model.eventual_object import EventualObject, meta
+    from quorate.objects.model.job_calls import periodic
     from quorate.objects.model.json_values.encoder import JsonValue
     from quorate.objects.model.object import Object
     from quorate.objects.model.outbound import Secret
@@ -175,6 +177,7 @@ _NAMES_BY_MODULE = MappingProxyType(
             "ObjectExists",
             "ObjectNotFound",
             "OutcomeUnknown",
+            "PermanentError",
             "QuorateError",
             "Refused",
             "SessionLost",
@@ -187,6 +190,7 @@ _NAMES_BY_MODULE = MappingProxyType(
         "quorate.objects.model.base": ("now",),
         "quorate.objects.model.deferred_calls": ("TaskBuilder", "TaskHandle"),
         "quorate.objects.model.eventual_object": ("EventualObject", "meta"),
+        "quorate.objects.model.job_calls": ("periodic",),
         "quorate.objects.model.json_values.encoder": ("JsonValue",),
         "quorate.objects.model.object": ("Object",),
         "quorate.objects.model.outbound": ("Secret",),
@@ -283,6 +287,7 @@ __all__ = [
     "OutcomeUnknown",
     "Page",
     "PartiallyEnqueued",
+    "PermanentError",
     "Permit",
     "Queue",
     "QueueCounts",
@@ -322,6 +327,7 @@ __all__ = [
     "embedded_cluster",
     "meta",
     "now",
+    "periodic",
     "transaction",
 ]
 

@@ -34,6 +34,7 @@ Raised by replicated objects (`quorate.Object`):
   ObjectError           a method or transaction rejected the call and changed nothing
     ObjectNotFound      the object does not exist
     ObjectExists        the object already exists
+    PermanentError      an activity has failed, and must not be retried
   CallFailed            the code raised an unexpected exception or exceeded a resource limit
   VersionMismatch       a state or result does not match the declarations in this program
   SessionLost           no replica has the writes that this client's session has seen
@@ -192,6 +193,11 @@ class ObjectError(QuorateError):
     def __str__(self) -> str:
         # The client cannot put this notice in `args`, which belong to the application.
         return f"{super().__str__()}{vars(self).get('__replay_notice__', '')}"
+
+
+@stored_as("PermanentError")
+class PermanentError(ObjectError):
+    """Raised by an activity to fail without a retry. Its job becomes a dead letter at once."""
 
 
 @stored_as("ObjectNotFound")

@@ -447,6 +447,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_messages.RunActivity(1, "s2", b"b3", 4, "s5", 6, 7.5, True),
     objects_messages.ActivityResult(work_id=1, value=b"b2", outcome_unknown=True),
     objects_messages.ActivityOptions(attempts=1, timeout_s=2.5, concurrency=3, backoff=Backoff(4, 5, jitter=False)),
+    objects_messages.JobSchedule("s1", "s2", "s3", "s4", "s5", b"b6", True),
     objects_messages.Callback(path="s1", parameter="s2", schema=3, arguments=b"b4", is_secret=True),
     objects_messages.Catalogue(
         digest="s1", type_names=("s2",), transactions=("s3",), openapi=b"b4", disabled=(("s5", "s6"),)

@@ -7,6 +7,7 @@ process on the same machine, and replicates the resulting state.
 - `model` defines the API that user code is written against. Start with `model.object`.
 - `protocol` defines the messages between a node and its worker.
 - `worker` is the process that loads and runs user code.
+- `supervision` starts such processes, for a node or for `quorate worker`.
 - `debugging` connects a test server with the clients in its process.
 
 The node's side is in `quorate.services.objects`. See section 11 of docs/internals/design.md.

@@ -29,9 +29,9 @@ from quorate.objects.protocol.messages import (
     RunTransaction,
     TransactionResult,
 )
-from quorate.services.objects.workers import supervisor
+from quorate.objects.supervision import supervisor
+from quorate.objects.supervision.supervisor import WorkerOptions, WorkerProcess
 from quorate.services.objects.workers.pool import WorkerPair
-from quorate.services.objects.workers.supervisor import WorkerOptions, WorkerProcess
 from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.paths import ROOT

@@ -19,10 +19,10 @@ from quorate.objects.model.schema import parse_schema
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.repair_messages import RepairRefused, RepairWork, ScanRequest, StoredPage
+from quorate.objects.supervision.supervisor import ChildProcess, WorkerOptions, WorkerProcess, spawn_subprocess
 from quorate.services.common.table import Row
 from quorate.services.objects.repair.editor import run_repair
 from quorate.services.objects.workers.client import WorkerClient
-from quorate.services.objects.workers.supervisor import ChildProcess, WorkerOptions, WorkerProcess, spawn_subprocess
 
 POLL_INTERVAL_S = 0.1
 

@@ -1,4 +1,4 @@
-"""Defines `quorate.activity`, which marks a function with side effects that objects can run as a task."""
+"""Defines `quorate.activity`, which marks a function with side effects that runs as an object's task or as a job."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 MAX_TIMEOUT_S: Final = 7 * 86_400
 MAX_CONCURRENCY: Final = 256
+MAX_KEEP_RESULT_S: Final = 366 * 86_400
 
 
 @stored_as("ActivityInfo", module="quorate.objects.model.activity")
@@ -36,9 +37,11 @@ class ActivityInfo:
     """Describes the attempt that an activity is running. `quorate.current_activity` returns it."""
 
     idempotency_key: str
-    """The id of the task. It is the same for all attempts, so another system can use it to detect duplicates."""
+    """The ID of the task or job. It is the same for all attempts, so another system can detect duplicates with it."""
     attempt: int
     """The number of this attempt, starting at 1."""
+    token: int = 0
+    """A job's fencing token, which is greater than those of its earlier attempts. It is 0 for an object's task."""
 
 
 CURRENT_ACTIVITY: Final[ContextVar[ActivityInfo]] = ContextVar("quorate_activity")
@@ -48,10 +51,10 @@ IS_METHOD_WORKER: Final = threading.Event()
 
 
 def current_activity() -> ActivityInfo:
-    """Return the idempotency key and the attempt number of the running activity.
+    """Return the idempotency key, the attempt number and the fencing token of the running activity.
 
     Raises:
-        RuntimeError: The caller is not an activity that runs as a task.
+        RuntimeError: The caller is not an activity that runs as a task or job.
 
     Example:
         ```python
@@ -61,7 +64,7 @@ def current_activity() -> ActivityInfo:
     try:
         return CURRENT_ACTIVITY.get()
     except LookupError:
-        raise RuntimeError("current_activity() works only in an activity that later().run() has scheduled") from None
+        raise RuntimeError("current_activity() works only in an activity that runs as a task or job") from None
 
 
 @overload
@@ -75,7 +78,8 @@ def activity(
     attempts: int | None = DEFAULT_ATTEMPTS,
     backoff: Backoff = DEFAULT_BACKOFF,
     timeout: Duration = 30,
-    concurrency: int = 16,
+    concurrency: int | None = None,
+    keep_result: Duration | None = None,
 ) -> Callable[[F], F]: ...
 
 
@@ -87,25 +91,30 @@ def activity(
     attempts: int | None = DEFAULT_ATTEMPTS,
     backoff: Backoff = DEFAULT_BACKOFF,
     timeout: Duration = 30,
-    concurrency: int = 16,
+    concurrency: int | None = None,
+    keep_result: Duration | None = None,
 ) -> F | Callable[[F], F]:
     """Mark a blocking or async function as an activity, which may have side effects such as charging a card.
 
-    A method schedules it with `self.later().run(function, ...)`, and receives its result through `then`. It runs after
-    the method's commit, in another process than the methods. It may run more than once, so make it idempotent.
+    A client submits it as a job with `queue.submit(function, ...)`, and `quorate worker` runs it. Or an object's method
+    schedules it with `self.later().run(function, ...)`, and receives its result through `then`. It then runs after the
+    method's commit, in another process than the methods. Either way it may run more than once, so make it idempotent.
 
-    An `ObjectError` is a final failure. It declares that the attempt had no effect, unless it comes from a call through
-    `quorate.Objects`. Any other exception, a timeout or a crash causes a retry.
+    An `ObjectError`, such as `PermanentError`, is a final failure. It declares that the attempt had no effect, unless
+    it comes from a call through `quorate.Objects`. Any other exception, a timeout or a crash causes a retry.
 
     Args:
         function: A function with annotated parameters. Its arguments and its result must be encodable as JSON, and the
-            result is limited to 1 MiB.
-        name: The name under which tasks store the activity, such as `"billing.charge"`. It must be unique in the served
-            code. The default is the function's name.
+            result is limited to 1 MiB. For a job, the arguments and a kept result are limited to 256 KiB each.
+        name: The name under which tasks and jobs store the activity, such as `"billing.charge"`. It must be unique in
+            the loaded code. The default is the function's name.
         attempts: The maximum number of attempts, including the first, 5 by default. `None` retries without limit.
         backoff: The delays between attempts. By default, they double from one second to one hour, with jitter.
         timeout: Seconds or a `timedelta` that one attempt may take, up to seven days.
-        concurrency: The maximum number of attempts that run at the same time on one node, up to 256.
+        concurrency: The maximum number of attempts that run at the same time on one node or worker, up to 256. By
+            default, a node runs 16, and a worker runs as many as its `--concurrency` allows.
+        keep_result: Seconds or a `timedelta` for which the cluster keeps the result of a job, up to a year. By default,
+            the result is discarded. This does not apply to an object's task.
 
     Returns:
         A function that a test or another activity can call. In a method or transaction, a call raises `TypeError`.
@@ -121,20 +130,27 @@ def activity(
             return payments.charge(cents, idempotency_key=order).id
         ```
     """
-    timeout_s = to_seconds(timeout)
+    timeout_s, keep_result_s = to_seconds(timeout), to_seconds(keep_result)
     if name is not None and not (isinstance(name, str) and re.fullmatch(r"[\w.:-]{1,200}", name)):
         raise ValueError(f"activity(name={name!r}): expected 1 to 200 letters, digits and characters of `_.:-`")
     RetryPolicy(attempts, backoff)  # validates both
     if not isinstance(timeout_s, int | float) or not 0 < timeout_s <= MAX_TIMEOUT_S:
         raise ValueError(f"activity(timeout={timeout!r}): expected more than 0 and at most {MAX_TIMEOUT_S} seconds")
-    if type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY:
+    if concurrency is not None and (type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY):
         raise ValueError(f"activity(concurrency={concurrency!r}): expected an integer from 1 to {MAX_CONCURRENCY}")
+    if keep_result_s is not None and not (
+        type(keep_result_s) in (int, float) and 0 < keep_result_s <= MAX_KEEP_RESULT_S
+    ):
+        raise ValueError(
+            f"activity(keep_result={keep_result!r}): expected seconds or a timedelta, above 0 and up to a year"
+        )
+    options = ActivityOptions(attempts, float(timeout_s), concurrency, backoff, float(keep_result_s or 0))
 
     def mark(function: F) -> F:
         _check_function(function)
         function = _refuse_in_object_code(function)
         setattr(function, ACTIVITY_NAME_ATTR, name or function.__name__)
-        setattr(function, ACTIVITY_ATTR, ActivityOptions(attempts, float(timeout_s), concurrency, backoff))
+        setattr(function, ACTIVITY_ATTR, options)
         return function
 
     return mark if function is None else mark(function)

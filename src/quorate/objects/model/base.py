@@ -28,6 +28,9 @@ ACTIVITY_ATTR: Final = "_quorate_activity"
 ACTIVITY_NAME_ATTR: Final = "_quorate_activity_name"
 """The attribute that holds the name under which tasks refer to an activity."""
 
+SCHEDULES_ATTR: Final = "_quorate_schedules"
+"""The attribute in which `@quorate.periodic` stores the `JobSchedule`s of an activity."""
+
 OWNER_ATTR: Final = "_quorate_owner"
 """The attribute that records the class through which a method is accessed, such as `Stock` for `Stock.take`."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from types import MemberDescriptorType
@@ -35,6 +36,7 @@ _log = get_logger(__name__)
 _JSON_ENCODE_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 SEE_LOG: Final = "see the node's log"
 MAX_CAUSE_CHARS: Final = 500
+MAX_TRACEBACK_BYTES: Final = 4 << 10
 
 _LIBRARY_DIRS: Final = (str(Path(os.__file__).parent), str(Path(__file__).parents[2]))
 """The directories of the standard library and of Quorate, which contain no user code."""
@@ -70,6 +72,20 @@ def describe_cause(error: BaseException) -> str:
         first = error.exceptions[0]
         return f"{type(first).__name__}: {describe_cause(first)}"[:MAX_CAUSE_CHARS]
     return " ".join(_safe_str(error)[:MAX_CAUSE_CHARS].split())
+
+
+def describe_traceback(error: BaseException) -> str:
+    """Return the end of an exception's traceback, without Quorate's own frames."""
+    try:
+        pending = [report := traceback.TracebackException.from_exception(error)]
+        for each in pending:
+            each.stack[:] = [frame for frame in each.stack if not frame.filename.startswith(_LIBRARY_DIRS[1] + os.sep)]
+            pending += filter(None, [each.__cause__, each.__context__, *(each.exceptions or ())])
+        # A long message must not push out the frames.
+        text = "".join(part if len(part) < 1000 else f"{part[:1000]}...\n" for part in report.format())
+    except Exception:  # Formatting runs user code, and needs memory.
+        return ""
+    return text.encode(errors="replace")[-MAX_TRACEBACK_BYTES:].decode(errors="ignore")
 
 
 def _describe_exception(error: BaseException, label: str) -> Problem:

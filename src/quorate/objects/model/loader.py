@@ -11,8 +11,8 @@ import os
 import pkgutil
 import sys
 import traceback
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -23,6 +23,7 @@ from quorate.common.user_files import read_bytes
 from quorate.objects.model.base import (
     ACTIVITY_ATTR,
     ACTIVITY_NAME_ATTR,
+    SCHEDULES_ATTR,
     ObjectBase,
     is_activity,
     is_transaction,
@@ -34,7 +35,7 @@ from quorate.objects.model.openapi import build_openapi
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, object_type_of
 from quorate.objects.model.schema import describe_code
 from quorate.objects.protocol.code_location import CodeLocation, locate_code
-from quorate.objects.protocol.messages import Catalogue
+from quorate.objects.protocol.messages import Catalogue, JobSchedule
 
 
 class LoadError(Exception):
@@ -90,7 +91,18 @@ class UserCode:
             eventual,
             self.schema.to_json(),
             options,
+            self._collect_schedules(),
         )
+
+    def _collect_schedules(self) -> tuple[JobSchedule, ...]:
+        schedules: dict[tuple[str, str], JobSchedule] = {}
+        for function in self.activities.values():
+            for each in getattr(function.run, SCHEDULES_ATTR, ()):
+                if schedules.setdefault((each.queue, each.name), each) is not each:
+                    raise TypeError(
+                        f"queue {each.queue!r} has two schedules named {each.name!r}: pass name= to @quorate.periodic"
+                    )
+        return tuple(schedules.values())
 
     def _add_transaction(self, function: Any) -> None:
         name = function.__name__
@@ -146,6 +158,36 @@ def load(code: Path, source: bytes | None = None) -> UserCode:
     Raises:
         LoadError: The file is unreadable, raises an exception, or has an invalid definition or no object class.
     """
+    with _imported(code, source) as (module, release):
+        user_code = UserCode(with_activities([*vars(module).values()]), *release())
+    if not user_code.object_types:
+        raise LoadError(f"{module.__file__} defines no subclass of quorate.Object or quorate.EventualObject")
+    return user_code
+
+
+def load_activities(modules: Sequence[str]) -> UserCode:
+    """Import modules or files, and return only the activities that they define or import. Raises `LoadError`."""
+    definitions: list[object] = []
+    for name in modules:
+        with _imported(Path(name), None, may_reuse=True) as (module, _):
+            # `isinstance` would evaluate a lazy proxy, such as Django's settings.
+            values = [each for each in vars(module).values() if callable(each) and not issubclass(type(each), type)]
+            definitions += [each for each in values if type(each) is not FunctionType or is_activity(each)]
+            user_code = UserCode(definitions)  # An error then names the module that has added its cause.
+    if not any(map(is_activity, definitions)):
+        raise LoadError(f"no function in {', '.join(modules)} is decorated with @quorate.activity")
+    return user_code
+
+
+@contextmanager
+def _imported(
+    code: Path, source: bytes | None, *, may_reuse: bool = False
+) -> Iterator[tuple[ModuleType, Callable[[], tuple[bytes, str]]]]:
+    """Import a module, and turn any exception, also of the `with` block, into a `LoadError`.
+
+    Yields the module, and a function that returns the application's source and title. With `may_reuse`, a module that
+    another has already imported does not run again.
+    """
     location = locate_code(code.absolute())
     file = location.file
     if file.suffix != ".py":
@@ -162,17 +204,14 @@ def load(code: Path, source: bytes | None = None) -> UserCode:
         _add_import_root(root, module_name)
         if location.root is None and file.parent != root:
             sys.path.append(str(file.parent))  # A file can import its neighbors like a script, even in a package.
-        module = _import(module_name, file, source)
-        user_code = UserCode(
-            with_activities([*vars(module).values()]), _application_source(names, file, source, root), names[-1]
-        )
+        module = sys.modules.get(module_name) if may_reuse else None
+        if module is None or Path(getattr(module, "__file__", None) or "").resolve() != file.resolve():
+            module = _import(module_name, file, source)
+        yield module, lambda: (_application_source(names, file, source, root), names[-1])
     except LoadError:
         raise
     except BaseException as error:  # user code may raise anything, including SystemExit
         raise LoadError(_describe_error(file, root, error)) from error
-    if not user_code.object_types:
-        raise LoadError(f"{file} defines no subclass of quorate.Object or quorate.EventualObject")
-    return user_code
 
 
 def _add_import_root(root: Path, module_name: str) -> None:
@@ -192,7 +231,7 @@ def _describe_missing_module(code: Path) -> str:
     if code.is_file():
         return f"{code} is not a Python file: its name must end with .py"
     if ":" in code.name:
-        return f"{code.name}: all classes of a module are served, so give only its name: {code.name.partition(':')[0]}"
+        return f"{code.name}: the whole module is loaded, so give only its name: {code.name.partition(':')[0]}"
     return (
         f"there is no module {code.name} in {code.parent} or among the installed packages: give a module name such as "
         "shop.app, or a file such as shop/app.py"

@@ -230,16 +230,26 @@ class RemoteFunction:
             return str(error)
         return ""
 
-    def encode_arguments(self, by_name: Mapping[str, Any]) -> bytes:
-        """Encode arguments as a JSON object. Raises `TypeError` or `ValueError` if one would arrive changed."""
-        types = self._parameter_types
-        encoded = msgspec.json.encode(
-            {name: msgspec.Raw(encode_input(value, types[name])) for name, value in by_name.items()}
-        )
-        with suppress(msgspec.DecodeError):  # The server reports invalid arguments.
+    def encode_arguments(self, by_name: Mapping[str, Any], *, must_decode: bool = False) -> bytes:
+        """Encode arguments as a JSON object. Raises `TypeError` or `ValueError` if one would arrive changed.
+
+        Arguments of the wrong type are left for the server to report, unless `must_decode` is set.
+        """
+        types, parts, name = self._parameter_types, {}, ""
+        try:
+            for name, value in by_name.items():
+                parts[name] = msgspec.Raw(encode_input(value, types[name]))
+            encoded = msgspec.json.encode(parts)
             for name, received in zip(self._parameter_names, self._decoder.decode(encoded), strict=True):
                 if name in by_name:
                     check_unchanged(by_name[name], received)
+        except msgspec.DecodeError:
+            if must_decode:
+                raise
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            if must_decode:
+                raise TypeError(f"{error} - at `$.{name}`") from error
+            raise
         return encoded
 
     @cached_property
@@ -288,6 +298,10 @@ class RemoteFunction:
         except ValueError as error:
             raise TypeError(f"the return value does not match the declared return type: {error}") from error
         return encoded
+
+    def decode_task_result(self, data: bytes) -> Any:
+        """Decode a result that was encoded `for_callback`. Raises `msgspec.DecodeError`."""
+        return _decode_as(self.return_type, data, "task")
 
     def describe_parameters(self) -> str:
         return ", ".join(self._parameter_names) or "no fields"

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import ClassVar, Final, TypeAlias
+from typing import Any, ClassVar, Final, TypeAlias
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -120,6 +120,8 @@ ACTIVITY_SCHEME: Final = "activity:"
 """Precedes the name of an activity in `TaskSpec.url`."""
 MAX_RESULT_BYTES: Final = 1 << 20
 """The limit on the JSON of an activity's result, and on the body of an HTTP response."""
+MAX_JOB_RESULT_BYTES: Final = 256 << 10
+MAX_ERROR_CHARS: Final = 500
 POST_TIMEOUT_S: Final = 30.0
 """The limit for a whole attempt of an outbound request."""
 
@@ -134,8 +136,23 @@ class ActivityOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     attempts: int | None
     timeout_s: float
-    concurrency: int
+    concurrency: int | None
     backoff: Backoff = DEFAULT_BACKOFF
+    keep_result_s: float = 0
+    """How long the result of a job is kept, or 0 if it is discarded."""
+
+
+class JobSchedule(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The arguments of `quorate.periodic`. The queue and the name identify the schedule."""
+
+    name: str
+    activity: str
+    expression: str
+    timezone: str
+    queue: str
+    arguments: bytes
+    is_secret: bool
+    """Whether listings must omit the arguments."""
 
 
 class Callback(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -493,12 +510,16 @@ class RunActivity(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="R
     attempt: int
     timeout_s: float
     needs_result: bool
-    """Whether a callback receives the result. Otherwise, it is discarded."""
+    """Whether a callback receives the result, or a job keeps it. Otherwise, it is discarded."""
     trace: TraceContext | None = None
     is_isolated: bool = False
-    """Whether the attempt needs a process of its own. See `services.objects.workers.activity_pool`."""
+    """Whether the attempt needs a process of its own. See `objects.supervision.activity_pool`."""
     task_label: str = ""
     """See `Call.task_label`."""
+    is_job: bool = False
+    """Whether this is a job of `quorate worker`, and not an object's task."""
+    token: int = 0
+    """The job's fencing token."""
 
 
 ActivityWork: TypeAlias = RunActivity | OutboundRequest
@@ -523,12 +544,25 @@ class ActivityResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """The context of the attempt's span, which becomes the parent of the callback."""
     has_crashed: bool = False
     """Whether the process ended during the attempt."""
+    error: str = ""
+    """For a failed job, one short line that starts with the name of the error."""
+    traceback: str = ""
+    """For a failed job, the end of the traceback, if there is one."""
+    is_unreadable: bool = False
+    """Whether a job did not start, because the code lacks its activity or cannot decode its arguments."""
 
 
-def timeout_result(work: ActivityWork, *, is_stuck: bool) -> ActivityResult:
+def failed_result(work_id: int, problem: Problem, **fields: Any) -> ActivityResult:
+    """Return the result of a failure that the `Problem` describes completely, unlike an exception of user code."""
+    return ActivityResult(
+        work_id, problem=problem, error=f"{problem.name}: {problem.message}"[:MAX_ERROR_CHARS], **fields
+    )
+
+
+def timeout_result(work: ActivityWork, *, is_stuck: bool, traceback: str = "") -> ActivityResult:
     subject = work.activity if isinstance(work, RunActivity) else "the request"
     problem = Problem("too_long", "Timeout", f"{subject} timed out after {work.timeout_s:g} s")
-    return ActivityResult(work.work_id, problem=problem, outcome_unknown=True, is_stuck=is_stuck)
+    return failed_result(work.work_id, problem, outcome_unknown=True, is_stuck=is_stuck, traceback=traceback)
 
 
 class SetSchemas(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="SetSchemas"):
@@ -565,6 +599,7 @@ class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Cat
     schema: str = ""
     """The JSON of the code's `quorate.objects.model.schema.Schema`."""
     activities: dict[str, ActivityOptions] = {}
+    schedules: tuple[JobSchedule, ...] = ()
 
 
 ToWorker: TypeAlias = CallBatch | RunTransaction | ObjectState | CancelWork | ActivityWork | SetSchemas

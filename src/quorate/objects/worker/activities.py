@@ -1,6 +1,6 @@
 """Runs single attempts of activities and outbound HTTP requests, and reports whether they may have taken effect.
 
-In production, this code runs in an activity process (`services.objects.workers.activity_pool`). The node decides about
+In production, this code runs in an activity process (`objects.supervision.activity_pool`). The node decides about
 retries. Only the activity's own `ObjectError`, a 4xx response or a failure before the start proves that an attempt had
 no effect: a client library reports a lost response with an ordinary exception.
 """
@@ -22,17 +22,19 @@ from quorate.common.security.outbound_policy import DestinationRefused
 from quorate.common.text import get_logger
 from quorate.errors import ObjectError
 from quorate.objects.model.activity import CURRENT_ACTIVITY, ActivityInfo
-from quorate.objects.model.errors import SEE_LOG, describe_cause, problem_from_exception
+from quorate.objects.model.errors import SEE_LOG, describe_cause, describe_traceback, problem_from_exception
 from quorate.objects.model.json_values.encoder import has_hidden_values
 from quorate.objects.model.outbound import Secret, decode_headers
 from quorate.objects.model.reflection import RemoteFunction
 from quorate.objects.protocol.messages import (
+    MAX_JOB_RESULT_BYTES,
     MAX_RESULT_BYTES,
     NOT_STARTED,
     ActivityResult,
     OutboundRequest,
     Problem,
     RunActivity,
+    failed_result,
     timeout_result,
 )
 from quorate.objects.worker.outbound import OutboundError, OutboundResponse, check_host
@@ -71,9 +73,9 @@ class ActivityAttempt:
         request, loop = self._request, asyncio.get_running_loop()
         if self._is_async and threads is not None and await threads.is_loop_blocked():
             message = "an async activity is blocking the event loop: define it with `def`, or use asyncio.to_thread"
-            return ActivityResult(request.work_id, problem=Problem(NOT_STARTED, "NotStarted", message), is_stuck=True)
+            return failed_result(request.work_id, Problem(NOT_STARTED, "NotStarted", message), is_stuck=True)
         deadline_s = loop.time() + request.timeout_s
-        CURRENT_ACTIVITY.set(ActivityInfo(request.task_id, request.attempt))
+        CURRENT_ACTIVITY.set(ActivityInfo(request.task_id, request.attempt, request.token))
         try:
             async with asyncio.timeout_at(deadline_s) as timeout:
                 # A function that looks blocking may still return an awaitable, for example because of a decorator.
@@ -122,7 +124,7 @@ class ActivityAttempt:
 
     def _fail(self, error: BaseException) -> ActivityResult:
         request, is_final = self._request, isinstance(error, ObjectError)
-        if not is_final:
+        if not is_final or request.is_job:
             _log.error(
                 "attempt %d of the activity %s failed in %s",
                 request.attempt,
@@ -133,6 +135,10 @@ class ActivityAttempt:
         problem = _limit_details(problem_from_exception(error, request.activity))
         is_stuck = isinstance(error, MemoryError)  # The process may still hold the memory.
         is_unknown = not is_final or _comes_from_client(error)
+        if request.is_job:
+            fields = {"is_final": is_final, "outcome_unknown": is_unknown, "is_stuck": is_stuck}
+            problem = Problem("failed", problem.name, describe_cause(error))
+            return failed_result(request.work_id, problem, traceback=describe_traceback(error), **fields)
         return ActivityResult(request.work_id, b"", problem, is_final, outcome_unknown=is_unknown, is_stuck=is_stuck)
 
     def _succeed(self, value: Any) -> ActivityResult:
@@ -144,12 +150,15 @@ class ActivityAttempt:
             is_secret = "pydantic" in sys.modules and has_hidden_values(value)
         except BaseException as error:  # encoding runs user code
             _log.error("%s returned an invalid result", request.task_label, exc_info=error)
-            message = f"the result of {request.activity} is not JSON of its declared type; {SEE_LOG}"
+            detail = describe_cause(error) if request.is_job else SEE_LOG
+            message = f"the result of {request.activity} is not JSON of its declared type; {detail}"
             return _unusable_result(
                 request.work_id, Problem("failed", "InvalidResult", message, cause=describe_cause(error))
             )
-        if len(encoded) > MAX_RESULT_BYTES:
-            return _oversized_result(request.work_id, f"the result of {request.activity} has {len(encoded)} bytes, and")
+        if len(encoded) > (limit_bytes := MAX_JOB_RESULT_BYTES if request.is_job else MAX_RESULT_BYTES):
+            return _oversized_result(
+                request.work_id, f"the result of {request.activity} has {len(encoded)} bytes, and", limit_bytes
+            )
         return ActivityResult(request.work_id, encoded, is_secret=is_secret)
 
 
@@ -229,11 +238,11 @@ def _limit_details(problem: Problem) -> Problem:
     return msgspec.structs.replace(problem, message=problem.message[:MAX_DETAILS_BYTES], details=details)
 
 
-def _oversized_result(work_id: int, subject: str) -> ActivityResult:
-    message = f"{subject} exceeds the limit of {MAX_RESULT_BYTES} bytes: store large data elsewhere, and return its key"
+def _oversized_result(work_id: int, subject: str, limit_bytes: int = MAX_RESULT_BYTES) -> ActivityResult:
+    message = f"{subject} exceeds the limit of {limit_bytes} bytes: store large data elsewhere, and return its key"
     return _unusable_result(work_id, Problem("too_large", "TooLarge", message))
 
 
 def _unusable_result(work_id: int, problem: Problem) -> ActivityResult:
     """Fail an attempt that has taken effect. A retry would repeat the effect, only to return the same result."""
-    return ActivityResult(work_id, problem=problem, is_final=True, outcome_unknown=True)
+    return failed_result(work_id, problem, is_final=True, outcome_unknown=True)

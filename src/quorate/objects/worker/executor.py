@@ -57,6 +57,7 @@ from quorate.objects.model.deferred_calls import check_task_arguments
 from quorate.objects.model.errors import (
     SEE_LOG,
     FieldReset,
+    describe_cause,
     invalid_arguments,
     problem_from_exception,
     unknown_target,
@@ -111,6 +112,7 @@ from quorate.objects.protocol.messages import (
     TransactionResult,
     WorkerOperation,
     activity_name,
+    failed_result,
 )
 from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, function_part_name
 from quorate.objects.protocol.slots import extend_to_slot
@@ -318,7 +320,9 @@ class UserCodeExecutor:
         TASK_LABEL.set(request.task_label)
         UNDO_PLAN.set(None)  # A node in the same process may have inherited one.
         attempt = self._prepare_activity(request)
-        if isinstance(attempt, Problem):
+        if isinstance(attempt, Problem) and request.is_job:
+            respond(failed_result(request.work_id, attempt, is_unreadable=True))
+        elif isinstance(attempt, Problem):
             respond(ActivityResult(request.work_id, problem=attempt, is_final=True))
         else:
             respond(await attempt.run(self._environment.threads))
@@ -333,6 +337,9 @@ class UserCodeExecutor:
         try:
             args, kwargs = activity.decode_arguments(arguments, is_task=True)
         except BaseException as error:
+            if request.is_job:
+                message = f"{request.activity} cannot take the job's arguments: {describe_cause(error)}"
+                return Problem("invalid", error_name(type(error)), message)
             return self._argument_problem(error, request.activity, activity)
         function = self._environment.replaced_activities.get(activity.run, activity.run)
         return ActivityAttempt(request, activity, function, args, kwargs)

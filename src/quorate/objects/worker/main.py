@@ -1,10 +1,11 @@
-"""The entry point of the worker process, which runs user code on behalf of a node.
+"""The entry point of the worker process, which runs user code on behalf of a node or of `quorate worker`.
 
 A node starts a worker with this command, and passes the content of FILE on standard input:
 
     python -m quorate.objects.worker.main FILE SOCKET_FD MARKER_FD STOP_FD LIMIT_S MAX_BYTES \\
-        LOG_LEVEL LOG_FORMAT NODE RELAY_KEY
+        LOG_LEVEL LOG_FORMAT NODE RELAY_KEY [JOB_MODULE ...]
 
+With job modules, the process ignores FILE and runs their activities as jobs.
 With FILE as its only argument, the process prints the file's `Schema` as JSON and exits.
 """
 
@@ -18,6 +19,7 @@ import socket
 import sys
 import threading
 import traceback
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
@@ -26,7 +28,7 @@ from quorate.common.platforms import IS_POSIX
 from quorate.common.runtime.background_loop import loop_factory
 from quorate.common.runtime.log_config import LogConfig, configure_logging
 from quorate.objects.model.activity import IS_METHOD_WORKER
-from quorate.objects.model.loader import LoadError, UserCode, load
+from quorate.objects.model.loader import LoadError, UserCode, load, load_activities
 from quorate.objects.protocol.messages import FromWorker, ToWorker
 from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_CANNOT_LOAD, EXIT_RESTART, ProgressMarker
@@ -41,6 +43,7 @@ from quorate.objects.worker.memory_limit import MemoryLimit, limit_library_threa
 from quorate.objects.worker.tracing import start_export
 
 if IS_POSIX:  # The simulator imports this module on every system.
+    import fcntl
     import resource
 
 _log = logging.getLogger(__name__)
@@ -54,9 +57,10 @@ def main() -> None:
     stdout_fd = os.dup(1)
     os.dup2(2, 1)
     sys.stdout = sys.stderr  # It is flushed after each line. A worker ends by SIGKILL, which would lose a buffer.
-    limit_library_threads()
+    if not (job_modules := args[9:]):
+        limit_library_threads()
     if args:
-        _run_worker(Path(file), args)
+        _run_worker(Path(file), args, job_modules)
     try:
         code = load(Path(file))
     except LoadError as error:
@@ -67,20 +71,25 @@ def main() -> None:
     _exit_now(0)
 
 
-def _run_worker(file: Path, args: list[str]) -> NoReturn:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node handles Ctrl-C, and then stops this process
+def _run_worker(file: Path, args: list[str], job_modules: list[str]) -> NoReturn:
+    if job_modules:
+        _ignore_stop_signals()
+    else:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node handles Ctrl-C, and then stops this process
     socket_fd, marker_fd, stop_fd = map(int, args[:3])
-    time_limit_s, memory_bytes, node = float(args[3]), int(args[4]), int(args[7])
+    time_limit_s, memory_bytes, node = float(args[3]), int(args[4]), "worker" if job_modules else int(args[7])
     configure_logging(LogConfig(args[5], args[6]), node, relay_key=args[8])
+    _request_kill_on_close(stop_fd)
     threading.Thread(target=_exit_with_node, args=(stop_fd,), name="node-watch", daemon=True).start()
     memory = MemoryLimit(memory_bytes)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     try:
-        code = load(file, sys.stdin.buffer.read())
+        code = load_activities(job_modules) if job_modules else load(file, sys.stdin.buffer.read())
     except LoadError as error:
         _log.error("%s", error, exc_info=error.__cause__)
         _exit_now(EXIT_CANNOT_LOAD)
-    IS_METHOD_WORKER.set()
+    if not job_modules:
+        IS_METHOD_WORKER.set()
     start_export(node)
     memory.exit_if_exceeded()
     marker = ProgressMarker(marker_fd)
@@ -106,6 +115,43 @@ def _exit_now(code: int) -> NoReturn:
     logging.shutdown()
     sys.stderr.flush()
     os._exit(code)
+
+
+def _ignore_stop_signals() -> None:
+    """Leave SIGTERM and SIGINT to the parent. Unlike `SIG_IGN`, a handler does not pass to programs that jobs start."""
+    numbers, previous = (signal.SIGTERM, signal.SIGINT), threading.local()
+
+    def ignore(number: int, frame: object) -> None:
+        pass
+
+    def block() -> None:  # Otherwise, a fork would lose a signal that arrives before `restore` has run.
+        previous.mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous.mask)
+
+    def restore() -> None:
+        for number in numbers:
+            if signal.getsignal(number) is ignore:
+                signal.signal(number, signal.SIG_DFL)
+        unblock()
+
+    for number in numbers:
+        signal.signal(number, ignore)
+        signal.siginterrupt(number, False)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore)
+
+
+def _request_kill_on_close(stop_fd: int) -> None:
+    """Make Linux do the work of `_exit_with_node`, which cannot run while user code holds the GIL.
+
+    `PR_SET_PDEATHSIG` would kill only this process, and leave the programs that it has started running.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):
+            fcntl.fcntl(stop_fd, fcntl.F_SETOWN, -os.getpgrp())
+            fcntl.fcntl(stop_fd, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(stop_fd, fcntl.F_SETFL, os.O_ASYNC)
 
 
 def _exit_with_node(stop_fd: int) -> None:

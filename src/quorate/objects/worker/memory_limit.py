@@ -36,14 +36,15 @@ def limit_library_threads() -> None:
 
 
 class MemoryLimit:
-    """Limits the memory of this process from construction on."""
+    """Limits the memory of this process from construction on, unless the limit is 0."""
 
     def __init__(self, limit_bytes: int) -> None:
         _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
         self._limit_bytes = limit_bytes if hard_limit == resource.RLIM_INFINITY else min(limit_bytes, hard_limit)
-        with suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_DATA, (self._limit_bytes, self._limit_bytes))
-        self.is_enforced_by_kernel: Final = not _can_reserve(self._limit_bytes)
+        if limit_bytes:
+            with suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_DATA, (self._limit_bytes, self._limit_bytes))
+        self.is_enforced_by_kernel: Final = not limit_bytes or not _can_reserve(self._limit_bytes)
         if not self.is_enforced_by_kernel:
             threading.Thread(target=self._check_forever, name="memory-limit", daemon=True).start()
 

@@ -44,7 +44,7 @@ Respond: TypeAlias = Callable[[TransactionResult | ActivityResult], None]
 R = TypeVar("R", bound=CallResult | TransactionResult | ActivityResult | None)
 
 
-def start_export(node: int) -> None:
+def start_export(node: int | str) -> None:
     """Export spans as the OTEL_* variables describe, unless the user's code has installed its own provider."""
     has_endpoint = bool(_otlp_setting("ENDPOINT"))
     exporters = os.environ.get("OTEL_TRACES_EXPORTER") or ("otlp" if has_endpoint else "none")
@@ -62,7 +62,7 @@ def _otlp_setting(name: str) -> str | None:
     return os.environ.get(f"OTEL_EXPORTER_OTLP_TRACES_{name}") or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}")
 
 
-def _install_provider(exporters: list[str], node: int) -> None:
+def _install_provider(exporters: list[str], node: int | str) -> None:
     from importlib.metadata import entry_points
 
     from opentelemetry import trace

@@ -8,6 +8,7 @@ from functools import partial
 
 from quorate.objects.protocol.slot_contexts import SlotContexts
 from quorate.objects.protocol.worker_api import Worker
+from quorate.objects.supervision.supervisor import WorkerOptions
 from quorate.services.api import FrontendConfig
 from quorate.services.common.shard_map import ShardId, ShardMap
 from quorate.services.common.table import ROW_OVERHEAD_BYTES
@@ -21,7 +22,6 @@ from quorate.services.objects.store.commands import object_slot
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.workers.code_check import find_code_problem
 from quorate.services.objects.workers.pool import WorkerPair
-from quorate.services.objects.workers.supervisor import WorkerOptions
 from quorate.services.sharded import RouterHost, ShardedService
 
 

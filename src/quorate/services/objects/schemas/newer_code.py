@@ -338,6 +338,8 @@ class NewerCodeServer:
         self._respond(key, session.step, output)
 
     def _respond(self, key: tuple[NodeId, int], step: int, output: _Output | None) -> None:
+        if isinstance(output, Catalogue):  # No peer uses these, and format 27 cannot decode a `concurrency` of None.
+            output = replace(output, activities={}, schedules=())
         self._messenger.send(key[0], HandOverResponse(key[1], step, output))
 
     def _close(self, key: tuple[NodeId, int]) -> None:

@@ -65,6 +65,7 @@ RENEWAL_INTERVAL_MS: Final = 2_000
 SHUTDOWN_TIMEOUT_MS: Final = 5_000
 """Half of the time after which a node that is stopping is killed."""
 MAX_RETRY_DELAY_S: Final = 1.0
+DEFAULT_CONCURRENCY: Final = 16
 MAX_POSTS_PER_HOST: Final = 8
 MAX_POSTS: Final = 256
 """The maximum number of a node's requests in flight, to one host and in total. Each needs two threads and sockets."""
@@ -72,7 +73,7 @@ RESERVED_POSTS: Final = 64
 """The part of `MAX_POSTS` that only a host's first request may use, so that hosts with backlogs starve no other."""
 POST_OPTIONS: Final = ActivityOptions(MAX_ATTEMPTS, POST_TIMEOUT_S, MAX_POSTS_PER_HOST, TASK_BACKOFF)
 MAX_ISOLATED: Final = 4
-"""The number of attempts that a node runs at a time in processes of their own (see `workers.activity_pool`)."""
+"""The number of attempts that a node runs at a time in processes of their own (see `ActivityPool`)."""
 MAX_OFFERS: Final = 16
 """The number of tasks of an unknown activity that a shard offers to other nodes at a time."""
 _INTERRUPTED: Final = ActivityResult(
@@ -139,7 +140,7 @@ class ActivityRunner:
         return key in self._unfinished
 
     def concurrency(self, queue: str) -> int:
-        return MAX_OFFERS if (options := self._options(queue)) is None else options.concurrency
+        return MAX_OFFERS if (options := self._options(queue)) is None else options.concurrency or DEFAULT_CONCURRENCY
 
     def capacity(self, queue: str) -> int:
         """Return how many more attempts of a queue may start."""

@@ -1,5 +1,5 @@
-"""Starts and supervises worker processes, and sends them work.
+"""Sends a node's work to its worker processes.
 
 Start with `client`, which matches responses to requests. Its messages go through `pool`, which picks one of two
-processes, and `fair_queue`, which decides their order. `supervisor` runs each process and restarts it when it fails.
+processes, and `fair_queue`, which decides their order. `quorate.objects.supervision` runs the processes.
 """

@@ -14,12 +14,11 @@ from subprocess import DEVNULL
 from typing import Final
 
 from quorate.common.text import INDENT
+from quorate.objects.supervision.supervisor import START_FAILURE
 
 LOAD_TIMEOUT_S: Final = 7.0
 """This is less than the time for which the node that enables a service waits for the other members."""
 MAX_OUTPUT_BYTES: Final = 500
-START_FAILURE: Final = "a worker process cannot start"
-"""A node logs this after the output of a worker that has ended before it had loaded the code."""
 MAX_REASON_LINES: Final = 15
 _DETAIL: Final = re.compile(r'^$|^Traceback |^  File |^    | INFO |"level": "info"')
 """Matches routine messages, and the frames of a traceback. The worker's error message already has the location."""

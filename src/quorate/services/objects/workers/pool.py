@@ -30,9 +30,9 @@ from quorate.objects.protocol.messages import (
     SetSchemas,
     ToWorker,
 )
-from quorate.services.objects.workers.activity_pool import ActivityPool
+from quorate.objects.supervision.activity_pool import ActivityPool
+from quorate.objects.supervision.supervisor import Spawn, WorkerOptions, WorkerProcess, spawn_subprocess
 from quorate.services.objects.workers.fair_queue import FairQueue, MethodName, Work, method_name
-from quorate.services.objects.workers.supervisor import Spawn, WorkerOptions, WorkerProcess, spawn_subprocess
 
 SLOW_METHOD_TTL_S: Final = 60.0
 RESTART_AFTER_S: Final = 0.15

@@ -25,11 +25,11 @@ from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import OutboundRequest
 from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_CANNOT_LOAD, EXIT_RESTART, ProgressMarker
+from quorate.objects.supervision.supervisor import SIGKILL, WorkerOptions
 from quorate.objects.worker.executor import WorkerEnvironment
 from quorate.objects.worker.main import serve
 from quorate.objects.worker.outbound import OutboundResponse
 from quorate.services.objects.workers.pool import WorkerPair
-from quorate.services.objects.workers.supervisor import SIGKILL, WorkerOptions
 from quorate.simulation.runtime.loop import SimulatedLoop
 from quorate.simulation.runtime.machine import EPOCH_MS
 
@@ -200,7 +200,7 @@ class SimulatedProcess:
     def has_memory(self) -> bool:
         return True
 
-    # --- quorate.services.objects.workers.supervisor.ChildProcess --------------------------------
+    # --- quorate.objects.supervision.supervisor.ChildProcess --------------------------------
 
     async def wait(self) -> int:
         await self._ended.wait()

@@ -14,10 +14,10 @@ import quorate
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.pipe import WorkerPipe
+from quorate.objects.supervision.supervisor import ChildProcess, Spawn, WorkerOptions
 from quorate.services.common.table import Row
 from quorate.services.objects.workers import pool
 from quorate.services.objects.workers.client import WorkerClient
-from quorate.services.objects.workers.supervisor import ChildProcess, Spawn, WorkerOptions
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, current_process, simulated_worker
 

@@ -17,7 +17,7 @@ import socket
 import sys
 import tempfile
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -42,10 +42,11 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_CANNOT_LOAD, EXIT_OUT_OF_MEMORY, EXIT_RESTART, ProgressMarker
-from quorate.services.objects.workers.code_check import START_FAILURE
 
 _log = logging.getLogger(__name__)
 
+START_FAILURE: Final = "a worker process cannot start"
+"""This is logged after the output of a worker that has ended before it had loaded the code."""
 PROCESS_KILLED: Final = "ProcessKilled"
 SIGKILL: Final = 9
 """The `signal` module lacks it on Windows, where the laboratory simulates worker processes."""
@@ -69,9 +70,12 @@ class WorkerOptions:
     time_limit_s: float = 5.0
     """The time limit for one method call, or for one step of a transaction between two awaits."""
     memory_bytes: int = 1 << 30
+    """0 means no limit."""
     log: LogConfig = field(default_factory=LogConfig)
     """The same logging settings as the node's."""
     node: int = 0
+    job_modules: tuple[str, ...] = ()
+    """If set, the process runs jobs with the activities of these modules. `code` then only names them in the log."""
 
     @cached_property
     def source(self) -> bytes:
@@ -80,7 +84,13 @@ class WorkerOptions:
         It is cached so that edits take effect only when the node restarts. Otherwise, a restarted worker could load
         different classes than the other workers, and their fields would not match.
         """
-        return read_bytes(locate_code(self.code).file)
+        return b"" if self.job_modules else read_bytes(locate_code(self.code).file)
+
+
+def job_worker_options(modules: Sequence[str], log: LogConfig) -> WorkerOptions:
+    """Return the options for a child of `quorate worker`. A module is a dotted name or the path of a Python file."""
+    assert modules
+    return WorkerOptions(Path(", ".join(modules)), memory_bytes=0, log=log, job_modules=tuple(modules))
 
 
 class ChildProcess(Protocol):
@@ -128,7 +138,8 @@ class _Subprocess:
 
     async def wait(self) -> int:
         exit_code = await self._process.wait()
-        if exit_code == EXIT_CANNOT_LOAD:  # The reason must reach the log before the node reports the failure.
+        # The last output must reach the log before the parent reports a failure, or exits.
+        if exit_code == EXIT_CANNOT_LOAD or self._stop_pipe.closed:
             await asyncio.to_thread(self._relay.join, FLUSH_WAIT_S)
         return exit_code
 
@@ -184,6 +195,7 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
                 options.log.format,
                 options.node,
                 relay_key,
+                *options.job_modules,
             )
             process = await asyncio.create_subprocess_exec(
                 *command,
@@ -196,7 +208,12 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
             )
         child = _Subprocess(process, marker, stop_pipe, relay)
         on_error.callback(child.close)
-        await asyncio.get_running_loop().create_connection(lambda: pipe, sock=node_socket)
+        try:
+            await asyncio.get_running_loop().create_connection(lambda: pipe, sock=node_socket)
+        except asyncio.CancelledError:
+            child.close()
+            await child.wait()
+            raise
         on_error.pop_all()
     return child
 
@@ -257,16 +274,18 @@ class WorkerProcess:
             self._in_flight.pop(message.work_id, None)
         self._pipe.send(message)
 
-    def stop_nowait(self) -> None:
-        """Kill the process in the next iteration of the event loop, and do not restart it."""
-        if self._supervisor_task is not None:
+    def stop_nowait(self) -> asyncio.Task[None] | None:
+        """Kill the process in the next iteration of the event loop. Return a task that ends after the process has."""
+        if self._supervisor_task is not None and not self._supervisor_task.cancelling():
             self._supervisor_task.cancel()
+        return self._supervisor_task
 
     async def stop(self) -> None:
-        self.stop_nowait()
-        if self._supervisor_task is not None:
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._supervisor_task
+        """Kill the process, and wait until it has ended."""
+        if (task := self.stop_nowait()) is not None:
+            await asyncio.wait([task])
+            if not task.cancelled():
+                task.result()
 
     def restart(self) -> None:
         """Kill and restart the process without failing any work item."""
@@ -291,13 +310,13 @@ class WorkerProcess:
                 # The system is temporarily out of processes, memory or file descriptors.
                 self._has_loaded = False
                 problem = Problem("failed", type(error).__name__, f"cannot start a worker process: {error}")
+            self.is_failing |= not self._has_loaded and problem is not None
             self.on_exit("the worker process was restarted" if problem is None else problem.message)
             if self._has_loaded:
                 backoff.reset()
                 if problem is not None:
                     self._fail_culprit(0 if problem.name == PROCESS_KILLED else work_id, problem)
             elif problem is not None:
-                self.is_failing = True
                 _log.error("%s for %s: %s", START_FAILURE, self._options.code, problem.message)
                 await backoff.sleep()
 
@@ -310,6 +329,10 @@ class WorkerProcess:
         process = self._process = await self._spawn(self._options, pipe)
         try:
             return await self._supervise(process), process.read_progress()[1]
+        except asyncio.CancelledError:
+            process.close()
+            await process.wait()
+            raise
         finally:
             self._pipe = self._process = None
             pipe.close()
@@ -332,11 +355,11 @@ class WorkerProcess:
             _log.warning("%s", message)
             return Problem("failed", "MemoryError", message)
         if not self._has_loaded:
-            # Native libraries report a failed allocation in many ways, or just crash, so always mention the limit.
-            message = (
-                f"the worker process exited while loading the code ({_describe_exit(exit_code)}), with a limit of "
-                f"{self._options.memory_bytes >> 20} MiB (objects.max_memory_bytes); see the node's log"
-            )
+            message = f"the worker process exited while loading the code ({_describe_exit(exit_code)})"
+            if not self._options.job_modules:
+                # Native libraries report a failed allocation in many ways, or just crash, so always mention the limit.
+                limit_mib = self._options.memory_bytes >> 20
+                message += f", with a limit of {limit_mib} MiB (objects.max_memory_bytes); see the node's log"
             return Problem("failed", "ProcessEnded", message)
         _log.warning("a worker process ended unexpectedly (%s)", _describe_exit(exit_code))
         name = PROCESS_KILLED if exit_code in EXTERNAL_KILL_CODES else "ProcessEnded"
