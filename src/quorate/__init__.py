@@ -21,17 +21,26 @@ from quorate._version import __version__ as __version__
 
 if TYPE_CHECKING:
     from quorate.client.async_client import AsyncClient
+    from quorate.client.jobs.handle import (
+        AsyncJobHandle,
+        JobCancelled,
+        JobFailed,
+        JobHandle,
+        JobPending,
+        JobStatus,
+        ResultNotKept,
+    )
     from quorate.client.jobs.job import AsyncJob, Job
     from quorate.client.jobs.queue import (
         AsyncQueue,
         DeadLetter,
-        DedupId,
         JobRequest,
         PartiallyEnqueued,
         Queue,
         QueueCounts,
         QueueEmpty,
     )
+    from quorate.client.jobs.submission import AsyncSubmitter, DedupId, Submitter
     from quorate.client.kv.lease import AsyncLease, Lease, LeaseLike
     from quorate.client.kv.transaction import AsyncKVTransaction, KVTransaction, LockLike
     from quorate.client.kv.watch import AsyncWatch, Watch
@@ -137,12 +146,21 @@ _NAMES_BY_MODULE = MappingProxyType(
         ),
         "quorate.client.recipes.double_barrier": ("AsyncDoubleBarrier", "DoubleBarrier"),
         "quorate.client.recipes.election": ("AsyncElection", "Election", "Leader"),
+        "quorate.client.jobs.handle": (
+            "AsyncJobHandle",
+            "JobCancelled",
+            "JobFailed",
+            "JobHandle",
+            "JobPending",
+            "JobStatus",
+            "ResultNotKept",
+        ),
         "quorate.client.jobs.job": ("AsyncJob", "Job"),
+        "quorate.client.jobs.submission": ("AsyncSubmitter", "DedupId", "Submitter"),
         "quorate.client.recipes.lock": ("AsyncLock", "Lock"),
         "quorate.client.jobs.queue": (
             "AsyncQueue",
             "DeadLetter",
-            "DedupId",
             "JobRequest",
             "PartiallyEnqueued",
             "Queue",
@@ -216,6 +234,7 @@ __all__ = [
     "AsyncDoubleBarrier",
     "AsyncElection",
     "AsyncJob",
+    "AsyncJobHandle",
     "AsyncKVTransaction",
     "AsyncKeyedRequest",
     "AsyncLease",
@@ -231,6 +250,7 @@ __all__ = [
     "AsyncReplicated",
     "AsyncSemaphore",
     "AsyncService",
+    "AsyncSubmitter",
     "AsyncWatch",
     "Backoff",
     "Barrier",
@@ -261,7 +281,12 @@ __all__ = [
     "InvalidCommand",
     "InvalidState",
     "Job",
+    "JobCancelled",
+    "JobFailed",
+    "JobHandle",
+    "JobPending",
     "JobRequest",
+    "JobStatus",
     "JsonValue",
     "KVTransaction",
     "Key",
@@ -301,6 +326,7 @@ __all__ = [
     "Refused",
     "Registration",
     "Replicated",
+    "ResultNotKept",
     "Role",
     "Secret",
     "Semaphore",
@@ -310,6 +336,7 @@ __all__ = [
     "StateMachine",
     "StateMachineFailed",
     "StateMachineReader",
+    "Submitter",
     "TaskBuilder",
     "TaskFailure",
     "TaskHandle",

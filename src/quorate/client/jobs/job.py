@@ -203,7 +203,10 @@ class QueuePolicy:
         delay_s = to_seconds(delay)
         if delay_s <= 0:
             return self.root + b"waiting/" + job_id
-        return self.root + b"later/%015d/" % (self.now_ms() + int(delay_s * 1000)) + job_id
+        return self.delayed_prefix(self.now_ms() + int(delay_s * 1000)) + job_id
+
+    def delayed_prefix(self, ready_ms: int) -> bytes:
+        return self.root + b"later/%015d/" % ready_ms
 
     def dead_key(self, job_id: bytes) -> bytes:
         return self.root + b"dead/" + job_id

@@ -33,17 +33,19 @@ import asyncio
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from datetime import datetime
+from functools import cached_property, partial
 from queue import Empty
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self, TypeAlias
-from uuid import UUID
+from typing import Any, Final, NamedTuple, ParamSpec, Self, TypeVar, overload
 
 from quorate._stored_names import stored_as
 from quorate.client.concurrency.handoff import AcquisitionHandoff
 from quorate.client.concurrency.shutdown_signals import ShutdownWatch
-from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, wrapping
 from quorate.client.etcd.errors import EtcdClientError
+from quorate.client.jobs.function_job import FunctionPolicy
+from quorate.client.jobs.handle import JOB_ID, AsyncJobHandle, JobHandle
 from quorate.client.jobs.job import (
     AsyncJob,
     Job,
@@ -57,6 +59,7 @@ from quorate.client.jobs.job import (
     public_id,
     without_growth,
 )
+from quorate.client.jobs.submission import DEDUP_WINDOW_S, AsyncSubmitter, DedupId, Submitter, dedup_key, rank_of
 from quorate.client.jobs.transitions import (
     JobConsumer,
     JobProducer,
@@ -68,7 +71,7 @@ from quorate.client.jobs.upkeep import POLL_INTERVAL_S
 from quorate.client.kv.expiry import whole_seconds
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.shared.context import ClientContext
-from quorate.client.shared.values import encode_key, prefix_range_end
+from quorate.client.shared.values import prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.retry_policy import RetryPolicy
@@ -76,15 +79,11 @@ from quorate.common.text import get_logger
 from quorate.errors import Conflict, OutcomeUnknown, QuorateError, Refused
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RequestOp, TxnRequest
 
+P = ParamSpec("P")
+R = TypeVar("R")
 LOG: Final = get_logger("quorate.client.queue")
-MAX_PRIORITY: Final = 99
-MAX_DEDUP_ID_BYTES: Final = 512
-DEDUP_WINDOW_S: Final = 300.0
 ENCODE_BATCH_SIZE: Final = 100
 """`put_many` lets other tasks, such as lease renewals, run after it has encoded this many jobs."""
-
-DedupId: TypeAlias = str | int | UUID
-"""Identifies a job, so that a queue does not add it twice."""
 
 
 @stored_as("QueueEmpty")
@@ -163,6 +162,7 @@ class AsyncQueue:
         self._context = context
         self._name = name
         self._policy = QueuePolicy(name, retries, context.settings.wall_clock, context.random)
+        self._function_policy = FunctionPolicy(name, context.settings.wall_clock, context.random)
         self._consumer = JobConsumer(context, self._policy, ttl)
         self._waiter_lock = AsyncBaseLock(
             context, f"the waiter lock of queue {name!r}", self._policy.root + b"line/", ttl, None
@@ -234,17 +234,15 @@ class AsyncQueue:
             OutcomeUnknown: The first group may have been added.
             PartiallyEnqueued: A later group failed. This is a subclass of `OutcomeUnknown`.
         """
-        if abs(priority) > MAX_PRIORITY:
-            raise ValueError(f"priority {priority}: expected -{MAX_PRIORITY} to {MAX_PRIORITY}")
         values = _to_list("values", values)
         dedup_ids = [None] * len(values) if dedup_ids is None else _to_list("dedup_ids", dedup_ids)
         if len(dedup_ids) != len(values):
             raise ValueError(f"{len(dedup_ids)} dedup_ids: expected one for each of the {len(values)} values")
-        prefix, rank = self._policy.waiting_key(b"", delay), b"%03d" % (MAX_PRIORITY - priority)
+        prefix, rank = self._policy.waiting_key(b"", delay), rank_of(priority)
         window_s = whole_seconds("dedup_window", dedup_window)
         jobs: list[NewJob] = []
         for value, dedup_id in zip(values, dedup_ids, strict=True):
-            jobs.append(NewJob(prefix, rank, *encode_job(value), self._dedup_key(dedup_id), window_s))
+            jobs.append(NewJob(prefix, rank, *encode_job(value), dedup_key(self._policy.root, dedup_id), window_s))
             if len(jobs) % ENCODE_BATCH_SIZE == 0:
                 await asyncio.sleep(0)
         producer, job_ids = self._context.get_shared(JobProducer, self._policy.root), list[str]()
@@ -258,14 +256,76 @@ class AsyncQueue:
             raise PartiallyEnqueued(message, job_ids) from error
         return job_ids
 
-    def _dedup_key(self, dedup_id: DedupId | None) -> bytes:
-        if dedup_id is None:
-            return b""
-        if not isinstance(dedup_id, str | int | UUID):
-            raise TypeError(f"dedup_id={dedup_id!r}: expected a str, an int or a UUID")
-        if dedup_id == "" or len(encoded := encode_key(str(dedup_id))) > MAX_DEDUP_ID_BYTES:
-            raise ValueError(f"dedup_id={dedup_id!r:.50}: expected 1 to {MAX_DEDUP_ID_BYTES} bytes")
-        return self._policy.root + b"dedup/" + encoded
+    # --- function jobs -----------------------------------------------------------------------
+
+    @overload
+    async def submit(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncJobHandle[R]: ...
+
+    @overload
+    async def submit(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> AsyncJobHandle[R]: ...
+
+    async def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> AsyncJobHandle[Any]:
+        """Add a job that calls a function in `quorate worker`. Use `options` for a delay or a priority.
+
+        Args:
+            function: A blocking or async function that is decorated with `@quorate.activity`.
+            *args: Positional arguments for the function.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            A handle for the job's status and result.
+
+        Raises:
+            TypeError: The function is not an activity, or the arguments do not match its annotations.
+            ValueError: The arguments exceed 256 KiB when encoded.
+            Refused: The job was not added.
+            OutcomeUnknown: No response arrived in time, so the job may have been added.
+        """
+        return await self._submitter.submit(function, *args, **kwargs)
+
+    @cached_property
+    def _submitter(self) -> AsyncSubmitter:
+        return self.options()
+
+    def options(
+        self,
+        *,
+        priority: int = 0,
+        delay: Duration = 0.0,
+        at: datetime | None = None,
+        dedup_id: DedupId | None = None,
+        dedup_window: Duration = DEDUP_WINDOW_S,
+    ) -> AsyncSubmitter:
+        """Return an object whose `submit` adds function jobs with these options.
+
+        Args:
+            priority: A number from -99 to 99. Jobs with a higher priority start first.
+            delay: Seconds, or a `timedelta`, before a worker can take the job.
+            at: The time from which a worker can take the job, instead of `delay`. It needs a time zone.
+            dedup_id: If a function job was submitted to this queue with the same ID within its window, add nothing,
+                and return the handle of that job.
+            dedup_window: How long the cluster remembers `dedup_id`, as in `put`.
+
+        Raises:
+            ValueError: An option is out of range.
+        """
+        return AsyncSubmitter(self._context, self._function_policy, priority, delay, at, dedup_id, dedup_window)
+
+    def job(self, id: str, function: Callable[..., Any] | None = None) -> AsyncJobHandle[Any]:
+        """Return the handle of a function job, without contacting the cluster.
+
+        Args:
+            id: The `id` of the handle that `submit` returned.
+            function: The job's function. Without it, `result` returns plain JSON values.
+
+        Raises:
+            ValueError: `id` does not have the form of a job's ID.
+        """
+        if not isinstance(id, str) or not JOB_ID.fullmatch(id):
+            raise ValueError(f"{id!r:.100} is not the ID of a job, which looks like 099/000000000001234-0a1b2c3d-00")
+        return AsyncJobHandle(self._context, self._function_policy, id, function)
 
     # --- taking ------------------------------------------------------------------------------
 
@@ -322,7 +382,7 @@ class AsyncQueue:
                         return result
                     with suppress(TimeoutError):
                         async with asyncio.timeout_at(deadline_s):
-                            await self._consumer.upkeep.wait_for_job(result)
+                            await self._consumer.upkeep.wait_for_job(result, self._consumer.upkeep.next_check_s())
             finally:
                 # Release in the background. Otherwise the caller could be cancelled here, after taking a job but before
                 # receiving it.
@@ -464,6 +524,35 @@ class Queue(SyncWrapper[AsyncQueue]):
     dead_letters = blocking(AsyncQueue.dead_letters)
     retry = blocking(AsyncQueue.retry, is_write=True)
     discard = blocking(AsyncQueue.discard, is_write=True)
+    options = wrapping(Submitter, AsyncQueue.options)
+    job = wrapping(JobHandle[Any], AsyncQueue.job)
+
+    @overload
+    def submit(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> JobHandle[R]: ...
+
+    @overload
+    def submit(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]: ...
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> JobHandle[Any]:
+        """Add a job that calls a function in `quorate worker`. Use `options` for a delay or a priority.
+
+        Args:
+            function: A blocking or async function that is decorated with `@quorate.activity`.
+            *args: Positional arguments for the function.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            A handle for the job's status and result.
+
+        Raises:
+            TypeError: The function is not an activity, or the arguments do not match its annotations.
+            ValueError: The arguments exceed 256 KiB when encoded.
+            Refused: The job was not added.
+            OutcomeUnknown: No response arrived in time, so the job may have been added.
+        """
+        return self.options().submit(function, *args, **kwargs)
 
     def put_many(
         self,

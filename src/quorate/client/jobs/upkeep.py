@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from heapq import nsmallest
 from itertools import accumulate
 from math import inf
@@ -175,25 +176,29 @@ class JobUpkeep:
         jobs = RangeRequest(key=taken_prefix, range_end=prefix_range_end(taken_prefix))
         return RequestOp(request_txn=TxnRequest(compare=[has_ended], success=[RequestOp(request_range=jobs)]))
 
-    async def wait_for_job(self, revision: int) -> None:
-        """Wait until a job is added after `revision` or a delayed job is due, but at most `POLL_INTERVAL_S`."""
+    def next_check_s(self) -> float:
+        """Return the seconds until a delayed job is due, but at most `POLL_INTERVAL_S`."""
+        due_s = (self.next_due_ms - self._policy.now_ms()) / 1000 if self.next_due_ms else POLL_INTERVAL_S
+        return min(max(due_s, 0), POLL_INTERVAL_S)
+
+    async def wait_for_job(self, revision: int, timeout_s: float) -> int:
+        """Wait until a job is added after `revision`, and return that job's revision, or 0 after the timeout."""
         request = WatchCreateRequest(
             key=self._waiting_prefix,
             range_end=prefix_range_end(self._waiting_prefix),
             start_revision=revision + 1,
             filters=[WatchCreateRequest.NODELETE],
         )
-        due_s = (self.next_due_ms - self._policy.now_ms()) / 1000 if self.next_due_ms else POLL_INTERVAL_S
         watch = self._context.etcd.watch(request)
         try:
-            async with asyncio.timeout(min(max(due_s, 0), POLL_INTERVAL_S)):
-                async for response in watch:
-                    if response.events:
-                        return
-        except TimeoutError:
-            return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    async for response in watch:
+                        if response.events:
+                            return response.events[0].kv.mod_revision
         finally:
             watch.cancel()
+        return 0
 
 
 def limit_to_txn_size(jobs: Sequence[KeyValue]) -> list[KeyValue]:
