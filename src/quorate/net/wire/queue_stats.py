@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Generator, Sequence
+from math import inf
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
@@ -36,19 +37,23 @@ class QueueStats(NamedTuple):
     """Processes of `quorate worker`, and sessions that hold a plain job or wait for one."""
     oldest_age_s: float | None
     """For how long the oldest waiting job has been ready. None if no job waits, or earlier releases stored no time."""
+    unserved: tuple[bytes, ...] = ()
+    """The key prefixes of the kinds of jobs, plain or function, that are waiting and have no worker of their kind."""
 
 
 class _ReadyTime(msgspec.Struct):
     ready_ms: int = 0
 
 
-def read_queue_roots() -> Reads[list[bytes]]:
-    """Return the key prefixes of all queues that have keys, with one read for each."""
+def read_queue_roots(limit: float = inf) -> Reads[list[bytes]]:
+    """Return the key prefixes of the first `limit` queues that have keys, with one read for each."""
     roots, key = list[bytes](), QUEUES_PREFIX
     while items := (yield [read_directory(QUEUES_PREFIX, key, limit=1, keys_only=True)])[0].kvs:
         name, slash, _ = items[0].key.removeprefix(QUEUES_PREFIX).partition(b"/")
         if name and slash:
             roots.append(QUEUES_PREFIX + name + slash)
+        if len(roots) >= limit:
+            break
         key = QUEUES_PREFIX + name + (b"0" if slash else b"\0")
     return roots
 
@@ -69,7 +74,7 @@ def read_queue_stats(root: bytes, now_ms: int, *, with_age: bool = True) -> Read
     line, function_workers, *responses = yield reads
     plain_workers = {item.key.rpartition(b"/")[2].rpartition(b".")[0] for item in line.kvs}
     waiting = delayed = in_flight = dead = 0
-    times_ms: list[int] = []
+    times_ms, unserved = list[int](), list[bytes]()
     for kind, (ready, later, letters, due, taken) in zip(kinds, (responses[:5], responses[5:]), strict=True):
         sessions = Counter(item.key.removeprefix(kind + b"taken/").partition(b"/")[0] for item in taken.kvs)
         orphans = yield from read_orphans(kind, [*sessions])
@@ -80,12 +85,16 @@ def read_queue_stats(root: bytes, now_ms: int, *, with_age: bool = True) -> Read
         dead += letters.count
         if kind == root:
             plain_workers |= sessions.keys() - orphans.keys()
+        if ready.count + due.count + orphan_count and not (plain_workers if kind == root else function_workers.count):
+            unserved.append(kind)
         if with_age:
             times_ms += [due_ms(kind, item.key) for item in due.kvs]
             times_ms += [_ready_ms(item.value) for jobs in orphans.values() for item in jobs.kvs]
             times_ms += yield from _read_ready_times(kind + b"waiting/")
     age_s = max(now_ms - min(filter(None, times_ms)), 0) / 1000 if any(times_ms) else None
-    return QueueStats(waiting, delayed, in_flight, dead, function_workers.count + len(plain_workers), age_s)
+    return QueueStats(
+        waiting, delayed, in_flight, dead, function_workers.count + len(plain_workers), age_s, (*unserved,)
+    )
 
 
 def read_orphans(kind: bytes, sessions: Sequence[bytes]) -> Reads[dict[bytes, RangeResponse]]:
