@@ -2,7 +2,7 @@
 
 The server and its clients share two things through this module, none of which exists in a production node:
 
-- `LOCAL_SERVERS` gives a client the options that a server's `start_time` and `timeouts` require.
+- `LOCAL_SERVERS` gives a client the options that a server's clock and its `timeouts` require.
 - The original exceptions of failed calls. A response carries only a random id, so that a client in another process
   learns nothing from it.
 """
@@ -17,7 +17,7 @@ from typing import Any, Final
 KEEPS_EXCEPTIONS: Final = ContextVar("quorate_keeps_exceptions", default=False)
 """Set while a test server runs a method or a transaction."""
 LOCAL_SERVERS: Final[dict[str, dict[str, Any]]] = {}
-"""The client options that each running server overrides, by the URL of its objects."""
+"""The client options that each running server overrides, by its etcd address and by the URL of its objects."""
 _EXCEPTIONS: Final[deque[tuple[str, BaseException]]] = deque(maxlen=256)
 """This and `LOCAL_SERVERS` are process-wide, because a client knows only the URL of its server."""
 

@@ -244,6 +244,7 @@ class Server:
         try:
             # The kernel would choose ephemeral ports, which any other socket may get while the server is stopped.
             self._ports = {name: port or self._reservation.take_block(1) for name, port in self._ports.items()}
+            LOCAL_SERVERS[self.address] = {"wall_clock": lambda: self._clock.now_ms() / 1000}
             if self._code is not None:
                 self._objects_address = Address(HOST, self._objects_address.port or self._reservation.take_block(1))
                 LOCAL_SERVERS[self.objects] = self._client_options
@@ -266,7 +267,9 @@ class Server:
                 thread.call(self._stop())
             finally:
                 thread.close()
-                if LOCAL_SERVERS.pop(f"http://{self._objects_address}", None) is not None and not LOCAL_SERVERS:
+                LOCAL_SERVERS.pop(f"{HOST}:{self._ports['etcd']}", None)
+                had_objects = LOCAL_SERVERS.pop(f"http://{self._objects_address}", None) is not None
+                if had_objects and not any(key.startswith("http://") for key in [*LOCAL_SERVERS]):
                     remove_hooks()
                     forget_exceptions()
             if self._outbound is not None:
@@ -302,13 +305,16 @@ class Server:
         later tasks run. A key from `put(ttl=...)` may last 5% longer than its TTL, as in production. The expiry of
         idempotency keys, JWTs and Consul ACL tokens also follows the server's clock.
 
+        So do the delayed jobs, cron schedules and rate limiters of the clients in this process. A client that is
+        already waiting notices within a second.
+
         These stay in real time:
 
         - The leases of `quorate.Client`, which hold its locks, and leases that another etcd client has renewed on a
           stream that is still open. End them with `expire_sessions`.
         - ZooKeeper's sessions and TTL nodes, and Consul's sessions and health checks.
         - The timeouts of requests and activities, `time.time` and `datetime.now`.
-        - Delayed jobs, `Client.cron` and rate limiters, which use the client's `wall_clock` option.
+        - Clients in other processes, and clients with a `wall_clock` option.
 
         Args:
             duration: Seconds, or a `timedelta`. It is rounded to milliseconds.

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import datetime, timedelta
+import pickle
+import time
+from datetime import UTC, datetime, timedelta
 from random import Random
 
 import pytest
@@ -12,6 +14,8 @@ import quorate
 from quorate.client.etcd.client import EtcdClient
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.testing import CapturedRequest
+
+IMPORTED_CLIENT = quorate.Client()
 
 URL = "https://example.com/hook"
 
@@ -97,14 +101,44 @@ def test_ttl_counts_from_the_advanced_time(quorate_server: quorate.Server) -> No
         assert client.get("second") is None
 
 
-def test_rate_limiter_follows_only_the_clock_of_its_client(quorate_server: quorate.Server) -> None:
-    with quorate.Client() as client:
-        assert client.limiter("login", limit=1, per=3600).hit()
-    quorate_server.advance_time(timedelta(days=1))
-    with quorate.Client() as client:
-        assert not client.limiter("login", limit=1, per=3600).hit()
-    with quorate.Client(wall_clock=lambda: quorate_server.now().timestamp()) as client:
-        assert client.limiter("login", limit=1, per=3600).hit()
+def test_rate_limiter_follows_the_server_unless_its_client_has_a_clock(quorate_server: quorate.Server) -> None:
+    with quorate.Client() as client, quorate.Client(wall_clock=time.time) as real:
+        limiters = [client.limiter("login", limit=1, per=3600), real.limiter("reset", limit=1, per=3600)]
+        assert all([limiter.hit() for limiter in limiters])
+        quorate_server.advance_time(timedelta(days=1))
+        assert [bool(limiter.hit()) for limiter in limiters] == [True, False]
+
+
+def test_imported_and_pickled_clients_follow_the_server(quorate_server: quorate.Server) -> None:
+    with quorate.Client(quorate_server.address) as original, pickle.loads(pickle.dumps(original)) as copy:
+        for client in IMPORTED_CLIENT, copy:
+            queue = client.queue("reminders")
+            queue.put("call", delay=3600)
+            quorate_server.advance_time(3000)
+            with pytest.raises(quorate.QueueEmpty):
+                queue.get(timeout=0)
+            quorate_server.advance_time(600)
+            with queue.get(timeout=0) as job:
+                assert job.value == "call"
+
+
+def test_waiting_clients_notice_the_new_time() -> None:
+    async def main() -> None:
+        async with (
+            quorate.Server(start_time=datetime(2031, 5, 1, tzinfo=UTC)) as server,
+            quorate.AsyncClient(server.address) as client,
+        ):
+            queue, run = client.queue("reminders"), client.cron("report", "0 3 * * *")
+            await queue.put("call", delay=3600)
+            waiters = [asyncio.ensure_future(queue.get()), asyncio.ensure_future(run.acquire())]
+            while not await client.get("quorate/cron/report"):
+                await asyncio.sleep(0.01)
+            assert not (await asyncio.wait(waiters, timeout=0.05))[0]
+            await asyncio.to_thread(server.advance_time, timedelta(hours=4))
+            job, _ = await asyncio.gather(*waiters)
+            assert (job.value, run.scheduled_at) == ("call", datetime(2031, 5, 1, 3, tzinfo=UTC))
+
+    asyncio.run(main())
 
 
 def test_keys_expire_between_tasks(quorate_server: quorate.Server, quorate_objects: quorate.Objects) -> None:

@@ -16,6 +16,7 @@ from quorate.client.shared.tls import ReloadingTlsContext, require_picklable
 from quorate.common.addresses import show_address, split_addresses
 from quorate.common.duration import Duration, to_seconds
 from quorate.errors import Refused
+from quorate.objects.debugging import LOCAL_SERVERS
 
 if TYPE_CHECKING:
     from quorate.common.runtime.random_source import RandomSource
@@ -28,6 +29,16 @@ _ADDRESS_HINT: Final = (
     'expected "host:port", several with commas between them, or a URL like "https://user:password@host:port", '
     "in which special characters of the password are percent-encoded"
 )
+
+
+@dataclass(frozen=True, slots=True)
+class _DefaultClock:
+    """The system's clock, or that of the `quorate.Server` that runs at this endpoint in this process."""
+
+    endpoint: str
+
+    def __call__(self) -> float:
+        return cast(float, LOCAL_SERVERS.get(self.endpoint, {}).get("wall_clock", time.time)())
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +61,9 @@ class ClientSettings:
         """Return these settings, with the server of the running test in place of a default address."""
         if self.redirection is None or self.redirection.resolve() is self.redirection:
             return self
-        kept = {"timeout_s": self.timeout_s, "name": self.name, "random": self.random, "wall_clock": self.wall_clock}
+        kept = {"timeout_s": self.timeout_s, "name": self.name, "random": self.random}
+        if not isinstance(self.wall_clock, _DefaultClock):
+            kept["wall_clock"] = self.wall_clock
         return replace(make_settings(None, {}), **cast(dict[str, Any], kept))
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -85,7 +98,10 @@ class ClientOptions(TypedDict, total=False):
     random: RandomSource
     """The source of all randomness, for reproducible simulations. It also generates the default `name`."""
     wall_clock: Callable[[], float]
-    """Returns the Unix time in seconds, for delayed jobs, cron schedules and rate limiters. Defaults to `time.time`."""
+    """Returns the Unix time in seconds, for delayed jobs, cron schedules and rate limiters.
+
+    Defaults to `time.time`, or to the server's clock for a client of a `quorate.Server` in the same process.
+    """
 
 
 def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -> ClientSettings:
@@ -129,7 +145,7 @@ def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -
     name = options.get("name", "")
     if "random" in options and not name:
         name = f"client-{random.randrange(0, 1 << 32):08x}"
-    wall_clock = options.get("wall_clock", time.time)
+    wall_clock = options.get("wall_clock", _DefaultClock(endpoints[0]))
     timeout_s = validate_timeout(to_seconds(options.get("timeout", 10.0)))
     return ClientSettings(tuple(endpoints), tls, user, password, timeout_s, name, random, wall_clock, redirection)
 
