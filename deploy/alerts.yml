@@ -373,6 +373,38 @@ groups:
           summary: "Tasks are overdue in cluster {{ $labels.cluster }}: {{ $value }}"
           description: "Run `quorate task list --state overdue` and `quorate doctor`."
           runbook: docs/guides/object-stuck-tasks.md#get-an-alert
+      # Every node reports every queue, but an unready node may have old data. These rules have no `for`, which would
+      # start again whenever a queue moves between its own series and queue="(other)".
+      - alert: QuorateQueueBacklogOld
+        expr: |
+          max by (cluster, queue) (
+            quorate_queue_oldest_age_seconds and on (cluster, instance) min_over_time(quorate_ready[2m]) == 1
+          ) > 900
+        labels: {severity: warning}
+        annotations:
+          summary: "A job of queue {{ $labels.queue }} in cluster {{ $labels.cluster }} has waited for {{ $value | humanizeDuration }}"
+          description: "The workers are too few, stuck or absent. Run `quorate queue list`."
+          runbook: docs/operations/troubleshoot.md#a-queue-has-an-old-backlog
+      - alert: QuorateQueueWithoutWorkers
+        expr: |
+          max by (cluster, queue) (
+            quorate_queue_unattended_seconds and on (cluster, instance) min_over_time(quorate_ready[2m]) == 1
+          ) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "No worker takes the jobs of queue {{ $labels.queue }} in cluster {{ $labels.cluster }}"
+          description: "Function jobs need `quorate worker`, and plain jobs need a program that calls `get`."
+          runbook: docs/operations/troubleshoot.md#a-queue-has-no-workers
+      - alert: QuorateQueueDeadLetters
+        expr: |
+          max by (cluster, queue) (
+            quorate_queue_jobs{state="dead"} and on (cluster, instance) min_over_time(quorate_ready[2m]) == 1
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Dead letters in queue {{ $labels.queue }} in cluster {{ $labels.cluster }}: {{ $value }}"
+          description: "Run `quorate queue dead`, and retry or discard them."
+          runbook: docs/operations/troubleshoot.md#a-queue-has-dead-letters
       - alert: QuorateConsulAgentsFailed
         expr: max by (cluster) (quorate_failed_client_agents) > 0
         for: 5m

@@ -35,7 +35,7 @@ from quorate.node.config.address import Address
 from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.config.reader import keys_of
 from quorate.node.monitoring.conditions import CONDITION_TYPES
-from quorate.node.monitoring.metrics import SERVICE_METRICS, NodeMetrics, PrometheusExporter
+from quorate.node.monitoring.metrics import SERVICE_GAUGES, SERVICE_METRICS, NodeMetrics, PrometheusExporter
 from quorate.objects.protocol.messages import Problem
 from quorate.services.objects.http.common import STATUS_BY_CODE
 from quorate.services.registry import SERVICES
@@ -258,7 +258,10 @@ def node_metrics() -> Iterator[str]:
     operation = metrics.requests["objects"].operation("call")
     operation.record(0)
     operation.count_error("503", is_server_fault=True)
-    exporter = PrometheusExporter(lambda: status, metrics, Scheduler(), memory, include_process_metrics=True)
+    gauges = {(gauge, gauge.labels): 0.0 for gauge in SERVICE_GAUGES}
+    exporter = PrometheusExporter(
+        lambda: status, metrics, Scheduler(), memory, include_process_metrics=True, gauges=lambda: gauges
+    )
     yield metrics_table(exporter.render().decode())
 
 

@@ -85,6 +85,7 @@ from quorate.node.storage.snapshotter import Snapshotter
 from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
+from quorate.services.monitoring import GaugeSamples, GaugeSource
 from quorate.storage.datadir.quarantine import has_quarantined_member
 
 MAX_PEER_FRAME_BYTES = 256 << 20
@@ -583,6 +584,7 @@ class AdminStage:
             base.runtime.scheduler,
             base.memory,
             include_process_metrics=base.environment.process_id != 0,
+            gauges=self._gauge_samples,
         )
         node_info = {"node": base.config.node, "cluster": base.config.cluster, "version": __version__}
         connections = ConnectionShare()
@@ -621,6 +623,16 @@ class AdminStage:
             data_nodes=lambda: base.members.data_nodes,
             has_data_certificate=base.security.has_data_certificate,
         )
+
+    def _gauge_samples(self) -> GaugeSamples:
+        # Observers may see the names of keys, but the anonymous callers of a protected cluster may not.
+        authorizer, samples = self._base.security.authorizer, GaugeSamples()
+        for group in self._replication.group_manager.sorted_groups():
+            if isinstance(group.frontend, GaugeSource):
+                samples |= group.frontend.gauge_samples(
+                    authorizer.is_open or not authorizer.allows_anonymous_monitoring
+                )
+        return samples
 
     def create_cluster_api(self, service: str) -> ClusterApi:
         """Return the cluster administration that a service offers on its client port."""

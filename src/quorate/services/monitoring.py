@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from quorate.net.wire.admin import Condition, HealthCheck, NodeStatus, Severity
 
@@ -43,6 +44,27 @@ class MetricSpec:
     is_counter: bool = False
 
 
+class GaugeSpec(NamedTuple):
+    """A gauge with labels of its own, whose samples come from a `GaugeSource`. `name` lacks the prefix `quorate_`."""
+
+    name: str
+    help_text: str
+    labels: tuple[str, ...] = ()
+
+
+GaugeSamples: TypeAlias = dict[tuple[GaugeSpec, tuple[str, ...]], float]
+"""Maps a gauge and the values of its labels to a sample."""
+
+
+@runtime_checkable
+class GaugeSource(Protocol):
+    """A frontend with gauges that are measured only for a scrape, and are not part of the status."""
+
+    def gauge_samples(self, with_names: bool) -> GaugeSamples:
+        """Return a bounded number of samples. Their labels contain parts of keys only if `with_names` is true."""
+        ...
+
+
 @dataclass(frozen=True, slots=True)
 class ServiceMonitoring:
     """The conditions and metrics of a service, in addition to those that the node reports for every service."""
@@ -52,3 +74,4 @@ class ServiceMonitoring:
     condition_types: tuple[ConditionType, ...] = ()
     find_conditions: Callable[[NodeStatus], Iterable[Condition]] = lambda status: ()
     """Returns the service's current conditions, given the measurements in a status document."""
+    gauges: tuple[GaugeSpec, ...] = ()

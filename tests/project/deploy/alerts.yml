@@ -42,6 +42,44 @@ tests:
         exp_samples: [{labels: '{alertname="QuorateDeadLetters"}', value: 1}]
       - {expr: 'ALERTS{alertname="QuorateDeadLetters"}', eval_time: 250s, exp_samples: []}
 
+  - name: Two nodes report troubled queues and one restarts, while a third is partitioned until minute 12 and has old data
+    interval: 1m
+    input_series:
+      - {series: 'quorate_ready{cluster="shop", instance="db0"}', values: "1x20"}
+      - {series: 'quorate_ready{cluster="shop", instance="db1"}', values: "1x20"}
+      - {series: 'quorate_ready{cluster="shop", instance="db2"}', values: "0x11 1x8"}
+      - {series: 'quorate_queue_jobs{cluster="shop", instance="db0", queue="mail", state="dead"}', values: "2x17 0x2"}
+      - {series: 'quorate_queue_jobs{cluster="shop", instance="db1", queue="mail", state="dead"}', values: "2x17 0x2"}
+      - {series: 'quorate_queue_jobs{cluster="shop", instance="db0", queue="fine", state="waiting"}', values: "900x20"}
+      - {series: 'quorate_queue_jobs{cluster="shop", instance="db2", queue="fine", state="dead"}', values: "1x12 0x7"}
+      - {series: 'quorate_queue_oldest_age_seconds{cluster="shop", instance="db0", queue="(other)"}', values: "0+60x17 0x2"}
+      - {series: 'quorate_queue_oldest_age_seconds{cluster="shop", instance="db2", queue="fine"}', values: "900+60x12 0x7"}
+      - {series: 'quorate_queue_unattended_seconds{cluster="shop", instance="db0", queue="mail"}', values: "0+60x17 0x2"}
+      - {series: 'quorate_queue_unattended_seconds{cluster="shop", instance="db1", queue="mail"}', values: "0+60x10 0+60x6 0x2"}
+      - {series: 'quorate_queue_unattended_seconds{cluster="shop", instance="db2", queue="fine"}', values: "0+60x12 0x7"}
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{queue!=""})
+        eval_time: 4m
+        exp_samples: [{labels: '{alertname="QuorateQueueDeadLetters", queue="mail"}', value: 1}]
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing", queue!=""})
+        eval_time: 12m30s
+        exp_samples:
+          - {labels: '{alertname="QuorateQueueDeadLetters", queue="mail"}', value: 1}
+          - {labels: '{alertname="QuorateQueueWithoutWorkers", queue="mail"}', value: 1}
+      - expr: count by (queue) (ALERTS{alertstate="firing", alertname="QuorateQueueBacklogOld"})
+        eval_time: 16m
+        exp_samples: [{labels: '{queue="(other)"}', value: 1}]
+      - {expr: 'ALERTS{queue!=""}', eval_time: 19m, exp_samples: []}
+    alert_rule_test:
+      - alertname: QuorateQueueDeadLetters
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: shop, queue: mail}
+            exp_annotations:
+              summary: "Dead letters in queue mail in cluster shop: 2"
+              description: "Run `quorate queue dead`, and retry or discard them."
+              runbook: docs/operations/troubleshoot.md#a-queue-has-dead-letters
+
   - name: Tasks are failing for ten minutes
     interval: 1m
     input_series:

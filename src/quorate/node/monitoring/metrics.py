@@ -29,7 +29,7 @@ from quorate.net.wire.admin import (
     RouterStatus,
 )
 from quorate.node.monitoring.conditions import DISK_FULL, DISK_HUNG, DISK_LOW
-from quorate.services.monitoring import MetricSpec
+from quorate.services.monitoring import GaugeSamples, MetricSpec
 from quorate.services.registry import SERVICES
 
 if TYPE_CHECKING:
@@ -172,6 +172,7 @@ SERVICE_METRICS: Final = (
     *(metric for spec in SERVICES.values() for metric in spec.monitoring.metrics),
 )
 """The statistics that several services share, and those that each one declares."""
+SERVICE_GAUGES: Final = tuple(gauge for spec in SERVICES.values() for gauge in spec.monitoring.gauges)
 _CONDITION_GAUGES: Final = MappingProxyType(
     {
         DISK_LOW.code: "1 while the disk is nearly full, and writes are still accepted.",
@@ -192,6 +193,7 @@ class PrometheusExporter:
         scheduler: Scheduler,
         memory: MemoryBudget,
         include_process_metrics: bool,
+        gauges: Callable[[], GaugeSamples] = dict,
     ) -> None:
         """Create an exporter.
 
@@ -200,7 +202,7 @@ class PrometheusExporter:
         from prometheus_client import CollectorRegistry, ProcessCollector
 
         self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(_create_collector(status, metrics, scheduler, memory))
+        self._registry.register(_create_collector(status, metrics, scheduler, memory, gauges))
         if include_process_metrics:
             ProcessCollector(registry=self._registry)
 
@@ -212,7 +214,11 @@ class PrometheusExporter:
 
 
 def _create_collector(
-    status: Callable[[], NodeStatus], metrics: NodeMetrics, scheduler: Scheduler, memory: MemoryBudget
+    status: Callable[[], NodeStatus],
+    metrics: NodeMetrics,
+    scheduler: Scheduler,
+    memory: MemoryBudget,
+    gauges: Callable[[], GaugeSamples],
 ) -> Collector:
     from prometheus_client.registry import Collector
 
@@ -231,6 +237,7 @@ def _create_collector(
                 oldest.setdefault(group.name, group)
             yield from _group_metrics([*oldest.values()])
             yield from _service_metrics([*oldest.values()], document.routers)
+            yield from _service_gauges(gauges())
             yield from _slot_map_metrics([router for router in document.routers if router.map_version])
             yield from _counter_metrics(metrics)
             yield from _latency_metrics(metrics)
@@ -470,6 +477,17 @@ def _service_metrics(groups: Sequence[GroupStatus], routers: Sequence[RouterStat
         for key, value in statistics.items():
             service_values.add_metric([part, key, *labels], float(value))
     yield service_values
+
+
+def _service_gauges(samples: GaugeSamples) -> Iterator[Metric]:
+    from prometheus_client.metrics_core import GaugeMetricFamily
+
+    families = {
+        each: GaugeMetricFamily(f"quorate_{each.name}", each.help_text, labels=each.labels) for each in SERVICE_GAUGES
+    }
+    for (gauge, labels), value in samples.items():
+        families[gauge].add_metric(labels, value)
+    yield from families.values()
 
 
 def _slot_map_metrics(routers: Sequence[RouterStatus]) -> Iterator[Metric]:

@@ -18,6 +18,7 @@ The server around it is local to each node:
 - `gateway` serves the same API as JSON over HTTP, along with health checks and metrics.
 - `backup` reads and writes etcd's bbolt snapshot files.
 - `common` has the options, the conditions and the response header.
+- `queue_metrics` measures the job queues for Prometheus.
 - `browse` presents the data in the web console, and `service` is the entry point for the node.
 
 One put takes this path:

@@ -21,6 +21,7 @@ from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.queue_stats import Reads, read_queue_roots, read_queue_stats
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
     KEY_CHANGED,
@@ -48,6 +49,7 @@ from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.lease_table import Lease
 from quorate.services.etcd.pipeline.proposer import Proposal
 from quorate.services.etcd.pipeline.write_queue import REJECTION_ERRORS
+from quorate.services.etcd.queue_metrics import serve_reads
 from quorate.services.etcd.rpc.revision_times import RevisionTimes
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.lazy_response import TxnResult
@@ -72,10 +74,10 @@ RECIPE_TYPES: Final[Mapping[bytes, str]] = MappingProxyType(
     }
 )
 """Maps the second component of a `quorate/TYPE/NAME/...` key to the recipe type that the console displays."""
-QUEUES_PREFIX: Final = b"quorate/queues/"
-QUEUE_STATES: Final = ("waiting", "later", "taken", "dead")
 _CLAIM_KEY: Final = re.compile(rb"(.*)/([0-9a-f]{1,16})", re.DOTALL)
 """Matches NAME/LEASE, where LEASE is a lease ID in hexadecimal."""
+_EXPIRING_JOB_KEY: Final = re.compile(rb"quorate/queues/[^/]+/(functions/)?(dedup|outcome)/")
+"""Matches deduplication IDs and results. Their leases belong to no session, and so have no claims."""
 _SEMAPHORE_LIMIT: Final = re.compile(rb"limit-(\d{1,18})\.")
 """Matches the start of the name of a semaphore's claim."""
 
@@ -112,7 +114,9 @@ class EtcdBrowser:
         watch_manager: WatchManager,
         propose: Callable[[bytes, Proposal], None],
         scheduler: Scheduler,
+        wall_ms: Callable[[], int],
     ) -> None:
+        self._wall_ms = wall_ms
         self._scheduler = scheduler
         self._store = store
         self._revision_times = revision_times
@@ -231,6 +235,8 @@ class EtcdBrowser:
         claims: dict[tuple[str, bytes, bytes], list[KeyVersion]] = {}
         scanned = 0
         for lease in [*self._store.leases.values()]:
+            if _EXPIRING_JOB_KEY.match(next(iter(lease.keys), b"")):
+                continue
             for key in islice([*lease.keys], MAX_CLAIMS - scanned):
                 scanned += 1
                 if scanned % STEP_ITEMS == 0:
@@ -242,7 +248,23 @@ class EtcdBrowser:
             self._describe_recipe(*recipe, recipe_claims)
             for recipe, recipe_claims in islice(sorted(claims.items()), MAX_WAIT_QUEUES)
         ]
-        return recipes + self._idle_queues({recipe.path for recipe in recipes})
+        await self._scheduler.run(serve_reads(self._store, self._add_queues(recipes)), Priority.BACKGROUND, self)
+        return recipes
+
+    def _add_queues(self, recipes: list[WaitQueueView]) -> Reads[None]:
+        """Append the queues that were not found through a worker's lease, and count the jobs of all queues."""
+        listed_paths = {recipe.path for recipe in recipes}
+        roots = yield from read_queue_roots(MAX_WAIT_QUEUES)
+        idle = [root for root in roots if as_text(root) not in listed_paths]
+        recipes += [self._describe_recipe("queue", unquote_to_bytes(root.split(b"/")[2]), root, []) for root in idle]
+        for queue in (recipe for recipe in recipes if recipe.kind == "queue"):
+            stats = yield from read_queue_stats(queue.path.encode("latin-1"), self._wall_ms(), with_age=False)
+            queue.counts = {
+                "waiting": stats.waiting,
+                "later": stats.delayed,
+                "taken": stats.in_flight,
+                "dead": stats.dead,
+            }
 
     async def unlock(self, path: bytes, token: int) -> str | None:
         claim = self._store.get_at(path, self._store.revision)
@@ -277,24 +299,7 @@ class EtcdBrowser:
             )
             for claim in (holders + waiters)[:MAX_CLAIMS_PER_QUEUE]
         ]
-        counts = self._count_queue_items(path) if kind == "queue" else {}
-        return WaitQueueView(kind, as_text(name), as_text(path), claim_infos, len(holders), len(claims), counts)
-
-    def _idle_queues(self, listed_paths: set[str]) -> list[WaitQueueView]:
-        """Return the queues that have no waiting consumer, and so were not found through a lease."""
-        queues: list[WaitQueueView] = []
-        cursor, end = QUEUES_PREFIX, _range_end(QUEUES_PREFIX)
-        while len(queues) < MAX_WAIT_QUEUES and (keys := self._store.keys(cursor, end, 1)):
-            name, _, _ = keys[0][len(QUEUES_PREFIX) :].partition(b"/")
-            path = QUEUES_PREFIX + name + b"/"
-            cursor = path[:-1] + b"0"
-            if as_text(path) not in listed_paths:
-                queues.append(self._describe_recipe("queue", unquote_to_bytes(name), path, []))
-        return queues
-
-    def _count_queue_items(self, path: bytes) -> dict[str, int]:
-        directories = {state: path + state.encode() + b"/" for state in QUEUE_STATES}
-        return {state: self._store.count(directory, _range_end(directory)) for state, directory in directories.items()}
+        return WaitQueueView(kind, as_text(name), as_text(path), claim_infos, len(holders), len(claims))
 
     # --- leases and watches ------------------------------------------------------------------
 
@@ -343,8 +348,8 @@ def _recipe_of(claim: KeyVersion) -> tuple[str, bytes, bytes] | None:
     parts = claim.key.split(b"/", 3)
     if parts[0] == b"quorate" and len(parts) == 4:
         kind = RECIPE_TYPES.get(parts[1])
-        if kind == "queue" and parts[3].startswith(b"dedup/"):
-            return None  # a deduplication ID has a lease, but is not a waiting worker
+        if kind == "queue" and not parts[3].startswith((b"line/", b"functions/workers/")):
+            return None
         return None if kind is None else (kind, unquote_to_bytes(parts[2]), b"/".join(parts[:3]) + b"/")
     key_match = _CLAIM_KEY.fullmatch(claim.key)
     if key_match is None or int(key_match[2], 16) != claim.lease:

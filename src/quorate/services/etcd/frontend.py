@@ -43,6 +43,7 @@ from quorate.services.etcd.pipeline.quota_policy import QuotaPolicy
 from quorate.services.etcd.pipeline.range_streams import RANGE_STREAM_PATH, RangeStreams
 from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.pipeline.write_queue import WriteQueue
+from quorate.services.etcd.queue_metrics import QueueMetrics
 from quorate.services.etcd.rpc.audit_interceptor import with_audit
 from quorate.services.etcd.rpc.auth import AuthServer
 from quorate.services.etcd.rpc.auth_interceptor import AuthInterceptor
@@ -59,6 +60,7 @@ from quorate.services.etcd.rpc.revision_times import RevisionTimes
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.watch import WatchManager
+from quorate.services.monitoring import GaugeSamples
 
 MAX_STREAMS: Final = 10_000
 """Concurrent streams per connection. The limit is high because some clients (jetcd) open one stream per watch, and etcd
@@ -159,8 +161,9 @@ class EtcdFrontend:
         )
         self._revision_times = RevisionTimes(store.revision)
         self._browser = EtcdBrowser(
-            store, self._revision_times, self._watch_manager, self._write_queue.propose, config.scheduler
+            store, self._revision_times, self._watch_manager, self._write_queue.propose, config.scheduler, group.wall_ms
         )
+        self._queue_metrics = QueueMetrics(store, group, config.scheduler)
         self._require_leader = RequireLeaderInterceptor(group, config.lease_margin_ms // 2)
         members = MemberDirectory(config.cluster, cluster_id, "http" if config.credentials is None else "https")
         self._maintenance = self._build_maintenance_server(group, members)
@@ -367,6 +370,9 @@ class EtcdFrontend:
             "raised_alarms": len(self._store.alarms),
             "awaits_users": int(self._awaits_users()),
         }
+
+    def gauge_samples(self, with_names: bool) -> GaugeSamples:
+        return self._queue_metrics.samples(with_names)
 
     def data_browser(self) -> EtcdBrowser:
         return self._browser

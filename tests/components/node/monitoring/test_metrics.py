@@ -17,7 +17,7 @@ from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.net.wire.admin import NodeStatus
-from quorate.node.monitoring.metrics import TRANSFER_REASONS, NodeMetrics, PrometheusExporter
+from quorate.node.monitoring.metrics import SERVICE_GAUGES, TRANSFER_REASONS, NodeMetrics, PrometheusExporter
 from quorate.node.monitoring.stall_detector import StallCause
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.store import ZooKeeperStore
@@ -36,7 +36,12 @@ class MetricsPage:
         memory = MemoryBudget()
         memory.child("etcd").for_use(READS).charge(5)
         exporter = PrometheusExporter(
-            lambda: status() if status_ is None else status_, metrics or make_metrics(), Scheduler(), memory, process
+            lambda: status() if status_ is None else status_,
+            metrics or make_metrics(),
+            Scheduler(),
+            memory,
+            process,
+            lambda: {(gauge, gauge.labels): 1.0 for gauge in SERVICE_GAUGES},
         )
         self.text = exporter.render().decode()
         self.families = list(text_string_to_metric_families(self.text))

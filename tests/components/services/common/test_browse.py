@@ -179,6 +179,29 @@ def test_wait_queues_show_holders_and_waiters(server: quorate.Server, client: qu
     assert {*wait_queues()} == {("queue", "mail/out")}
 
 
+@quorate.activity
+def send_receipt() -> None: ...
+
+
+def test_queue_counts_include_function_jobs_and_need_no_worker(
+    server: quorate.Server, client: quorate.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    browsers, jobs = Browsers(server), client.queue("mail")
+    jobs.put("orphan")
+    jobs.get()
+    server.expire_sessions()
+    client.put("quorate/queues/mail/later/000000000000001/099/due", "{}")
+    jobs.submit(send_receipt)
+    jobs.options(delay=3600, dedup_id="a").submit(send_receipt)
+    for _ in range(5):
+        assert jobs.submit(send_receipt).cancel()
+    monkeypatch.setattr("quorate.services.etcd.browse.MAX_CLAIMS", 5)
+    with quorate.Client(server.address) as newer_client, newer_client.lock("printer"):
+        lock, queue = browsers.run(browsers.for_service("etcd").wait_queues())
+    assert lock.name == "printer", "the outcomes of jobs do not use up the limit on claims"
+    assert (queue.counts, queue.claims) == ({"waiting": 3, "later": 1, "taken": 0, "dead": 0}, [])
+
+
 def test_znodes_and_their_locks_can_be_browsed(server: quorate.Server) -> None:
     browsers = Browsers(server)
     zookeeper = KazooClient(server.zookeeper)

@@ -1,4 +1,4 @@
-"""Declares the conditions of the etcd service."""
+"""Declares the conditions and metrics of the etcd service."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from quorate.net.wire.admin import Condition, NodeStatus, Severity
-from quorate.services.monitoring import ConditionType, ServiceMonitoring
+from quorate.services.monitoring import ConditionType, GaugeSpec, ServiceMonitoring
 
 ALARM_RAISED: Final = ConditionType(
     "alarm_raised",
@@ -22,6 +22,12 @@ USERS_NOT_ENABLED: Final = ConditionType(
     "The cluster requires etcd users, but authentication is off, so etcd serves only operators.",
     'run `quorate auth enable`, or add "etcd.user" to optional_credentials on every member',
 )
+QUEUE_JOBS: Final = GaugeSpec("queue_jobs", "Jobs by state (waiting, delayed, in_flight, dead).", ("queue", "state"))
+QUEUE_AGE: Final = GaugeSpec("queue_oldest_age_seconds", "Time since the oldest waiting job became ready.", ("queue",))
+QUEUE_UNATTENDED: Final = GaugeSpec(
+    "queue_unattended_seconds", "Time for which this node has seen jobs wait with no worker for their kind.", ("queue",)
+)
+QUEUE_SCAN_AGE: Final = GaugeSpec("queue_scan_age_seconds", "Time since the node measured the other queue metrics.")
 
 
 def _find_conditions(status: NodeStatus) -> Iterator[Condition]:
@@ -36,5 +42,7 @@ def _find_conditions(status: NodeStatus) -> Iterator[Condition]:
 
 
 ETCD_MONITORING: Final = ServiceMonitoring(
-    condition_types=(ALARM_RAISED, USERS_NOT_ENABLED), find_conditions=_find_conditions
+    gauges=(QUEUE_JOBS, QUEUE_AGE, QUEUE_UNATTENDED, QUEUE_SCAN_AGE),
+    condition_types=(ALARM_RAISED, USERS_NOT_ENABLED),
+    find_conditions=_find_conditions,
 )
