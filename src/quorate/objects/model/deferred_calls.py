@@ -129,7 +129,7 @@ def encode_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> by
         may_be_rounded = any(type(value) is int and abs(value) > 2**53 for value in by_name.values())  # as a float
         if _SIMPLE_TYPES.issuperset(map(type, by_name.values())) and not may_be_rounded:
             return msgspec.json.encode(by_name)
-        return _cached_remote_function(function, function.__name__).encode_arguments(by_name)
+        return cached_remote_function(function, function.__name__).encode_arguments(by_name)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidCommand(f"{function.__qualname__}: {error}") from error
 
@@ -171,7 +171,7 @@ def _describe_declaration(function: Callable[..., Any]) -> tuple[ClassVersions, 
 
 def check_task_arguments(function: Callable[..., Any], body: bytes) -> None:
     """Raise `UnsupportedOperation` for invalid arguments, with which a task could only become a dead letter."""
-    remote = _cached_remote_function(function, function.__name__)
+    remote = cached_remote_function(function, function.__name__)
     if remote.task_problem:
         raise UnsupportedOperation(remote.task_problem)
     try:
@@ -197,7 +197,7 @@ def _positional_names(function: Callable[..., Any], count: int) -> tuple[str, ..
     return None if any(bound.values()) else tuple(bound)[skipped:]
 
 
-_cached_remote_function = lru_cache(maxsize=1024)(RemoteFunction)
+cached_remote_function = lru_cache(maxsize=1024)(RemoteFunction)
 _cached_signature = lru_cache(maxsize=1024)(inspect.signature)
 """Signatures are cached because one method may schedule a thousand calls."""
 
@@ -206,7 +206,7 @@ def _call_headers(function: Callable[..., Any], args: Any, kwargs: Any) -> tuple
     """Return the `TaskSpec.headers` of a scheduled call or transaction."""
     if "pydantic" not in sys.modules:
         return ()
-    is_hidden = _cached_remote_function(function, function.__name__).has_hidden_parameters
+    is_hidden = cached_remote_function(function, function.__name__).has_hidden_parameters
     return (HIDDEN_ARGUMENTS,) if is_hidden or has_hidden_values((args, kwargs)) else ()
 
 
@@ -214,7 +214,7 @@ def _may_return_hidden_values(source: Any) -> bool:
     """Return whether the result of a task may contain secrets. Activities and requests report that with each result."""
     if source is None or source is TaskFailure or is_activity(source):
         return False
-    return _cached_remote_function(source, source.__name__).return_type is Any  # A declared result has none.
+    return cached_remote_function(source, source.__name__).return_type is Any  # A declared result has none.
 
 
 @stored_as("TaskBuilder")
@@ -538,7 +538,7 @@ def _encode_extra_arguments(callback: Callable[..., Any], args: Any, kwargs: Any
     """Encode and check a callback's extra arguments. A later error would come after the task's side effect."""
     if not args and not kwargs:
         return b"{}"
-    remote = _cached_remote_function(callback, callback.__name__)
+    remote = cached_remote_function(callback, callback.__name__)
     try:
         encoded = encode_arguments(callback, args, kwargs)
         remote.decode_arguments(encoded)
@@ -584,7 +584,7 @@ def _callback_parameter(cls: Any, name: str, source: Any, extra_count: int, extr
         if TaskFailure not in (hint, *get_args(hint)) or get_origin(hint) not in (None, Union, UnionType):
             raise UnsupportedOperation(f"{label} receives {expected}: write `{parameter}: quorate.TaskFailure`")
     elif source is not None:
-        returned = _cached_remote_function(source, source.__name__).return_type
+        returned = cached_remote_function(source, source.__name__).return_type
         if hint is TaskFailure or not _may_accept(msgspec.inspect.type_info(hint), msgspec.inspect.type_info(returned)):
             raise UnsupportedOperation(
                 f"{label} has the parameter `{parameter}: {inspect.formatannotation(hint)}`, but {source.__name__} "

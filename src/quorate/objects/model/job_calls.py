@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
 from typing import Any, cast
 
 from quorate.common.cron import CronSchedule
@@ -16,9 +15,8 @@ from quorate.objects.model.base import (
     is_activity,
     reject_wrapped_activity,
 )
-from quorate.objects.model.deferred_calls import bind_arguments
+from quorate.objects.model.deferred_calls import bind_arguments, cached_remote_function
 from quorate.objects.model.json_values.encoder import has_hidden_values
-from quorate.objects.model.reflection import RemoteFunction
 from quorate.objects.protocol.messages import ActivityOptions, JobSchedule
 
 
@@ -39,7 +37,7 @@ def encode_job_call(
         TypeError: The function is not an activity, or the arguments do not match its signature or annotations.
     """
     job_options(function)
-    remote = _remote_function(function)
+    remote = cached_remote_function(function, function.__name__)
     try:
         by_name = bind_arguments(function, args, kwargs)
         arguments = remote.encode_arguments(by_name, must_decode=True)
@@ -52,12 +50,7 @@ def encode_job_call(
 def decode_job_result(function: Callable[..., Any], data: bytes) -> Any:
     """Convert the JSON of a result to the activity's return type. Raises `ValueError` if it does not match."""
     job_options(function)
-    return _remote_function(function).decode_task_result(data)
-
-
-@lru_cache(maxsize=1024)
-def _remote_function(function: Callable[..., Any]) -> RemoteFunction:
-    return RemoteFunction(function, function.__name__)
+    return cached_remote_function(function, function.__name__).decode_task_result(data)
 
 
 def periodic(

@@ -168,6 +168,8 @@ def load(code: Path, source: bytes | None = None) -> UserCode:
 def load_activities(modules: Sequence[str]) -> UserCode:
     """Import modules or files, and return only the activities that they define or import. Raises `LoadError`."""
     definitions: list[object] = []
+    if (directory := str(Path.cwd())) not in sys.path:
+        sys.path.append(directory)  # A script or an installed module may import the application, or its settings.
     for name in modules:
         with _imported(Path(name), None, may_reuse=True) as (module, _):
             # `isinstance` would evaluate a lazy proxy, such as Django's settings.

@@ -554,9 +554,8 @@ class ActivityResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 def failed_result(work_id: int, problem: Problem, **fields: Any) -> ActivityResult:
     """Return the result of a failure that the `Problem` describes completely, unlike an exception of user code."""
-    return ActivityResult(
-        work_id, problem=problem, error=f"{problem.name}: {problem.message}"[:MAX_ERROR_CHARS], **fields
-    )
+    error = f"{problem.name}: {problem.message}" if problem.message else problem.name
+    return ActivityResult(work_id, problem=problem, error=error[:MAX_ERROR_CHARS], **fields)
 
 
 def timeout_result(work: ActivityWork, *, is_stuck: bool, traceback: str = "") -> ActivityResult:

@@ -8,9 +8,9 @@ Unlike a method call, an attempt is never sent twice. If its process ends, it fa
 A crash does not reveal which attempt caused it. The later attempts of all affected tasks are therefore *isolated*: each
 gets a new process, which ends with it. The `ActivityRunner` bounds their number.
 
-A job must not run in two places at once, so its timeout is reported only when the function has really ended. If a
-function holds the GIL, the process can report nothing. Its jobs then wait until it responds again, or until all of them
-have outlived their timeouts.
+A job must not run in two places at once, so its timeout is reported only when the function has really ended: either its
+process has been killed, or it has sent a second result. If a function holds the GIL, the process can report nothing.
+Its jobs then wait until it responds again, or until all of them have outlived their timeouts.
 """
 
 from __future__ import annotations
@@ -196,9 +196,11 @@ class ActivityPool:
         process.assigned, process.overdue, process.stuck = {}, {}, {}
         self._ending.pop(process, None)
         self._end_if_unused(process)
-        for report in [*(partial(self._on_result, result) for result in results), self.on_change]:
+        for result in results:
             if not self._is_stopped:
-                report()
+                self._on_result(result)
+        if not self._is_stopped:
+            self.on_change()
 
     def _finish(self, process: _ActivityProcess, result: ActivityResult) -> None:
         if (assignment := process.assigned.pop(result.work_id, None)) is None:

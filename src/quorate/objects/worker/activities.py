@@ -10,14 +10,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
+import threading
 import traceback
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
+from quorate.common.runtime.loop_thread import call_soon_if_open
 from quorate.common.security.outbound_policy import DestinationRefused
 from quorate.common.text import get_logger
 from quorate.errors import ObjectError
@@ -45,6 +47,9 @@ _log = get_logger(__name__)
 
 CANCELLATION_TIMEOUT_S: Final = 1.0
 """An async activity counts as stuck if it has not ended this long after its timeout."""
+BLOCKED_AFTER_S: Final = 1.5
+"""The shared event loop counts as blocked if an async activity has not started after this long."""
+START_POLL_S: Final = 0.1
 MAX_DETAILS_BYTES: Final = 64 << 10
 _RETRYABLE_STATUSES: Final = frozenset({408, 425, 429, *range(500, 1000)})
 _AMBIGUOUS_STATUSES: Final = frozenset({302, 303, *range(500, 1000)})
@@ -52,45 +57,59 @@ _AMBIGUOUS_STATUSES: Final = frozenset({302, 303, *range(500, 1000)})
 
 
 class ActivityAttempt:
-    """One execution of a user's activity, with its timeout."""
+    """One execution of a user's activity, with its timeout.
+
+    The worker's event loop holds the attempt's only timer, and sends its result. A task there, or a second timer on the
+    loop of async activities, would cost more than a short function does.
+    """
 
     def __init__(
         self,
         request: RunActivity,
         activity: RemoteFunction,
-        function: Callable[..., Any],
-        args: Sequence[Any],
-        kwargs: Mapping[str, Any],
+        call: Callable[[], Any],
+        respond: Callable[[ActivityResult], None],
     ) -> None:
-        """`function` is the activity's own, unless a test has replaced it."""
+        """`call` calls the activity's function with its arguments, unless a test has replaced the function."""
         self._request: Final = request
         self._activity: Final = activity
-        self._call: Final = partial(function, *args, **kwargs)
-        self._is_async: Final = inspect.iscoroutinefunction(function)
+        self._call = call
+        self._respond: Final = respond
+        self._loop: Final = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        """None once the attempt has a result."""
+        self._task: asyncio.Task[Any] | None = None
+        self._task_start_s = 0.0
+        """By the clock of the task's loop."""
+        self._start_permit: Final = threading.Lock()
+        """Acquired either to start the task, or to report that it never will start."""
+        self._busy_threads: Final[set[int]] = set()
+        self._is_expired = False
 
-    async def run(self, threads: ActivityThreads | None) -> ActivityResult:
+    def start(self, threads: ActivityThreads | None, *, is_async: bool) -> None:
         """Run the function in another thread, or in this one if `threads` is None."""
-        request, loop = self._request, asyncio.get_running_loop()
-        if self._is_async and threads is not None and await threads.is_loop_blocked():
-            message = "an async activity is blocking the event loop: define it with `def`, or use asyncio.to_thread"
-            return failed_result(request.work_id, Problem(NOT_STARTED, "NotStarted", message), is_stuck=True)
-        deadline_s = loop.time() + request.timeout_s
+        request = self._request
         CURRENT_ACTIVITY.set(ActivityInfo(request.task_id, request.attempt, request.token))
         try:
-            async with asyncio.timeout_at(deadline_s) as timeout:
-                # A function that looks blocking may still return an awaitable, for example because of a decorator.
-                started = self._start() if threads is None or self._is_async else await threads.call(self._block)
-                if isinstance(started, ActivityResult):
-                    return started
-                timeout.reschedule(deadline_s + CANCELLATION_TIMEOUT_S)
-                coroutine = self._finish(started, deadline_s - loop.time())
-                return await (coroutine if threads is None else threads.run(coroutine))
-        except TimeoutError:
-            return timeout_result(request, is_stuck=True)
+            if is_async:
+                self._set_timer(min(request.timeout_s, START_POLL_S), self._check_start, self._loop.time())
+                self._start_task(threads)
+                return
+            self._set_timer(request.timeout_s, self._expire)
+            if threads is None:
+                self._on_return(threads, self._start)
+            else:
+                threads.call(self._block).add_done_callback(lambda done: self._on_return(threads, done.result))
         except (MemoryError, RuntimeError) as error:
-            _log.error("cannot start a thread for %s: %s", request.task_label, error)
-            problem = problem_from_exception(MemoryError(), request.activity)
-            return ActivityResult(request.work_id, problem=problem, outcome_unknown=True, is_stuck=True)
+            self._report(self._lacks_resources(error))
+
+    def _lacks_resources(self, error: Exception) -> ActivityResult:
+        request = self._request
+        _log.error("cannot start a thread for %s: %s", request.task_label, error)
+        problem = problem_from_exception(MemoryError(), request.activity)
+        if request.is_job:  # No memory limit applies.
+            problem = Problem("failed", type(error).__name__, f"the process is out of threads or memory: {error}")
+        return failed_result(request.work_id, problem, outcome_unknown=True, is_stuck=True)
 
     def _block(self) -> ActivityResult | Awaitable[Any]:
         """Call the function in a thread of the pool."""
@@ -104,23 +123,81 @@ class ActivityAttempt:
             value = self._call()
         except BaseException as error:  # user code may raise anything, including SystemExit
             return self._fail(error)
-        return value if inspect.isawaitable(value) else self._succeed(value)
+        return value if value is not None and inspect.isawaitable(value) else self._succeed(value)
 
-    async def _finish(self, awaitable: Awaitable[Any], timeout_s: float) -> ActivityResult:
-        BUSY_THREADS.set(busy_threads := set[int]())
+    def _on_return(self, threads: ActivityThreads | None, get: Callable[[], ActivityResult | Awaitable[Any]]) -> None:
         try:
-            async with asyncio.timeout(timeout_s) as timeout:
-                value = await _reconnect_django_on_error(awaitable)
+            if isinstance(started := get(), ActivityResult):
+                self._report(started)
+            elif not self._is_expired:  # A decorator can make an async function look like a blocking one.
+                self._call = lambda: started
+                self._start_task(threads)
+        except (MemoryError, RuntimeError) as error:
+            self._report(self._lacks_resources(error))
+
+    def _start_task(self, threads: ActivityThreads | None) -> None:
+        if threads is None:
+            self._loop.create_task(self._run_async())
+        else:
+            threads.start(self._run_async)
+
+    async def _run_async(self) -> None:
+        if not self._start_permit.acquire(blocking=False):
+            return
+        self._task_start_s = asyncio.get_running_loop().time()
+        self._task = asyncio.current_task()
+        BUSY_THREADS.set(self._busy_threads)
+        try:
+            result = await self._await_function()
+        except MemoryError as error:
+            result = self._lacks_resources(error)
+        call_soon_if_open(self._loop, partial(self._report, result))
+
+    async def _await_function(self) -> ActivityResult:
+        try:
+            value = await _reconnect_django_on_error(self._call())
         except GeneratorExit:
             raise  # the coroutine is being garbage collected
         except BaseException as error:
-            task = asyncio.current_task()
-            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
-                return timeout_result(self._request, is_stuck=False)  # The worker has already given up.
-            return (
-                timeout_result(self._request, is_stuck=bool(busy_threads)) if timeout.expired() else self._fail(error)
-            )
+            is_cancelled = isinstance(error, asyncio.CancelledError) and self._task and self._task.cancelling()
+            if not self._is_expired and not is_cancelled:
+                return self._fail(error)
+            where = describe_traceback(error) if self._request.is_job else ""
+            return timeout_result(self._request, is_stuck=bool(self._busy_threads), traceback=where)
         return self._succeed(value)
+
+    def _set_timer(self, delay_s: float, callback: Callable[..., None], *args: object) -> None:
+        self._timer = self._loop.call_later(delay_s, callback, *args)
+
+    def _check_start(self, submitted_s: float) -> None:
+        """Wait for an async function to start. Its timeout does not include the wait."""
+        if self._task is not None:
+            self._set_timer(self._task_start_s + self._request.timeout_s - self._task.get_loop().time(), self._expire)
+        elif self._loop.time() < submitted_s + BLOCKED_AFTER_S or not self._start_permit.acquire(blocking=False):
+            self._set_timer(START_POLL_S, self._check_start, submitted_s)
+        else:
+            message = "an async activity is blocking the event loop: define it with `def`, or use asyncio.to_thread"
+            problem = Problem(NOT_STARTED, "NotStarted", message)
+            self._report(failed_result(self._request.work_id, problem, is_stuck=True))
+
+    def _expire(self) -> None:
+        self._is_expired = True
+        self._start_permit.acquire(blocking=False)
+        stuck = timeout_result(self._request, is_stuck=True)
+        if self._task is None:
+            self._report(stuck)
+        else:
+            call_soon_if_open(self._task.get_loop(), self._task.cancel)
+            self._set_timer(CANCELLATION_TIMEOUT_S, self._report, stuck)
+
+    def _report(self, result: ActivityResult) -> None:
+        """Send the first result. For a job that was reported as stuck, also tell the pool when it has ended."""
+        timer, self._timer = self._timer, None
+        if timer is not None:
+            timer.cancel()
+            self._respond(result)
+        elif self._request.is_job and not self._busy_threads:
+            self._respond(timeout_result(self._request, is_stuck=False))
 
     def _fail(self, error: BaseException) -> ActivityResult:
         request, is_final = self._request, isinstance(error, ObjectError)

@@ -17,11 +17,13 @@ assumes that every method did, and gives each call a fresh instance.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Mapping, Sequence
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from decimal import getcontext, setcontext
 from functools import partial
@@ -283,7 +285,10 @@ class UserCodeExecutor:
                 if not future.done():
                     future.set_result(message)
         elif isinstance(message, RunActivity):
-            self._start_task(message.work_id, self._run_work(self._run_activity, message))
+            if message.trace is None:
+                copy_context().run(self._start_activity, message, self._send_to_node)
+            else:
+                self._start_task(message.work_id, trace_work(message, self._run_activity, self._send_to_node))
         elif isinstance(message, OutboundRequest):
             self._start_task(message.work_id, self._run_work(self._send_outbound, message))
         elif isinstance(message, SetSchemas):
@@ -316,18 +321,31 @@ class UserCodeExecutor:
         respond(await send_outbound(request, self._environment.post))
 
     async def _run_activity(self, request: RunActivity, respond: Respond) -> None:
-        IS_METHOD_WORKER.clear()
+        """Start an attempt, and return at its first result, which ends its span."""
+        has_result = asyncio.Event()
+
+        def on_result(result: ActivityResult) -> None:
+            (self._send_to_node if has_result.is_set() else respond)(result)
+            has_result.set()
+
+        self._start_activity(request, on_result)
+        await has_result.wait()
+
+    def _start_activity(self, request: RunActivity, respond: Callable[[ActivityResult], None]) -> None:
+        if IS_METHOD_WORKER.is_set():
+            IS_METHOD_WORKER.clear()
         TASK_LABEL.set(request.task_label)
         UNDO_PLAN.set(None)  # A node in the same process may have inherited one.
-        attempt = self._prepare_activity(request)
-        if isinstance(attempt, Problem) and request.is_job:
-            respond(failed_result(request.work_id, attempt, is_unreadable=True))
-        elif isinstance(attempt, Problem):
-            respond(ActivityResult(request.work_id, problem=attempt, is_final=True))
+        call = self._prepare_activity(request)
+        if not isinstance(call, Problem):
+            attempt = ActivityAttempt(request, self._code.activities[request.activity], call, respond)
+            attempt.start(self._environment.threads, is_async=inspect.iscoroutinefunction(call.func))
+        elif request.is_job:
+            respond(failed_result(request.work_id, call, is_unreadable=True))
         else:
-            respond(await attempt.run(self._environment.threads))
+            respond(ActivityResult(request.work_id, problem=call, is_final=True))
 
-    def _prepare_activity(self, request: RunActivity) -> ActivityAttempt | Problem:
+    def _prepare_activity(self, request: RunActivity) -> partial[Any] | Problem:
         arguments = self._read_task(ACTIVITY_SCHEME, request.activity, request.schema, request.arguments)
         if isinstance(arguments, Problem):
             return arguments
@@ -341,8 +359,7 @@ class UserCodeExecutor:
                 message = f"{request.activity} cannot take the job's arguments: {describe_cause(error)}"
                 return Problem("invalid", error_name(type(error)), message)
             return self._argument_problem(error, request.activity, activity)
-        function = self._environment.replaced_activities.get(activity.run, activity.run)
-        return ActivityAttempt(request, activity, function, args, kwargs)
+        return partial(self._environment.replaced_activities.get(activity.run, activity.run), *args, **kwargs)
 
     # --- method calls ----------------------------------------------------------------------------------
 

@@ -40,6 +40,7 @@ from quorate.objects.worker.executor import (
     WorkerEnvironment,
 )
 from quorate.objects.worker.memory_limit import MemoryLimit, limit_library_threads
+from quorate.objects.worker.threads import ActivityThreads
 from quorate.objects.worker.tracing import start_export
 
 if IS_POSIX:  # The simulator imports this module on every system.
@@ -49,6 +50,8 @@ if IS_POSIX:  # The simulator imports this module on every system.
 _log = logging.getLogger(__name__)
 
 HEARTBEATS_PER_TIME_LIMIT: Final = 8
+JOB_STACK_BYTES: Final = 8 << 20
+"""Jobs have no memory limit, so their threads get the usual stack. The worker's concurrency bounds their number."""
 
 
 def main() -> None:
@@ -103,6 +106,8 @@ def _run_worker(file: Path, args: list[str], job_modules: list[str]) -> NoReturn
             on_progress = marker.set_current_work if memory.is_enforced_by_kernel else check_and_set_work
             max_cached_bytes = min(MAX_CACHED_BYTES, memory_bytes // MEMORY_PER_CACHED_BYTE)
             environment = replace(real_environment(on_progress), max_cached_bytes=max_cached_bytes)
+            if job_modules:
+                environment = replace(environment, threads=ActivityThreads(JOB_STACK_BYTES, max_idle=sys.maxsize))
             runner.run(serve(code, environment, marker, time_limit_s, _RealSystem(socket_fd, memory)))
         finally:
             # A task started by user code has stopped the loop. Exit before `asyncio.Runner` cancels all transactions,

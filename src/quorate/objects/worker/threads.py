@@ -6,16 +6,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final, TypeAlias, TypeVar, TypeVarTuple
 
-from quorate.common.runtime.loop_thread import LoopThread
+from quorate.common.runtime.loop_thread import LoopThread, call_soon_if_open
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -23,68 +24,83 @@ Args = TypeVarTuple("Args")
 ACTIVITY_STACK_BYTES: Final = 2 << 20
 """Stacks count against the worker's memory limit, which 128 threads would reach with the usual size of 8 MiB."""
 MAX_IDLE_THREADS: Final = 32
-BLOCKED_AFTER_S: Final = 1.5
 CLOSE_TIMEOUT_S: Final = 1.0
 _STACK_SIZE_LOCK: Final = threading.Lock()
 
 BUSY_THREADS: Final[ContextVar[set[int]]] = ContextVar("quorate_busy_threads")
 """The ids of the threads that are running a function for the current attempt of an async activity."""
 
-_Inbox: TypeAlias = "SimpleQueue[Callable[[], None] | None]"
+_Batch: TypeAlias = list[tuple[Callable[[], Coroutine[Any, Any, None]], Context]]
 
 
 class ActivityThreads:
     """Runs blocking functions in a pool of threads, and coroutines on one shared event loop in another thread.
 
-    Threads and the loop are reused, because libraries bind their connections to them.
+    Threads and the loop are reused, because libraries bind their connections to them. No function waits for another:
+    the queue never holds more functions than there are free threads. The threads share that queue, so that one of them
+    can run a burst of short functions without a context switch for each.
     """
 
     def __init__(self, stack_bytes: int = ACTIVITY_STACK_BYTES, max_idle: int = MAX_IDLE_THREADS) -> None:
         self._max_idle: Final = max_idle
         self._stack_bytes: Final = stack_bytes
-        self._idle: list[_Inbox] = []
+        self._queue: Final[SimpleQueue[Callable[[], None] | None]] = SimpleQueue()
+        self._idle_count = 0
         self._loop_thread: LoopThread | None = None
+        self._batch: _Batch = []
 
     def call(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Call a function in a thread, with the caller's context. Raises `RuntimeError` if no thread can start."""
-        inbox = self._idle.pop() if self._idle else self._add_thread()
-        result: Future[T] = Future()
-        inbox.put(partial(_resolve, result, partial(copy_context().run, function)))
-        future = asyncio.wrap_future(result)
-        future.add_done_callback(partial(self._release_thread, inbox))
+        if self._idle_count:
+            self._idle_count -= 1
+        else:
+            start_thread(threading.Thread(target=self._serve, name="activity", daemon=True), self._stack_bytes)
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._queue.put(partial(copy_context().run, self._run, function, future))
         return future
 
-    def _release_thread(self, inbox: _Inbox, future: asyncio.Future[Any]) -> None:
-        if not future.cancelled() and len(self._idle) < self._max_idle:
-            self._idle.append(inbox)
+    def _serve(self) -> None:
+        process_id = os.getpid()  # A fork that returns from its function must not run the queued ones a second time.
+        while os.getpid() == process_id and (job := self._queue.get()) is not None:
+            job()
+            del job  # An idle thread must not keep the arguments and the result alive.
+
+    def _run(self, function: Callable[[], T], future: asyncio.Future[T]) -> None:
+        try:
+            finish = partial(self._finish, future, future.set_result, None if future.cancelled() else function())
+        except BaseException as error:
+            finish = partial(self._finish, future, future.set_exception, error)
+        if not call_soon_if_open(future.get_loop(), finish):
+            self._queue.put(None)
+
+    def _finish(self, future: asyncio.Future[Any], resolve: Callable[[Any], None], outcome: object) -> None:
+        if self._idle_count < self._max_idle:
+            self._idle_count += 1
         else:
-            inbox.put(None)
+            self._queue.put(None)
+        if not future.cancelled():
+            resolve(outcome)
 
-    def _add_thread(self) -> _Inbox:
-        inbox: _Inbox = SimpleQueue()
-        start_thread(threading.Thread(target=_serve, args=[inbox], name="activity", daemon=True), self._stack_bytes)
-        return inbox
+    def start(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run an async function on the shared loop, with the caller's context. Raises `RuntimeError` like `call`.
 
-    async def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the shared loop, with the caller's context."""
+        The functions of one iteration of the caller's loop share one wake-up of the other thread.
+        """
         if self._loop_thread is None:
             self._loop_thread = LoopThread("async-activities", _ActivityLoop)
-        return await asyncio.wrap_future(self._loop_thread.submit(coroutine))
+        if not self._batch:
+            asyncio.get_running_loop().call_soon(self._send_batch, self._loop_thread.loop)
+        self._batch.append((function, copy_context()))
 
-    async def is_loop_blocked(self) -> bool:
-        """Return whether the shared loop has not responded within `BLOCKED_AFTER_S`."""
-        if self._loop_thread is None:
-            return False
-        response: Future[None] = Future()
-        self._loop_thread.loop.call_soon_threadsafe(_resolve, response, lambda: None)
-        with suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.wrap_future(response), BLOCKED_AFTER_S)
-        return response.cancel()
+    def _send_batch(self, loop: asyncio.AbstractEventLoop) -> None:
+        batch, self._batch = self._batch, []
+        call_soon_if_open(loop, lambda: [loop.create_task(function(), context=context) for function, context in batch])
 
     def close(self) -> None:
         """End the idle threads and the loop. A function that is still running is left behind."""
-        while self._idle:
-            self._idle.pop().put(None)
+        for _ in range(self._idle_count):
+            self._queue.put(None)
+        self._idle_count = 0
         loop_thread, self._loop_thread = self._loop_thread, None
         if loop_thread is not None:
             with suppress(TimeoutError, RuntimeError):
@@ -120,20 +136,6 @@ class _ActivityLoop(asyncio.SelectorEventLoop):
     def close(self) -> None:
         self._threads.close()
         super().close()
-
-
-def _serve(inbox: _Inbox) -> None:
-    while (job := inbox.get()) is not None:
-        job()
-        del job  # An idle thread must not keep the arguments and the result alive.
-
-
-def _resolve(result: Future[T], function: Callable[[], T]) -> None:
-    if result.set_running_or_notify_cancel():
-        try:
-            result.set_result(function())
-        except BaseException as error:
-            result.set_exception(error)
 
 
 def start_thread(thread: threading.Thread, stack_bytes: int) -> None:
