@@ -129,7 +129,7 @@ def unwrap(attribute: Attribute) -> Function | None:
     assert isinstance(attribute.parent, Class)
     positional = [argument for argument in call.arguments if not isinstance(argument, ExprKeyword)]
     class_name, _, method_name = str(positional[-1]).partition(".")
-    methods = public_members(attribute.module[class_name])
+    methods = public_members(attribute.module[class_name.partition("[")[0]])
     # `Client.scan` is built on `scan_pages`, but it behaves like `AsyncClient.scan`.
     source = methods[attribute.name if wrapper == "blocking_page_iterator" else method_name]
     assert isinstance(source, Function) and source.docstring is not None

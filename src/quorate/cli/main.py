@@ -25,7 +25,7 @@ from quorate.common.text import escape_controls
 
 SECTIONS = MappingProxyType(
     {
-        "Use a cluster": ("get", "put", "delete", "ls", "watch", "config", "lock", "unlock", "elect"),
+        "Use a cluster": ("get", "put", "delete", "ls", "watch", "config", "lock", "unlock", "elect", "worker"),
         "Run a cluster": ("up", "serve", "node", "agent", "compile"),
         "Administer a cluster": (
             "status",
@@ -58,7 +58,7 @@ _SUBPACKAGES = MappingProxyType(
         **dict.fromkeys(COMMANDS, "ops"),
         **dict.fromkeys(SECTIONS["Use a cluster"], "kv"),
         **dict.fromkeys(LAB_COMMANDS, "lab"),
-        **dict.fromkeys(("up", "serve", "node", "agent", "schema"), "run"),
+        **dict.fromkeys(("up", "serve", "node", "agent", "schema", "worker"), "run"),
         "doctor": "doctor",
         "twophase": "kv",
         **dict.fromkeys(("object", "export", "import"), "objects"),
