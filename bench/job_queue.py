@@ -1,173 +1,181 @@
-"""Compares Quorate's job queue on three nodes with Celery on one Redis server that syncs every write.
+"""Compares Quorate's background jobs on three nodes with Celery on Redis, and with PGQueuer on PostgreSQL.
 
-Producers and workers are long-lived processes with blocking clients, which add or run one job at a time. A job is a
-JSON order of about 1 KiB, and is acknowledged after it has run. Celery uses its solo pool, so it neither forks nor
-passes jobs between processes. It prefetches as usual, stores no results, and sends no events.
+    python bench/job_queue.py                                  # the default cases of every system
+    python bench/job_queue.py --quick                          # only Quorate's drain-1; add --only for another case
+    python bench/job_queue.py --only put-1 put-16 get-loop --systems Quorate --baseline ../before
 
-The producers first fill the queue ("enqueue"), the workers then empty it ("drain"), and finally both run together
-("end-to-end"). Starting the processes is not timed. The benchmark fails unless every job ran exactly once.
+Redis is one server that syncs every write. PostgreSQL is one server, or a primary that commits once one of its two
+standbys has synced. The number in PGQueuer's name is its batch size. Every case starts new servers. Starting processes
+is not timed. A job is a JSON order of about 1 KiB. A case fails unless every job ran exactly once, was intact, and left
+the queue; the cases without workers count the stored jobs.
+
+    drain-N, drain-async-N   N workers empty a backlog, with a blocking or an async function
+    large-backlog            like drain-async-1, with 200,000 jobs
+    small-jobs, large-jobs   like drain-async-1, with jobs of 100 bytes and of 100 KiB
+    end-to-end[-async]       4 workers, and 64 producers: 4 processes with 16 threads, or 16 tasks, each
+    latency-N                from before the submission to the start of the function, with N idle workers
+    long-jobs                the time for 32 jobs of one second on 4 workers with 2 slots each; the ideal is 4 s
+    put-N                    N processes call a plain queue's blocking `put`; put-1 also measures a key's `put`
+    get-loop                 one process empties a plain queue with a blocking loop
+
+Celery has no async functions, no async client and no plain queues, so it runs the blocking equivalent of such a case.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
-import multiprocessing
-import os
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
-from functools import partial
-from multiprocessing.synchronize import Barrier
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
-from celery import Celery, signals
+from harness.cluster import BenchmarkError, exit_on_error
+from queues.cases import CASES, Case, Figures, drain, end_to_end
+from queues.systems import SOURCE_DIR, Deployment, start_celery, start_pgqueuer, start_quorate
+from queues.trial import Trial
 
-import quorate
-from client import RedisServer
-from harness.cluster import BenchmarkError, Cluster, QuorateNodes, exit_on_error, wait_idle
-from harness.etcd_cluster import etcd_mode
-
-PROCESS_COUNTS = (1, 4)
-TIMEOUT_S = 300
-CONTEXT = multiprocessing.get_context("spawn")
-ITEMS = [{"sku": f"SKU-{n:08}", "title": "Cotton shirt, navy blue", "quantity": 2, "cents": 2499} for n in range(11)]
+CELERY_MAX_JOBS = 6_000
+"""Celery's jobs in a case of throughput, which takes it about as long as the others need for theirs."""
 
 
 @dataclass(frozen=True)
-class JobQueue:
-    """A queue of either system. Its workers append the number of each job that they run to `journal`."""
+class System:
+    """A system under test. `--only` can add cases to its defaults, which are limited to keep a whole run short."""
 
-    system: str
-    endpoint: str
-    name: str
-    journal: Path
+    start: Callable[[Path, Case], AbstractContextManager[Deployment]]
+    default_cases: Collection[str]
+    adapt: Callable[[Case], Case | None] = lambda case: case
+    """Returns the equivalent of a case that this system can run, if there is one."""
 
-    def celery(self) -> Any:
-        app = Celery(broker=f"redis://{self.endpoint}")
-        app.conf.update(
-            task_default_queue=self.name,
-            task_acks_late=True,
-            task_ignore_result=True,
-            worker_enable_remote_control=False,
+
+def adapt_to_celery(case: Case) -> Case:
+    jobs = min(case.jobs, CELERY_MAX_JOBS) if case.measure in (drain, end_to_end) else case.jobs
+    return replace(case, is_async=False, is_plain=False, jobs=jobs)
+
+
+def define_systems(node_source: Path, baseline_source: Path | None) -> dict[str, System]:
+    def quorate(client_source: Path) -> System:
+        return System(
+            lambda directory, case: start_quorate(directory, case.is_plain, node_source, client_source), CASES
         )
-        return app
 
-    def produce(self, batches: Sequence[range], barrier: Barrier) -> None:
-        """Add the jobs, and wait at the barrier before and after each batch."""
-        with contextlib.ExitStack() as stack:
-            put: Callable[[Any], object]
-            if self.system == "Quorate":
-                put = stack.enter_context(quorate.Client([self.endpoint])).queue(self.name).put
-            else:
-                app = self.celery()
-                producer = stack.enter_context(app.producer_or_acquire())
+    def pgqueuer(standbys: int, batch_size: int, *more_cases: str) -> System:
+        return System(
+            lambda directory, case: start_pgqueuer(directory, standbys, batch_size),
+            ("drain-async-1", *more_cases),
+            lambda case: replace(case, is_plain=False),
+        )
 
-                def put(order: Any) -> object:
-                    # Without argsrepr, Celery would format each order for its logs, and send that text too.
-                    return app.send_task("run", [order], producer=producer, ignore_result=True, argsrepr="")
-
-            for batch in batches:
-                barrier.wait()
-                for number in batch:
-                    put({"number": number, "customer": f"customer-{number}@example.com", "items": ITEMS})
-                barrier.wait()
-
-    def work(self, barrier: Barrier) -> None:
-        """Wait at the barrier, and then run jobs forever."""
-        journal = os.open(self.journal, os.O_WRONLY | os.O_APPEND)
-
-        def run(order: dict[str, Any]) -> None:
-            os.write(journal, b"%09d\n" % (order["number"] if order["items"] == ITEMS else -1))
-
-        if self.system == "Quorate":
-            queue = quorate.Client([self.endpoint]).queue(self.name)
-            queue.counts()  # Connect, as Celery does before it reports that it is ready.
-            barrier.wait()
-            for job in queue:
-                with job:
-                    run(job.value)
-        else:
-            app = self.celery()
-            app.task(name="run")(run)
-            signals.worker_ready.connect(lambda **_: barrier.wait(), weak=False)
-            without = [f"--without-{feature}" for feature in ("gossip", "mingle", "heartbeat")]
-            app.worker_main(["--quiet", "worker", "--pool=solo", "--loglevel=error", *without])
-
-    def wait_for_jobs(self, count: int) -> float:
-        """Return the time at which `count` jobs had run. Raise `BenchmarkError` unless each ran once, and intact."""
-        deadline_s = time.monotonic() + TIMEOUT_S
-        while self.journal.stat().st_size < 10 * count and time.monotonic() < deadline_s:
-            time.sleep(0.005)
-        end_s = time.monotonic()
-        wait_idle()
-        numbers = sorted(map(int, self.journal.read_bytes().split()))
-        if numbers != list(range(count)):
-            missing = len(set(range(count)) - set(numbers))
-            raise BenchmarkError(f"{self.system} ran {len(numbers)} jobs for {count}, and missed {missing}")
-        return end_s
+    sizes = ("large-backlog", "small-jobs", "large-jobs")
+    systems = {
+        "Quorate": quorate(SOURCE_DIR),
+        "Celery": System(lambda directory, _: start_celery(directory), {*CASES} - {"large-backlog"}, adapt_to_celery),
+        "PGQueuer-standbys-10": pgqueuer(2, 10),
+        "PGQueuer-standbys-32": pgqueuer(
+            2, 32, "drain-1", "drain-async-4", "drain-async-16", *sizes, "end-to-end-async", "latency-1", "long-jobs"
+        ),
+        "PGQueuer-10": pgqueuer(0, 10),
+        "PGQueuer-32": pgqueuer(0, 32, "drain-async-4", "end-to-end-async"),
+    }
+    if baseline_source is not None:
+        systems["baseline"] = replace(quorate(baseline_source), adapt=lambda case: case if case.is_plain else None)
+    return systems
 
 
-@contextlib.contextmanager
-def processes(targets: Sequence[Callable[[Barrier], None]]) -> Iterator[Barrier]:
-    """Run each function in a process, and provide a barrier for all of them and the caller."""
-    barrier = CONTEXT.Barrier(len(targets) + 1, timeout=TIMEOUT_S)
-    with contextlib.ExitStack() as stack:
-        for target in targets:
-            process = CONTEXT.Process(target=target, args=(barrier,))
-            process.start()
-            stack.callback(process.join)
-            stack.callback(process.kill)
-        yield barrier
+def measure(system: System, case: Case) -> Figures:
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-queue-") as directory,
+        system.start(Path(directory), case) as deployment,
+        Trial(Path(directory), deployment, case.job_bytes, case.is_async, case.slots) as trial,
+    ):
+        return {name: round(value, 3) for name, value in case.measure(case, trial).items()}
 
 
-def measure(queue: JobQueue, count: int, jobs: int) -> dict[str, float]:
-    """Return the jobs per second of each case, with `count` producers and as many workers."""
-    queue.journal.write_bytes(b"")
-    warmup, first, second = range(count), range(count, count + jobs), range(count + jobs, count + 2 * jobs)
-    shares = [[batch[index::count] for batch in (warmup, first, second)] for index in range(count)]
+def format_figure(name: str, value: float) -> str:
+    return f"{value:,.0f}/s" if name == "per_second" else f"{value:,.2f} {'ms' if name.endswith('_ms') else 's'}"
 
-    def start(barrier: Barrier) -> float:
-        barrier.wait()
-        return time.monotonic()
 
-    with processes([partial(queue.produce, share) for share in shares]) as producers:
-        producers.wait()
-        producers.wait()  # Each producer has connected, and added one job.
-        wait_idle()
-        start_s = start(producers)
-        producers.wait()
-        rates = {"enqueue": jobs / (time.monotonic() - start_s)}
-        with processes([queue.work] * count) as workers:
-            start_s = start(workers)
-            rates["drain"] = first.stop / (queue.wait_for_jobs(first.stop) - start_s)
-            start_s = start(producers)
-            rates["end-to-end"] = jobs / (queue.wait_for_jobs(second.stop) - start_s)
-    return {f"{case}-{count}": round(rate, 1) for case, rate in rates.items()}
+def print_table(results: dict[str, dict[str, Figures]]) -> None:
+    """Print the first figure of each result, and Quorate's figure divided by it."""
+    print("\nIn parentheses: Quorate's figure divided by this one. Above 1 is better for rates, and worse for times.")
+    print(f"{'':<17}", *(f"{system:>21}" for system in results))
+    for case in CASES:
+        cells = []
+        for system, cases in results.items():
+            text = ""
+            if case in cases:
+                name, value = next(iter(cases[case].items()))
+                text = format_figure(name, value)
+                if system != "Quorate" and (ours := results.get("Quorate", {}).get(case)):
+                    text += f" ({ours[name] / value:.2f})"
+            cells.append(text)
+        if any(cells):
+            print(f"{case:<17}", *(f"{cell:>21}" for cell in cells))
+
+
+def source_of_checkout(text: str) -> Path:
+    source = Path(text, "src").resolve()
+    if not (source / "quorate").is_dir():
+        raise argparse.ArgumentTypeError(f"{text} is not a checkout: it has no src/quorate")
+    return source
+
+
+def positive_int(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError(f"expected at least 1, got {text}")
+    return int(text)
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add, systems = parser.add_argument, list(define_systems(SOURCE_DIR, None))
+    add("--only", nargs="+", choices=CASES, metavar="CASE", help="run these cases, on all selected systems")
+    add("--systems", nargs="+", choices=systems, default=systems, metavar="SYSTEM", help=", ".join(systems))
+    add("--quick", action="store_true", help="run only Quorate, and by default only drain-1")
+    add("--jobs", type=positive_int, help="replace the number of jobs in every case")
+    add("--workers", type=positive_int, help="replace the number of workers in every case")
+    add("--nodes", type=source_of_checkout, default=SOURCE_DIR, metavar="CHECKOUT", help="run the nodes of this source")
+    add("--baseline", type=source_of_checkout, metavar="CHECKOUT", help="also run the plain cases with this client")
+    add("--json", type=Path, metavar="FILE", help="write the figures to this file, by system and case")
+    options = parser.parse_args()
+    if options.quick:
+        options.systems, options.only = ["Quorate"], options.only or ["drain-1"]
+    return options
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--jobs", type=int, default=3_000, help="jobs per case (default %(default)s)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the jobs per second to this file")
-    options = parser.parse_args()
-    servers: dict[str, Callable[[Path], Cluster]] = {
-        "Celery": partial(RedisServer, sync="always"),
-        "Quorate": partial(QuorateNodes, service="etcd", get_mode=etcd_mode),
-    }
-    rates: dict[str, dict[str, float]] = {system: {} for system in servers}
-    for system, create in servers.items():
-        with tempfile.TemporaryDirectory(prefix="bench-queue-") as directory, create(Path(directory)) as server:
-            for count in PROCESS_COUNTS:
-                leader = next(endpoint for endpoint, mode in server.modes().items() if mode == "leader")
-                queue = JobQueue(system, leader, f"orders-{count}", Path(directory, "journal"))
-                rates[system] |= measure(queue, count, options.jobs)
-        print(f"{system:<9}", *(f"{case}={rate:,.0f}/s" for case, rate in rates[system].items()), flush=True)
+    options = parse_options()
+    systems = define_systems(options.nodes, options.baseline)
+    systems = {name: system for name, system in systems.items() if name in (*options.systems, "baseline")}
+    results: dict[str, dict[str, Figures]] = {name: {} for name in systems}
+    measured: dict[tuple[str, Case], Figures] = {}
+    failures = []
+    for case_name in options.only or CASES:
+        for name, system in systems.items():
+            case = system.adapt(CASES[case_name])
+            if case is None or not (options.only or case_name in system.default_cases):
+                continue
+            case = replace(case, jobs=options.jobs or case.jobs, workers=options.workers or case.workers)
+            if (name, case) not in measured:
+                print(f"{case_name} on {name}, {case.jobs:,} jobs", flush=True)
+                start_s = time.monotonic()
+                try:
+                    measured[name, case] = measure(system, case)
+                except BenchmarkError as error:
+                    print(f"    error: {error}", flush=True)
+                    failures.append(f"{case_name} on {name}")
+                    continue
+                figures = (f"{figure}={value:,.2f}" for figure, value in measured[name, case].items())
+                print("   ", *figures, f"(took {time.monotonic() - start_s:.0f} s)", flush=True)
+            results[name][case_name] = measured[name, case]
+    print_table(results)
     if options.json is not None:
-        options.json.write_text(json.dumps(rates, indent=2))
+        options.json.write_text(json.dumps(results, indent=2))
+    if failures:
+        raise BenchmarkError(f"these cases failed: {', '.join(failures)}")
 
 
 if __name__ == "__main__":

@@ -40,7 +40,7 @@ from harness.cluster import (
     exit_on_error,
     worker_cpu_seconds,
 )
-from harness.postgres import PostgresPair
+from harness.postgres import PostgresCluster
 
 CLIENTS: dict[str, tuple[Any, Any]] = {
     "bare": (raw_clients.load_quorate, raw_clients.load_postgres),
@@ -96,7 +96,7 @@ def measure_quorate(case: str, clients: str, nodes: QuorateNodes, options: argpa
     return quorate_stats
 
 
-def measure_postgres(case: str, clients: str, postgres: PostgresPair, options: argparse.Namespace) -> LatencyStats:
+def measure_postgres(case: str, clients: str, postgres: PostgresCluster, options: argparse.Namespace) -> LatencyStats:
     _, load_postgres = CLIENTS[clients]
     allows_stale_reads = case.startswith("read") and case != "read strong"
     postgres_ports = [postgres.port, postgres.port + 1] if options.spread and allows_stale_reads else [postgres.port]
@@ -109,7 +109,7 @@ def compare(options: argparse.Namespace, directory: Path) -> bool:
     rates: dict[str, dict[str, float]] = {"Quorate": {}, "PostgreSQL": {}}
     settings = f'[objects]\ncode = "{classes.__file__}"\n'
     with (
-        PostgresPair(directory) as postgres,
+        PostgresCluster(directory) as postgres,
         QuorateNodes(directory, service="objects", get_mode=objects_mode, settings=lambda _: settings) as nodes,
     ):
         postgres.query("CREATE TABLE account (key text PRIMARY KEY, money bigint NOT NULL)")
@@ -140,7 +140,7 @@ def compare_workflows(options: argparse.Namespace, directory: Path) -> None:
     if not options.skip_peer:
         if importlib.util.find_spec("dbos") is None:
             raise MissingSoftwareError("DBOS is not installed: pip install -e '.[bench]'")
-        with PostgresPair(directory) as postgres:
+        with PostgresCluster(directory) as postgres:
             results["DBOS"] = workflows.load_dbos(postgres.url, options.connections, options.seconds)
     settings = f'[objects]\ncode = "{workflow_classes.__file__}"\n'
     with QuorateNodes(directory, service="objects", get_mode=objects_mode, settings=lambda _: settings) as nodes:

@@ -36,6 +36,7 @@ def main() -> None:
         "MariaDB": [shutil.which("mariadbd") or "/usr/sbin/mariadbd", "--version"],
         "Redis": ["redis-server", "--version"],
         "Celery": package_command("celery"),
+        "PGQueuer": package_command("pgqueuer"),
         "DBOS": package_command("dbos"),
         "asyncpg": package_command("asyncpg"),
         "psycopg": package_command("psycopg"),

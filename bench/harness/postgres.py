@@ -1,4 +1,4 @@
-"""Runs PostgreSQL on loopback with one synchronous standby, for comparison benchmarks."""
+"""Runs PostgreSQL on loopback with synchronous standbys, for comparison benchmarks."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ synchronous_commit = on
 """
 
 
-class PostgresPair:
-    """A context manager that runs a PostgreSQL primary and a synchronous standby.
+class PostgresCluster:
+    """A context manager that runs a PostgreSQL primary and its standbys. A commit waits for any one standby.
 
     `url` and `port` are the primary's.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, standbys: int = 1) -> None:
         if not BIN_DIRS:
             raise MissingSoftwareError(
                 "PostgreSQL is not installed (Debian: apt install postgresql; scripts/install-peers.sh)"
@@ -35,63 +35,54 @@ class PostgresPair:
         self._bin_dir = BIN_DIRS[-1]
         self._directory = directory / "postgres"
         self._reservation = PortReservation()
-        self.port = self._reservation.take_block(2)
+        self.port = self._reservation.take_block(1 + standbys)
+        self._standbys = [f"standby{number}" for number in range(1, standbys + 1)]
         self._user = "postgres" if os.geteuid() == 0 else None
         """The user to run the server as, because PostgreSQL cannot run as root."""
         self.url = f"postgresql://bench@127.0.0.1:{self.port}/postgres"
 
-    def __enter__(self) -> PostgresPair:
+    def __enter__(self) -> PostgresCluster:
         self._directory.mkdir()
         if self._user is not None:
             # Only root can access the benchmark's temporary directory by default.
             self._directory.parent.chmod(0o755)
             shutil.chown(self._directory, self._user)
-        primary, standby = self._directory / "primary", self._directory / "standby"
+        primary = self._directory / "primary"
         self._run("initdb", "--username=bench", "--auth=trust", "--encoding=UTF8", "--no-locale", "--pgdata", primary)
         with (primary / "postgresql.conf").open("a") as settings:
             settings.write(SETTINGS)
-        self._run(
-            "pg_ctl",
-            "start",
-            "--wait",
-            "--pgdata",
-            primary,
-            "--log",
-            self._directory / "1.log",
-            "-o",
-            f"-p {self.port}",
-        )
         try:
-            backup_options = ("--write-recovery-conf", "--wal-method=stream", "--checkpoint=fast")
-            source = f"host=127.0.0.1 port={self.port} user=bench application_name=standby"
-            self._run("pg_basebackup", *backup_options, "--dbname", source, "--pgdata", standby)
-            standby_options = f"-p {self.port + 1}"
-            self._run(
-                "pg_ctl",
-                "start",
-                "--wait",
-                "--pgdata",
-                standby,
-                "--log",
-                self._directory / "2.log",
-                "-o",
-                standby_options,
-            )
-            self.query("ALTER SYSTEM SET synchronous_standby_names = '*'")
-            self.query("SELECT pg_reload_conf()")
-            self._check_durable()
+            self._start("primary", self.port)
+            for port, name in enumerate(self._standbys, self.port + 1):
+                backup_options = ("--write-recovery-conf", "--wal-method=stream", "--checkpoint=fast")
+                source = f"host=127.0.0.1 port={self.port} user=bench application_name={name}"
+                self._run("pg_basebackup", *backup_options, "--dbname", source, "--pgdata", self._directory / name)
+                self._start(name, port)
+            if self._standbys:
+                self.query("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
+                self.query("SELECT pg_reload_conf()")
+                self._check_durable()
         except BaseException:
             self.__exit__()
             raise
         return self
 
+    def _start(self, name: str, port: int) -> None:
+        data_dir = self._directory / name
+        self._run("pg_ctl", "start", "--wait", "--pgdata", data_dir, "--log", f"{data_dir}.log", "-o", f"-p {port}")
+
     def _check_durable(self) -> None:
-        """Wait until the standby is synchronous, so that no commit is acknowledged before the standby has it."""
+        """Wait until the standbys are synchronous, so that no commit is acknowledged before one of them has it."""
         for _ in range(100):
-            if self.query("SELECT sync_state FROM pg_stat_replication") == "sync":
+            if self.query("SELECT sync_state FROM pg_stat_replication").split() == ["quorum"] * len(self._standbys):
                 return
             self.query("SELECT pg_sleep(0.1)")
-        raise BenchmarkError("PostgreSQL's standby did not become synchronous")
+        raise BenchmarkError("PostgreSQL's standbys did not become synchronous")
+
+    def process_ids(self) -> dict[str, int]:
+        """Return the ID of each server's main process, by the server's name."""
+        names = ["primary", *self._standbys]
+        return {name: int((self._directory / name / "postmaster.pid").read_text().split()[0]) for name in names}
 
     def query(self, statement: str) -> str:
         return self._run("psql", "--no-psqlrc", "--tuples-only", "--no-align", self.url, "--command", statement).strip()
@@ -116,7 +107,7 @@ class PostgresPair:
         return text
 
     def __exit__(self, *exc_info: object) -> None:
-        for name in ("standby", "primary"):
+        for name in (*self._standbys, "primary"):
             if (self._directory / name / "postmaster.pid").exists():
                 try:
                     self._run("pg_ctl", "stop", "--mode=fast", "--wait", "--pgdata", self._directory / name)

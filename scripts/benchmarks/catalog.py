@@ -71,13 +71,42 @@ CLIENT_ROWS = (
     Row("lock-1", "Lock and release, 1 caller"),
     Row("lock-64", "Lock and release, 64 callers"),
 )
-QUEUE_ROWS = (
-    Row("enqueue-1", "Enqueue, 1 producer"),
-    Row("enqueue-4", "Enqueue, 4 producers"),
-    Row("drain-1", "Process a backlog, 1 worker"),
-    Row("drain-4", "Process a backlog, 4 workers"),
-    Row("end-to-end-1", "End to end, 1 producer and 1 worker"),
-    Row("end-to-end-4", "End to end, 4 producers and 4 workers"),
+DRAIN = Row("drain-1", "Backlog, 1 worker, blocking function")
+ASYNC_DRAINS = (
+    Row("drain-async-1", "Backlog, 1 worker, async function"),
+    Row("drain-async-4", "Backlog, 4 workers, async function"),
+    Row("drain-async-16", "Backlog, 16 workers, async function"),
+)
+JOB_SIZES = (
+    Row("small-jobs", "Backlog, 1 worker, jobs of 100 bytes"),
+    Row("large-jobs", "Backlog, 1 worker, jobs of 100 KiB"),
+)
+ASYNC_END_TO_END = Row("end-to-end-async", "End to end, 64 producer tasks and 4 workers")
+IDLE_LATENCY = Row("latency-1", "From submission to start, 1 idle worker", "ms")
+LONG_JOBS = Row("long-jobs", "32 jobs of one second, 4 workers with 2 slots each", "s")
+CELERY_ROWS = (
+    DRAIN,
+    Row("drain-4", "Backlog, 4 workers, blocking function"),
+    Row("drain-16", "Backlog, 16 workers, blocking function"),
+    *ASYNC_DRAINS,
+    *JOB_SIZES,
+    Row("end-to-end", "End to end, 64 producer threads and 4 workers"),
+    ASYNC_END_TO_END,
+    IDLE_LATENCY,
+    Row("latency-16", "From submission to start, 16 idle workers", "ms"),
+    LONG_JOBS,
+    Row("put-1", "Plain queue: `put`, 1 process"),
+    Row("put-16", "Plain queue: `put`, 16 processes"),
+    Row("get-loop", "Plain queue: `get` loop, 1 process"),
+)
+PGQUEUER_ROWS = (
+    DRAIN,
+    *ASYNC_DRAINS,
+    Row("large-backlog", "Backlog of 200,000 jobs, 1 worker, async function"),
+    *JOB_SIZES,
+    ASYNC_END_TO_END,
+    IDLE_LATENCY,
+    LONG_JOBS,
 )
 FAILOVER_ROWS = (Row("SIGKILL", "Leader killed", "ms"), Row("SIGSTOP", "Leader frozen", "ms"))
 TRANSFER_ROWS = (Row("threads-1", "1 thread"), Row("threads-16", "16 threads"))
@@ -162,9 +191,21 @@ STEPS = {
         ],
     ),
     "queue": Step(
-        "job_queue.py --jobs 3000",
-        "--jobs 50",
-        [Section("Celery on one Redis server with fsync, against a queue with three replicas", "Celery", QUEUE_ROWS)],
+        "job_queue.py",
+        "--jobs 16 --workers 2",
+        [
+            Section(
+                "Celery on one Redis server with fsync, against a queue with three replicas", "Celery", CELERY_ROWS
+            ),
+            Section("PGQueuer on PostgreSQL with two standbys, batches of 32", "PGQueuer-standbys-32", PGQUEUER_ROWS),
+            Section(
+                "PGQueuer on PostgreSQL with two standbys, batches of 10", "PGQueuer-standbys-10", ASYNC_DRAINS[:1]
+            ),
+            Section(
+                "PGQueuer on one PostgreSQL server, batches of 32", "PGQueuer-32", [*ASYNC_DRAINS[:2], ASYNC_END_TO_END]
+            ),
+            Section("PGQueuer on one PostgreSQL server, batches of 10", "PGQueuer-10", ASYNC_DRAINS[:1]),
+        ],
     ),
     "twophase": Step(
         "twophase.py throughput --rounds 3 --seconds 1.6",
