@@ -287,13 +287,13 @@ if __name__ == "__main__":
 @in_loop
 async def test_jobs_of_a_burst_run_concurrently_and_each_has_its_own_context() -> None:
     async with running() as jobs:
+        result = await jobs.run("pid", needs_result=False)
+        assert result == ActivityResult(result.work_id)
+        for _ in range(2):  # First with one idle thread, and then with enough of them.
+            assert await asyncio.gather(*[jobs.value("meet") for _ in range(40)]) == [None] * 40
         for name in ("info", "async_info", "decorated_info"):
             values = [jobs.value(name, task_id=f"j{n}", attempt=n, token=2 * n) for n in range(50)]
             assert await asyncio.gather(*values) == [[f"j{n}", n, 2 * n] for n in range(50)]
-        for _ in range(2):
-            assert await asyncio.gather(*[jobs.value("meet") for _ in range(40)]) == [None] * 40
-        result = await jobs.run("pid", needs_result=False)
-        assert result == ActivityResult(result.work_id)
 
 
 @in_loop
@@ -446,7 +446,12 @@ asyncio.run(main())
             eventually(Path("held").exists, "the job has not started")
         finally:
             parent.kill()
-    eventually(lambda: has_exited(read_pid("held")) and has_exited(read_pid("held.child")), "a process has survived")
+    pid = read_pid("held")
+    try:
+        eventually(lambda: has_exited(pid) and has_exited(read_pid("held.child")), "a process has survived")
+    finally:
+        if not has_exited(pid):
+            os.killpg(pid, signal.SIGKILL)
 
 
 @in_loop
