@@ -21,6 +21,7 @@ from quorate._version import __version__ as __version__
 
 if TYPE_CHECKING:
     from quorate.client.async_client import AsyncClient
+    from quorate.client.jobs.administration import DeadLetter, QueueCounts
     from quorate.client.jobs.handle import (
         AsyncJobHandle,
         JobCancelled,
@@ -31,15 +32,7 @@ if TYPE_CHECKING:
         ResultNotKept,
     )
     from quorate.client.jobs.job import AsyncJob, Job
-    from quorate.client.jobs.queue import (
-        AsyncQueue,
-        DeadLetter,
-        JobRequest,
-        PartiallyEnqueued,
-        Queue,
-        QueueCounts,
-        QueueEmpty,
-    )
+    from quorate.client.jobs.queue import AsyncQueue, JobRequest, PartiallyEnqueued, Queue, QueueEmpty
     from quorate.client.jobs.submission import AsyncSubmitter, DedupId, Submitter
     from quorate.client.kv.lease import AsyncLease, Lease, LeaseLike
     from quorate.client.kv.transaction import AsyncKVTransaction, KVTransaction, LockLike
@@ -158,15 +151,8 @@ _NAMES_BY_MODULE = MappingProxyType(
         "quorate.client.jobs.job": ("AsyncJob", "Job"),
         "quorate.client.jobs.submission": ("AsyncSubmitter", "DedupId", "Submitter"),
         "quorate.client.recipes.lock": ("AsyncLock", "Lock"),
-        "quorate.client.jobs.queue": (
-            "AsyncQueue",
-            "DeadLetter",
-            "JobRequest",
-            "PartiallyEnqueued",
-            "Queue",
-            "QueueCounts",
-            "QueueEmpty",
-        ),
+        "quorate.client.jobs.administration": ("DeadLetter", "QueueCounts"),
+        "quorate.client.jobs.queue": ("AsyncQueue", "JobRequest", "PartiallyEnqueued", "Queue", "QueueEmpty"),
         "quorate.client.recipes.rate_limiter": ("AsyncLimiter", "Limiter", "RateLimitResult"),
         "quorate.client.recipes.rwlock": ("AsyncRWLockHandle", "AsyncReadWriteLock", "RWLockHandle", "ReadWriteLock"),
         "quorate.client.recipes.semaphore": ("AsyncPermit", "AsyncSemaphore", "Permit", "Semaphore"),

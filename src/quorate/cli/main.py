@@ -25,7 +25,7 @@ from quorate.common.text import escape_controls
 
 SECTIONS = MappingProxyType(
     {
-        "Use a cluster": ("get", "put", "delete", "ls", "watch", "config", "lock", "unlock", "elect", "worker"),
+        "Use a cluster": ("get", "put", "delete", "ls", "watch", "config", "lock", "unlock", "elect", "worker", "queue"),
         "Run a cluster": ("up", "serve", "node", "agent", "compile"),
         "Administer a cluster": (
             "status",

@@ -170,14 +170,21 @@ class AsyncJobHandle(Generic[R]):
             ResultNotKept: The function has no `keep_result`, or the result has expired.
             ValueError: The result does not match the function's return type.
         """
-        from quorate.objects.model.job_calls import decode_job_result, job_options  # It is slow to import.
+        return self._decode_result(await self._read_result(timeout))
+
+    async def _read_result(self, timeout: Duration | None) -> bytes:
+        from quorate.objects.model.job_calls import job_options  # It is slow to import.
 
         if self._function is not None and not job_options(self._function).keep_result_s:
             raise ResultNotKept(f"{self._function.__name__} keeps no result: give its activity a `keep_result`")
         status, item, _ = await self._wait(timeout)
         if status is not JobStatus.SUCCEEDED:
             raise ResultNotKept(f"{self} has no result: it has expired or was not kept, or the job is unknown")
-        data = bytes(msgspec.json.decode(item.value, type=dict[str, msgspec.Raw])["result"])
+        return bytes(msgspec.json.decode(item.value, type=dict[str, msgspec.Raw])["result"])
+
+    def _decode_result(self, data: bytes) -> R:
+        from quorate.objects.model.job_calls import decode_job_result
+
         return cast(R, msgspec.json.decode(data) if self._function is None else decode_job_result(self._function, data))
 
     async def _wait(self, timeout: Duration | None) -> JobLocation:
@@ -257,7 +264,8 @@ class JobHandle(SyncWrapper[AsyncJobHandle[R]]):
             ResultNotKept: The function has no `keep_result`, or the result has expired.
             ValueError: The result does not match the function's return type.
         """
-        return self._current_portal.run(self._wrapped.result(timeout))
+        # Decode in the caller's thread, because validators may block, use a database connection or call the client.
+        return self._wrapped._decode_result(self._current_portal.run(self._wrapped._read_result(timeout)))
 
     @property
     def id(self) -> str:

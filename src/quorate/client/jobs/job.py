@@ -25,6 +25,7 @@ from base64 import b64decode, b64encode, urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from traceback import format_exception
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
@@ -44,12 +45,16 @@ from quorate.common.runtime.random_source import RandomSource
 from quorate.common.text import get_logger
 from quorate.errors import ClientClosed, LockLost, QuorateError
 from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
+from quorate.net.wire.queue_stats import due_ms
 
 T = TypeVar("T")
 LOG: Final = get_logger("quorate.client.queue")
 WORKER_LOST: Final = "its worker disappeared"
 MAX_ERROR_LENGTH: Final = 500
+MAX_TRACEBACK_BYTES: Final = 3000
+"""With its error, a dead letter thus usually grows by less than the 4 KiB that a full quota admits."""
 MAX_JOB_BYTES: Final = 256 << 10
+"""The limit for the record of a new job, without its time."""
 MAX_ID_LENGTH: Final = 100
 """Users see only this much of an ID, so that it fits their database columns. Its first 31 characters are unique."""
 MAX_COUNT_BYTES: Final = 16
@@ -69,15 +74,19 @@ class JobRecord:
     """How many times the job has been taken."""
     error: str = ""
     """Why the last attempt failed."""
+    ready_ms: int = 0
+    """The Unix time from which a worker could take the job. Earlier clients drop this member and the following ones."""
+    failed_ms: int = 0
+    """When the job became a dead letter."""
+    traceback: str = ""
 
     def encode(self, default: Callable[[object], Any] = to_json_value) -> bytes:
         """Encode the record as JSON. Raises `TypeError` if the payload is neither bytes nor JSON-serializable."""
         is_bytes = isinstance(self.value, bytes | bytearray | memoryview)
         record: dict[str, Any] = {"base64": b64encode(self.value).decode()} if is_bytes else {"value": self.value}
-        if self.attempts:
-            record["attempts"] = self.attempts
-        if self.error:
-            record["error"] = self.error
+        for name in "attempts", "error", "ready_ms", "failed_ms", "traceback":
+            if member := getattr(self, name):
+                record[name] = member
         # A lone surrogate has no UTF-8 encoding.  Its backslash escape is valid JSON and decodes to the same text.
         text = json.dumps(record, ensure_ascii=False, separators=(",", ":"), default=default)
         return text.encode(errors="backslashreplace")
@@ -85,18 +94,24 @@ class JobRecord:
     def with_next_attempt(self) -> JobRecord:
         return replace(self, attempts=self.attempts + 1)
 
+    def moved_to(self, key: bytes) -> JobRecord:
+        """Return the record with the time of a delayed job's key. It gains no time, which would make it larger."""
+        return replace(self, ready_ms=self.ready_ms and (due_ms(key) or self.ready_ms))
+
     @classmethod
     def decode(cls, data: bytes) -> JobRecord:
         """Decode a stored value. Data in any other format is treated as a payload of raw bytes."""
         try:
             record = json.loads(data)
             value = b64decode(record["base64"]) if "base64" in record else record["value"]
-            return cls(value, int(record.get("attempts", 0)), str(record.get("error", "")))
+            attempts, error = int(record.get("attempts", 0)), str(record.get("error", ""))
+            times_ms = int(record.get("ready_ms", 0)), int(record.get("failed_ms", 0))
+            return cls(value, attempts, error, *times_ms, str(record.get("traceback", "")))
         except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
             return cls(data)
 
 
-def encode_job(value: Any) -> tuple[bytes, bytes]:
+def encode_job(value: Any, ready_ms: int) -> tuple[bytes, bytes]:
     """Return a new job's record, and the suffix of its ID. Raises `TypeError` or `ValueError`."""
     has_models = False
 
@@ -109,6 +124,7 @@ def encode_job(value: Any) -> tuple[bytes, bytes]:
     data = JobRecord(value).encode(convert)
     if len(data) > MAX_JOB_BYTES:
         raise ValueError(f"a job of {len(data)} bytes: expected {MAX_JOB_BYTES} at most; keep its data elsewhere")
+    data = b'%b,"ready_ms":%d}' % (data[:-1], ready_ms)
     if has_models:
         from quorate.values.stored_records import unset_members  # It would slow down the start of the command line.
 
@@ -140,6 +156,15 @@ def _describe(error: BaseException) -> str:
     return text[:MAX_ERROR_LENGTH].encode(errors="backslashreplace").decode()
 
 
+def _format_traceback(error: BaseException) -> str:
+    """Return the end of the exception's traceback. Never raises."""
+    try:
+        text = "".join(format_exception(error))
+    except Exception:
+        return ""
+    return text.encode(errors="backslashreplace")[-MAX_TRACEBACK_BYTES:].decode(errors="ignore")
+
+
 def job_id_of(job: KeyValue) -> bytes:
     """Return the job's ID, which is the `RANK/ID` suffix of its key."""
     return b"/".join(job.key.rsplit(b"/", 2)[1:])
@@ -162,7 +187,7 @@ def without_growth(job: KeyValue, record: JobRecord) -> bytes:
 def requeue_op(job: KeyValue, key: bytes) -> RequestOp:
     """Return an operation that moves a job to `key`, and does not count its latest attempt."""
     record = JobRecord.decode(job.value)
-    record = replace(record, attempts=max(record.attempts - 1, 0))
+    record = replace(record.moved_to(key), attempts=max(record.attempts - 1, 0))
     return move_job_op(job, key, without_growth(job, record))
 
 
@@ -194,6 +219,8 @@ class QueuePolicy:
         self._retries = retries
         self._random = random
         self._wall_clock = wall_clock
+        self.format_traceback: Callable[[BaseException], str] = _format_traceback
+        """The simulator replaces this, because file names would make a run depend on the machine."""
 
     def now_ms(self) -> int:
         return int(self._wall_clock() * 1000)
@@ -219,16 +246,22 @@ class QueuePolicy:
         """Return the `fail_job_ops` for a job whose worker's session has ended."""
         return self.fail_job_ops(job, WORKER_LOST)
 
-    def fail_job_ops(self, job: KeyValue, error: str) -> tuple[RequestOp, RequestOp]:
+    def fail_job_ops(
+        self, job: KeyValue, error: str, cause: BaseException | None = None
+    ) -> tuple[RequestOp, RequestOp]:
         """Return two operations that each requeue a failed job, or make it a dead letter if it has no attempts left.
 
         The second omits the error. It is for a full quota, whose headroom cannot hold the errors of a whole backlog.
         """
         record = JobRecord.decode(job.value)
-        record = JobRecord(record.value, max(record.attempts, 1), error[:MAX_ERROR_LENGTH])
+        record = JobRecord(record.value, max(record.attempts, 1), ready_ms=record.ready_ms)
         delay_s = self._retries.delay_s(record.attempts, self._random)
         key = self.dead_key(job_id_of(job)) if delay_s is None else self.waiting_key(job_id_of(job), delay_s)
-        if_full = without_growth(job, replace(record, error=""))
+        if_full = without_growth(job, record := record.moved_to(key))
+        record = replace(record, error=error[:MAX_ERROR_LENGTH])
+        if delay_s is None:
+            traceback = "" if cause is None else self.format_traceback(cause)
+            record = replace(record, failed_ms=self.now_ms(), traceback=traceback)
         return move_job_op(job, key, record.encode()), move_job_op(job, key, if_full)
 
 
@@ -444,7 +477,7 @@ class AsyncJob:
             if is_shutdown or isinstance(error, KeyboardInterrupt):
                 await self.requeue()
             else:
-                await self._finish(*self._policy.fail_job_ops(self._item, _describe(error)))
+                await self._finish(*self._policy.fail_job_ops(self._item, _describe(error), error))
 
 
 class Job(SyncWrapper[AsyncJob]):

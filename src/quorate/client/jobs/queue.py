@@ -32,33 +32,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property, partial
 from queue import Empty
 from types import TracebackType
-from typing import Any, Final, NamedTuple, ParamSpec, Self, TypeVar, overload
+from typing import Any, Final, ParamSpec, Self, TypeVar, overload
 
 from quorate._stored_names import stored_as
 from quorate.client.concurrency.handoff import AcquisitionHandoff
 from quorate.client.concurrency.shutdown_signals import ShutdownWatch
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, wrapping
 from quorate.client.etcd.errors import EtcdClientError
+from quorate.client.jobs.administration import AsyncQueueAdmin
 from quorate.client.jobs.function_job import FunctionPolicy
 from quorate.client.jobs.handle import JOB_ID, AsyncJobHandle, JobHandle
-from quorate.client.jobs.job import (
-    AsyncJob,
-    Job,
-    JobRecord,
-    QueuePolicy,
-    compare_unchanged,
-    delete_job_op,
-    encode_job,
-    job_id_of,
-    move_job_op,
-    public_id,
-    without_growth,
-)
+from quorate.client.jobs.job import AsyncJob, Job, QueuePolicy, encode_job, public_id
 from quorate.client.jobs.submission import DEDUP_WINDOW_S, AsyncSubmitter, DedupId, Submitter, dedup_key, rank_of
 from quorate.client.jobs.transitions import (
     JobConsumer,
@@ -71,13 +59,12 @@ from quorate.client.jobs.upkeep import POLL_INTERVAL_S
 from quorate.client.kv.expiry import whole_seconds
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.shared.context import ClientContext
-from quorate.client.shared.values import prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.retry_policy import RetryPolicy
 from quorate.common.text import get_logger
-from quorate.errors import Conflict, OutcomeUnknown, QuorateError, Refused
-from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RequestOp, TxnRequest
+from quorate.errors import OutcomeUnknown, QuorateError, Refused
+from quorate.net.wire.queue_stats import due_ms
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -105,44 +92,7 @@ class PartiallyEnqueued(OutcomeUnknown):
         self.ids: list[str] = [*ids]
 
 
-@stored_as("DeadLetter", module="quorate.client.recipes.queue")
-@dataclass(frozen=True, slots=True)
-class DeadLetter:
-    """A job that has used up its attempts and is no longer delivered.
-
-    Attributes:
-        id: The ID that `put` returned.
-        value: The job's payload.
-        attempts: The number of attempts that were made.
-    """
-
-    id: str
-    value: Any
-    attempts: int
-    error: str
-    """The error of the last attempt. It is empty if a full storage quota left no room for it."""
-    _item: KeyValue = field(repr=False)
-    """The stored key, which `retry` and `discard` use to detect concurrent changes."""
-
-
-@stored_as("QueueCounts", module="quorate.client.recipes.queue")
-class QueueCounts(NamedTuple):
-    """The number of jobs in each state of a queue.
-
-    Attributes:
-        waiting: Jobs that are ready to be taken.
-        delayed: Jobs that were delayed and have not been moved to `waiting` yet.
-        in_flight: Jobs that a worker has taken.
-        dead: Dead letters.
-    """
-
-    waiting: int
-    delayed: int
-    in_flight: int
-    dead: int
-
-
-class AsyncQueue:
+class AsyncQueue(AsyncQueueAdmin):
     """A distributed job queue with at-least-once delivery, for asyncio code.
 
     Create it with `AsyncClient.queue`. Iterating over it takes one job after another and never ends. See
@@ -159,10 +109,9 @@ class AsyncQueue:
     """
 
     def __init__(self, context: ClientContext, name: str, ttl: float, retries: RetryPolicy) -> None:
-        self._context = context
+        clock, random = context.settings.wall_clock, context.random
+        super().__init__(context, QueuePolicy(name, retries, clock, random), FunctionPolicy(name, clock, random))
         self._name = name
-        self._policy = QueuePolicy(name, retries, context.settings.wall_clock, context.random)
-        self._function_policy = FunctionPolicy(name, context.settings.wall_clock, context.random)
         self._consumer = JobConsumer(context, self._policy, ttl)
         self._waiter_lock = AsyncBaseLock(
             context, f"the waiter lock of queue {name!r}", self._policy.root + b"line/", ttl, None
@@ -240,9 +189,11 @@ class AsyncQueue:
             raise ValueError(f"{len(dedup_ids)} dedup_ids: expected one for each of the {len(values)} values")
         prefix, rank = self._policy.waiting_key(b"", delay), rank_of(priority)
         window_s = whole_seconds("dedup_window", dedup_window)
-        jobs: list[NewJob] = []
+        jobs, ready_ms = list[NewJob](), due_ms(prefix + b"/") or self._policy.now_ms()
         for value, dedup_id in zip(values, dedup_ids, strict=True):
-            jobs.append(NewJob(prefix, rank, *encode_job(value), dedup_key(self._policy.root, dedup_id), window_s))
+            jobs.append(
+                NewJob(prefix, rank, *encode_job(value, ready_ms), dedup_key(self._policy.root, dedup_id), window_s)
+            )
             if len(jobs) % ENCODE_BATCH_SIZE == 0:
                 await asyncio.sleep(0)
         producer, job_ids = self._context.get_shared(JobProducer, self._policy.root), list[str]()
@@ -401,76 +352,6 @@ class AsyncQueue:
                     raise
                 LOG.warning("cannot take jobs from queue %r, retrying: %s", self._name, error)
                 await asyncio.sleep(POLL_INTERVAL_S)
-
-    # --- administration --------------------------------------------------------------------------------
-
-    async def counts(self) -> QueueCounts:
-        """Return the number of jobs in each state, as of a single revision.
-
-        Raises:
-            Unavailable: The cluster did not respond within the timeout.
-        """
-        prefixes = [self._policy.root + part for part in (b"waiting/", b"later/", b"taken/", b"dead/")]
-        ranges = [RangeRequest(key=prefix, range_end=prefix_range_end(prefix), count_only=True) for prefix in prefixes]
-        request = TxnRequest(success=[RequestOp(request_range=count) for count in ranges])
-        result = await self._context.etcd.read(self._context.etcd.txn, request)
-        return QueueCounts(*(response.response_range.count for response in result.responses))
-
-    async def dead_letters(self, limit: int | None = None) -> list[DeadLetter]:
-        """Return the dead letters in queue order.
-
-        Args:
-            limit: The maximum number to return. `None` returns all of them.
-
-        Raises:
-            ValueError: `limit` is negative.
-            Unavailable: The cluster did not respond within the timeout.
-        """
-        if limit is not None and limit < 0:
-            raise ValueError(f"limit={limit}: must not be negative")
-        if limit == 0:
-            return []  # To the server, 0 means no limit.
-        prefix = self._policy.dead_key(b"")
-        request = RangeRequest(key=prefix, range_end=prefix_range_end(prefix), limit=limit or 0)
-        result = await self._context.etcd.read(self._context.etcd.range, request)
-        letters = []
-        for item in result.kvs:
-            record = JobRecord.decode(item.value)
-            letters.append(DeadLetter(public_id(job_id_of(item)), record.value, record.attempts, record.error, item))
-        return letters
-
-    async def retry(self, letter: DeadLetter) -> None:
-        """Return a dead letter to the queue and reset its attempt count.
-
-        Args:
-            letter: An entry of `dead_letters()`.
-
-        Raises:
-            Conflict: The dead letter has already been retried or discarded.
-            Refused: The queue was not changed for another reason.
-            OutcomeUnknown: No response arrived in time, so the job may have been requeued.
-        """
-        job = letter._item
-        value = without_growth(job, JobRecord(JobRecord.decode(job.value).value))
-        await self._update_dead_letter(letter, move_job_op(job, self._policy.waiting_key(job_id_of(job)), value))
-
-    async def discard(self, letter: DeadLetter) -> None:
-        """Delete a dead letter.
-
-        Args:
-            letter: An entry of `dead_letters()`.
-
-        Raises:
-            Conflict: The dead letter has already been retried or discarded.
-            Refused: The queue was not changed for another reason.
-            OutcomeUnknown: No response arrived in time, so the job may have been deleted.
-        """
-        await self._update_dead_letter(letter, delete_job_op(letter._item))
-
-    async def _update_dead_letter(self, letter: DeadLetter, operation: RequestOp) -> None:
-        commit = await self._context.commit([operation], [compare_unchanged(letter._item)])
-        if not commit.succeeded:
-            raise Conflict(f"job {letter.id} is no longer a dead letter of queue {self._name!r}")
 
 
 def _to_list(name: str, items: Iterable[Any]) -> list[Any]:

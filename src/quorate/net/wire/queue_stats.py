@@ -76,7 +76,7 @@ def read_queue_stats(root: bytes, now_ms: int, *, with_age: bool = True) -> Read
     waiting = delayed = in_flight = dead = 0
     times_ms, unserved = list[int](), list[bytes]()
     for kind, (ready, later, letters, due, taken) in zip(kinds, (responses[:5], responses[5:]), strict=True):
-        sessions = Counter(item.key.removeprefix(kind + b"taken/").partition(b"/")[0] for item in taken.kvs)
+        sessions = count_by_session(kind, taken)
         orphans = yield from read_orphans(kind, [*sessions])
         orphan_count = sum(min(jobs.count, sessions[session]) for session, jobs in orphans.items())
         waiting += ready.count + due.count + orphan_count
@@ -84,17 +84,26 @@ def read_queue_stats(root: bytes, now_ms: int, *, with_age: bool = True) -> Read
         in_flight += taken.count - orphan_count
         dead += letters.count
         if kind == root:
-            plain_workers |= sessions.keys() - orphans.keys()
+            plain_workers |= {lease_of(session) for session in sessions if session not in orphans}
         if ready.count + due.count + orphan_count and not (plain_workers if kind == root else function_workers.count):
             unserved.append(kind)
         if with_age:
-            times_ms += [due_ms(kind, item.key) for item in due.kvs]
+            times_ms += [due_ms(item.key) for item in due.kvs]
             times_ms += [_ready_ms(item.value) for jobs in orphans.values() for item in jobs.kvs]
             times_ms += yield from _read_ready_times(kind + b"waiting/")
     age_s = max(now_ms - min(filter(None, times_ms)), 0) / 1000 if any(times_ms) else None
     return QueueStats(
         waiting, delayed, in_flight, dead, function_workers.count + len(plain_workers), age_s, (*unserved,)
     )
+
+
+def count_by_session(kind: bytes, taken: RangeResponse) -> Counter[bytes]:
+    return Counter(item.key.removeprefix(kind + b"taken/").partition(b"/")[0] for item in taken.kvs)
+
+
+def lease_of(session: bytes) -> bytes:
+    """Return the hexadecimal lease ID with which a session's ID ends."""
+    return session.rpartition(b"/")[2].rpartition(b":")[2]
 
 
 def read_orphans(kind: bytes, sessions: Sequence[bytes]) -> Reads[dict[bytes, RangeResponse]]:
@@ -130,10 +139,10 @@ def due_end(kind: bytes, now_ms: int) -> bytes:
     return kind + b"later/%015d/" % (now_ms + 1)
 
 
-def due_ms(kind: bytes, key: bytes) -> int:
-    """Return the time in the key of a delayed job, or 0 if it has none."""
-    digits = key.removeprefix(kind + b"later/")[:15]
-    return int(digits) if digits.isdigit() else 0
+def due_ms(key: bytes) -> int:
+    """Return the time in the key of a delayed job, or 0 for any other job."""
+    directory, digits, _, _ = key.rsplit(b"/", 3)
+    return int(digits[:30]) if directory.endswith(b"/later") and digits.isdigit() else 0
 
 
 def read_directory(

@@ -112,6 +112,7 @@ async def process_job(actor: RecipeActor) -> None:
         attempts=MAX_ATTEMPTS,
         backoff=backoff,
     )
+    queue._policy.format_traceback = repr
     try:
         async with asyncio.timeout(None) as time_limit, queue.get(timeout=random.choice(TIMEOUT_CHOICES_S)) as job:
             number = job.value
