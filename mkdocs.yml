@@ -107,6 +107,7 @@ nav:
           - guides/locks.md
           - guides/leader-election.md
           - guides/queues.md
+          - guides/queue-operations.md
           - guides/scheduled-jobs.md
           - guides/celery-beat.md
           - guides/live-configuration.md

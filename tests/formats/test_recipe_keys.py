@@ -23,6 +23,8 @@ from quorate.celery import Scheduler
 from quorate.client.recipes.wait_queue import RECIPE_KINDS
 from quorate.client.twophase.decision_log import DecisionLog
 from quorate.client.twophase.schema import create_table_sql
+from tests.support.cli.runner import invoke_cli
+from tests.support.client.function_jobs import ManualWorker
 
 NOW_S = 1_800_000_000
 VARIABLE_PARTS = {
@@ -30,6 +32,7 @@ VARIABLE_PARTS = {
     r"(?<=quorate-8cdc1683)[0-9a-f]{12}": "LOG",
     r"(?<=[-/.])(?<!later/)[0-9a-f]{11,16}(?=[-/.]|$)": "HEX",
     r"(?<=HEX[/.])\d+": "N",
+    r'(?<="traceback":"Traceback \(most recent call last\):).*(?=RuntimeError)': "FRAMES",
     r"^\d+$": "REVISION",
 }
 GOLDEN = Path(__file__).parent / "golden" / "recipe_keys.txt"
@@ -56,6 +59,27 @@ async def use_queue(client: quorate.AsyncClient) -> None:
     await queue.put(b"\xff", priority=5, dedup_id="a/1")
     await queue.put(LOGIN, priority=-5)
     await queue.put({"a": [1, None]}, delay=10)
+
+
+@quorate.activity
+def charge(total: Decimal, login: Login | None = None) -> None:
+    pass
+
+
+def use_function_jobs(address: str) -> None:
+    with quorate.Client(address, name="owner", wall_clock=lambda: NOW_S) as client:
+        queue = client.queue("x")
+        worker = ManualWorker(queue)
+        for number in range(4):
+            queue.submit(charge, Decimal(number))
+        worker.fail(worker.take())
+        worker.fail(worker.take(), delay_s=60)
+        worker.succeed(worker.take(), b"[1]")
+        worker.take()
+        queue.submit(charge, Decimal(4)).cancel()
+        queue.options(priority=5, dedup_id="a/1").submit(charge, Decimal("1.50"), LOGIN)
+        queue.options(delay=10).submit(charge, total=Decimal(5))
+    assert invoke_cli(address, "queue", "submit", "x", "charge", "--at=2100-01-01T00:00Z").exit_code == 0
 
 
 async def use_decision_log(client: quorate.AsyncClient) -> None:
@@ -112,7 +136,19 @@ def describe(entry: quorate.Entry) -> str:
 
 def test_recipes_store_the_same_keys_and_values(quorate_server: quorate.Server) -> None:
     use_celery_beat(quorate_server.address)
+    use_function_jobs(quorate_server.address)
     entries = asyncio.run(use_recipes(quorate_server.address))
     assert {entry.key.split("/")[1] for entry in entries if "/" in entry.key} == {*RECIPE_KINDS, "sessions"}
     tables = "".join(f"{dialect}\n{create_table_sql(dialect)}" for dialect in ("postgresql", "mysql"))
     assert "".join(sorted({*map(describe, entries)})) + tables == GOLDEN.read_text(encoding="utf-8")
+
+
+def test_plain_jobs_without_times_are_read(quorate_server: quorate.Server) -> None:
+    with quorate.Client(quorate_server.address) as client:
+        client.put("quorate/queues/x/dead/099/1", '{"value":"dead","attempts":1,"error":"RuntimeError: failed"}')
+        client.put("quorate/queues/x/later/000000000000001/094/2", '{"base64":"/w=="}')
+        queue = client.queue("x")
+        [letter] = queue.dead_letters()
+        assert (letter.error, letter.failed_at, letter.traceback) == ("RuntimeError: failed", None, "")
+        queue.retry(letter)
+        assert [queue.get(timeout=0).value for _ in range(2)] == [b"\xff", "dead"]

@@ -25,7 +25,19 @@ from quorate.common.text import escape_controls
 
 SECTIONS = MappingProxyType(
     {
-        "Use a cluster": ("get", "put", "delete", "ls", "watch", "config", "lock", "unlock", "elect", "worker", "queue"),
+        "Use a cluster": (
+            "get",
+            "put",
+            "delete",
+            "ls",
+            "watch",
+            "config",
+            "lock",
+            "unlock",
+            "elect",
+            "worker",
+            "queue",
+        ),
         "Run a cluster": ("up", "serve", "node", "agent", "compile"),
         "Administer a cluster": (
             "status",

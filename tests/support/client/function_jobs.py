@@ -9,6 +9,7 @@ from pydantic import SecretStr
 import quorate
 from quorate.client.jobs.function_job import decode_record
 from quorate.client.jobs.job import delete_job_op, job_id_of, move_job_op
+from quorate.client.kv.expiry import expiry_leases
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RequestOp
 from quorate.net.wire.queue_stats import read_directory
 
@@ -46,7 +47,14 @@ class ManualWorker:
         return next(each for each in self.read(directory) if job_id_of(each) == job_id_of(job))
 
     def succeed(self, job: KeyValue, result: bytes | None) -> None:
-        self._commit(delete_job_op(job) if result is None else self._policy.finish_op(job, b'{"result":%b}' % result, 0))
+        if result is None:
+            self._commit(delete_job_op(job))
+        else:
+            lease = self._run(self._grant_lease())
+            self._commit(self._policy.finish_op(job, b'{"result":%b}' % result, lease))
+
+    async def _grant_lease(self) -> int:
+        return await expiry_leases(self._context, 600).get_lease()
 
     def fail(self, job: KeyValue, *, delay_s: float | None = None, error: str = "OSError: down") -> None:
         """Delay a taken job, or make it a dead letter."""

@@ -242,10 +242,10 @@ def test_purge_skips_a_job_that_is_taken_meanwhile_and_reports_an_outage(
 
 def test_purge_frees_a_full_quota() -> None:
     with quorate.Server(settings={"limits.quota_bytes": 1 << 20}) as server, quorate.Client(server.address) as client:
-        operator, jobs = Operator(server, client), []
+        operator, jobs = Operator(server, client), list[quorate.JobHandle[None]]()
         with pytest.raises(quorate.Refused, match="quota"):
-            for number in range(1_000):
-                jobs.append(operator.queue.options(delay=number % 2 * 60).submit(send_receipt, "x" * 10_000))
+            while len(jobs) < 1_000:
+                jobs.append(operator.queue.options(delay=len(jobs) % 2 * 60).submit(send_receipt, "x" * 10_000))
         assert operator.json("purge", "q", "--yes") == {"purged": len(jobs), "unmarked": 0, "missing": []}
         assert jobs[-1].status() == "cancelled"
         operator.queue.submit(send_receipt, "x" * 10_000)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import threading
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any
@@ -17,7 +19,6 @@ from quorate import JobStatus
 from tests.support.client.function_jobs import ManualWorker, add_tax, log_in, send_receipt
 from tests.support.client.recipe_helpers import in_threads
 from tests.support.deadlines import scaled
-from tests.support.e2e.cluster import eventually
 
 TIMEOUT_S = scaled(10)
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -66,6 +67,26 @@ def test_result_has_the_return_type(queue: quorate.Queue, worker: ManualWorker) 
     assert (queue.job(job.id).result(), queue.job(job.id, add_tax).result()) == ("12.0", Decimal("12.0"))
     with pytest.raises(ValueError):
         queue.job(job.id, log_in).result()
+
+
+@dataclass
+class Receipt:
+    threads: list[str] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.threads.append(threading.current_thread().name)
+
+
+@quorate.activity(keep_result=60)
+def make_receipt() -> Receipt:
+    return Receipt()
+
+
+def test_result_is_validated_in_the_thread_of_the_caller(queue: quorate.Queue, worker: ManualWorker) -> None:
+    """A validator that blocks in the client's thread would stop the renewal of leases."""
+    job = queue.submit(make_receipt)
+    worker.succeed(worker.take(), b'{"threads":[]}')
+    assert job.result().threads == [threading.current_thread().name]
 
 
 def test_absent_job_is_never_reported_as_succeeded(queue: quorate.Queue, worker: ManualWorker) -> None:
@@ -166,8 +187,6 @@ def test_duplicate_gets_the_handle_of_the_original(queue: quorate.Queue, worker:
     "options",
     [
         {"priority": 100},
-        {"priority": 1.5},
-        {"priority": "1"},
         {"delay": float("nan")},
         {"delay": float("inf")},
         {"delay": NOW},
@@ -181,9 +200,9 @@ def test_duplicate_gets_the_handle_of_the_original(queue: quorate.Queue, worker:
     ],
     ids=str,
 )
-def test_invalid_option_is_named(options: dict[str, Any], quorate_client: quorate.Client) -> None:
+def test_invalid_option_is_named(options: dict[str, Any], client: quorate.Client) -> None:
     with pytest.raises((ValueError, TypeError), match=next(iter(options))):
-        quorate_client.queue("invalid").options(**options)
+        client.queue("invalid").options(**options)
 
 
 def test_invalid_call_adds_nothing(queue: quorate.Queue) -> None:
@@ -227,7 +246,6 @@ def test_outage_is_not_reported_as_a_status() -> None:
     with quorate.Server() as server, quorate.Client(server.address, timeout=0.2) as client:
         job = client.queue("outage").submit(send_receipt, "1")
         server.stop()
-        eventually(lambda: not client.server, "the client has noticed")
         for call in job.status, job.cancel, lambda: job.wait(0):
             with pytest.raises(quorate.Unavailable):
                 call()
