@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.wire.etcd.etcd_pb2 import StatusResponse
-from quorate.net.wire.etcd.extensions import CERTIFICATE_USER_PATH
+from quorate.net.wire.etcd.extensions import CERTIFICATE_USER_PATH, CHEAP_EMPTINESS_TESTS
 
 STATUS_PATH: Final = "/etcdserverpb.Maintenance/Status"
 
@@ -19,6 +19,8 @@ class ServerTraits(NamedTuple):
     is_quorate: bool = False
     version: tuple[int, ...] = ()
     """The version of etcd, or empty if it is unknown."""
+    has_cheap_emptiness_tests: bool = False
+    """etcd visits even the deleted keys of a compared range, and earlier Quorate nodes throttle such compares."""
 
     @property
     def has_reliable_progress(self) -> bool:
@@ -34,8 +36,8 @@ class ServerTraits(NamedTuple):
 async def read_traits(channel: Channel, timeout_s: float) -> ServerTraits:
     """Ask a server what it is. Raises `GrpcError` if it does not respond."""
     try:
-        await channel.unary(CERTIFICATE_USER_PATH, b"", timeout_s)
-        return ServerTraits(is_quorate=True)
+        response = await channel.unary(CERTIFICATE_USER_PATH, b"", timeout_s)
+        return ServerTraits(is_quorate=True, has_cheap_emptiness_tests=response.endswith(CHEAP_EMPTINESS_TESTS))
     except GrpcError as error:
         if error.code is not Code.UNIMPLEMENTED:
             raise

@@ -26,7 +26,7 @@ from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.wire.etcd.etcd_pb2 import AuthUserGetRequest
-from quorate.net.wire.etcd.extensions import CERTIFICATE_USER_PATH
+from quorate.net.wire.etcd.extensions import CERTIFICATE_USER_PATH, CHEAP_EMPTINESS_TESTS
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.passwords import PasswordHasher
@@ -261,7 +261,7 @@ class EtcdFrontend:
                 f"{self._config.admin_address} {self._config.cluster_id}".encode()
             ),
             CERTIFICATE_USER_PATH: lambda call, _: call.reply(
-                AuthUserGetRequest(name=call.principal.name).SerializeToString()
+                AuthUserGetRequest(name=call.principal.name).SerializeToString() + CHEAP_EMPTINESS_TESTS
             ),
             "/etcdserverpb.Lease/LeaseGrant": lessor.grant,
             "/etcdserverpb.Lease/LeaseRevoke": lessor.revoke,

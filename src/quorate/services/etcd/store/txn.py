@@ -45,7 +45,9 @@ ITEM_COST: Final = 4
 """The cost of a compare, a deletion, a put with `prev_kv` or a nested transaction, in compared versions."""
 MAX_UNTHROTTLED_VERSIONS: Final = 128
 MAX_UNTHROTTLED_OPERATIONS: Final = 32
-"""A transaction within both limits is admitted like a put. A range compare always exceeds them."""
+"""A transaction within both limits is admitted like a put. A range compare exceeds them, unless it only tests that
+its range is empty.
+"""
 RANGE_DELETION_COST: Final = 4 * ITEM_COST
 MAX_SMALL_OPERATIONS: Final = MAX_UNTHROTTLED_VERSIONS // RANGE_DELETION_COST
 """A transaction with no more compares and operations, and without a range compare, is always within both limits."""
@@ -137,12 +139,17 @@ def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost | None:
     pending = [request]
     while pending:
         txn = pending.pop()
+        has_emptiness_test = False
         # Iterate over slices, because iterating over a protobuf field ends with a costly IndexError.
         for compare in txn.compare[:]:
             operations += 1
             versions += ITEM_COST
-            if compare.range_end and versions < MAX_STEPPED_COMPARE_COST:
+            if compare.range_end and _is_emptiness_test(compare):
+                has_emptiness_test = True
+            elif compare.range_end and versions < MAX_STEPPED_COMPARE_COST:
                 versions += MAX_UNTHROTTLED_VERSIONS + _range_cost(keyspace, compare)
+        # The first such test that finds a live key reads one batch and ends the compares, however large its range.
+        versions += COMPARE_BATCH_SIZE * has_emptiness_test
         for operation in txn.success[:] + txn.failure[:]:
             operations += 1
             kind = operation.WhichOneof("request")
@@ -156,6 +163,10 @@ def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost | None:
     if versions > MAX_UNTHROTTLED_VERSIONS:
         return Cost(max(operations, MIN_SCAN_OPERATIONS), min(versions, MAX_STEPPED_COMPARE_COST))
     return Cost(operations) if operations > MAX_UNTHROTTLED_OPERATIONS else None
+
+
+def _is_emptiness_test(compare: pb.Compare) -> bool:
+    return compare.target == pb.Compare.CREATE and compare.result == pb.Compare.EQUAL and not compare.create_revision
 
 
 def _range_cost(keyspace: Keyspace, compare: pb.Compare) -> int:

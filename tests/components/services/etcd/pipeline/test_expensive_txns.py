@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.node.replication.admission import OPERATION_COST, SCANNED_PER_MS, WINDOW
 from quorate.services.api import Cost, RejectReason
+from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.rpc.kv import KvServer
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.store.txn import (
+    COMPARE_BATCH_SIZE,
     MAX_COMPARE_COST,
     MAX_UNTHROTTLED_OPERATIONS,
     MAX_UNTHROTTLED_VERSIONS,
     MIN_SCAN_OPERATIONS,
+    TxnPlanner,
 )
 from tests.support.etcd.frontend_fakes import FakeUnaryCall, PipelineHarness
 
@@ -134,6 +139,27 @@ def test_a_nested_compare_costs_as_much_as_its_range_has_keys() -> None:
         kv_server.txn(FakeUnaryCall(), pb.TxnRequest(failure=[pb.RequestOp(request_txn=inner)]).SerializeToString())
     harness.run_iteration()
     assert len(submitted(harness)) == 2
+
+
+def test_few_emptiness_compares_are_not_rate_limited() -> None:
+    def cost(count: int, **fields: Any) -> Cost | None:
+        compare = pb.Compare(key=b"k", range_end=b"l", target=pb.Compare.CREATE, **fields)
+        return EtcdStore().estimate_cost(pb.TxnRequest(compare=[compare] * count))
+
+    assert cost(24) is None
+    for limited in cost(25), cost(1, create_revision=1), cost(1, result=pb.Compare.GREATER):
+        assert limited is not None and limited.scanned
+
+
+def test_emptiness_compares_skip_deleted_keys_and_read_one_batch() -> None:
+    keyspace, keys = Keyspace(), [b"%05d" % number for number in range(10_000)]
+    keyspace.put_in_revision([(key, b"") for key in keys], 2)
+    keyspace.delete(keys[:5000], 3)
+    deleted, live = (pb.Compare(key=b"0", range_end=end, target=pb.Compare.CREATE) for end in (keys[5000], b"1"))
+    planner = TxnPlanner(keyspace)
+    assert planner.plan(pb.TxnRequest(compare=[deleted])).succeeded and planner.compare_cost == 0
+    assert not planner.plan(pb.TxnRequest(compare=[deleted, live, live])).succeeded
+    assert planner.compare_cost == COMPARE_BATCH_SIZE
 
 
 def test_cost_estimate_is_omitted_for_cheap_txns_and_raised_for_range_compares() -> None:
