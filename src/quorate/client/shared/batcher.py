@@ -56,16 +56,12 @@ class Batcher(Generic[Q, R]):
             self._is_running = True
             self._context.tasks.spawn(self._run())
         try:
-            await asyncio.wait([future])
+            return await future
         except asyncio.CancelledError:
-            if self._pending.pop(future, None) is None:
-                future.add_done_callback(self._abandon)
+            self._pending.pop(future, None)
+            if not future.cancelled() and future.exception() is None:  # The result came before the cancellation.
+                self._on_abandoned(future.result())
             raise
-        return future.result()
-
-    def _abandon(self, future: asyncio.Future[R]) -> None:
-        if not future.cancelled() and future.exception() is None:
-            self._on_abandoned(future.result())
 
     def _next_batch(self) -> list[asyncio.Future[R]]:
         weights = accumulate(self._weight(request) for request, _ in self._pending.values())
@@ -80,16 +76,14 @@ class Batcher(Generic[Q, R]):
                 try:
                     results = await self._execute(requests)
                 except Exception as error:
-                    for future in futures:
-                        future.set_exception(error)
+                    _fail(futures, error)
                     futures = []
                     await self._wait_out_outage()
                 else:
                     for future, result in zip(futures, results, strict=True):
-                        future.set_result(result)
+                        (self._on_abandoned if future.cancelled() else future.set_result)(result)
         except asyncio.CancelledError:
-            for future in (*futures, *self._pending):
-                future.set_exception(OutcomeUnknown("the client was closed during the request"))
+            _fail([*futures, *self._pending], OutcomeUnknown("the client was closed during the request"))
             self._pending.clear()
             raise
         finally:
@@ -104,4 +98,10 @@ class Batcher(Generic[Q, R]):
             if not await failover.wait_for_change(deadline_s) and future in self._pending:
                 del self._pending[future]
                 timeout_s = self._context.settings.timeout_s
-                future.set_exception(Unavailable(f"not served within {timeout_s:g} s; {failover.describe()}"))
+                _fail([future], Unavailable(f"not served within {timeout_s:g} s; {failover.describe()}"))
+
+
+def _fail(futures: Sequence[asyncio.Future[R]], error: Exception) -> None:
+    for future in futures:
+        if not future.cancelled():
+            future.set_exception(error)
