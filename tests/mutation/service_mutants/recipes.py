@@ -19,6 +19,7 @@ _RWLOCK: Final = "quorate.client.recipes.rwlock"
 _SEMAPHORE: Final = "quorate.client.recipes.semaphore"
 _SESSION: Final = "quorate.client.shared.session"
 _TRANSACTION: Final = "quorate.client.kv.transaction"
+_ORDER_TESTS: Final = "tests/components/client/jobs/test_queue_order.py::"
 
 
 def _recipe(name: str, description: str, *changes: Change, check: Check) -> Mutant:
@@ -178,7 +179,7 @@ MUTANTS: Final = (
     _recipe(
         "duplicate_job_enqueued",
         "A deduplication ID adds one job within its window: the producer does not check that the ID is unused",
-        Change(_JOB_TRANSITIONS, "puts, are_unused, reads)", "puts, [], reads)"),
+        Change(_JOB_TRANSITIONS, "[*conditions, *are_unused]", "conditions"),
         check="jobs",
     ),
     _recipe(
@@ -186,6 +187,67 @@ MUTANTS: Final = (
         "No job is lost: when one job of a batch is a duplicate, the producer drops the others too",
         Change(_JOB_TRANSITIONS, "if not puts:", "if not puts or existing:"),
         check="jobs",
+    ),
+    _recipe(
+        "put_overtakes_waiting_job",
+        "Jobs of one priority are delivered in FIFO order: a put that skips its read ignores waiting jobs",
+        Change(_JOB_TRANSITIONS, '_compare_empty(waiting + revision, waiting + b"0"),', ""),
+        check=_ORDER_TESTS + "test_put_follows_the_job_of_another_producer[quorate-waiting]",
+    ),
+    _recipe(
+        "put_overtakes_dead_letter",
+        "Jobs of one priority are delivered in FIFO order: a put that skips its read ignores dead letters",
+        Change(_JOB_TRANSITIONS, '_compare_empty(dead + revision, dead + b"0"),', ""),
+        check=_ORDER_TESTS + "test_put_follows_the_job_of_another_producer[quorate-dead]",
+    ),
+    _recipe(
+        "put_overtakes_delayed_job",
+        "Jobs of one priority are delivered in FIFO order: a put that skips its read ignores delayed jobs",
+        Change(_JOB_TRANSITIONS, '_compare_empty(self._root + b"later/", self._root + b"later0"),', ""),
+        check=_ORDER_TESTS + "test_put_follows_the_job_of_another_producer[quorate-delayed]",
+    ),
+    _recipe(
+        "put_overtakes_taken_job",
+        "Jobs of one priority are delivered in FIFO order: a put that skips its read ignores taken jobs",
+        Change(_JOB_TRANSITIONS, '_compare_empty(self._root + b"taken/", self._root + b"taken0"),', ""),
+        check=_ORDER_TESTS + "test_put_follows_the_job_of_another_producer[quorate-taken]",
+    ),
+    _recipe(
+        "put_checks_only_first_priority",
+        "Jobs of one priority are delivered in FIFO order: a put that skips its read checks one of its priorities",
+        Change(_JOB_TRANSITIONS, "all(job.rank == jobs[0].rank for job in jobs) and ", ""),
+        check=_ORDER_TESTS + "test_concurrent_puts_follow_the_jobs_of_each_priority[quorate]",
+    ),
+    _recipe(
+        "put_uses_revision_from_before_restore",
+        "Jobs of one priority are delivered in FIFO order: a put that skips its read misses a restore",
+        Change(_JOB_TRANSITIONS, "mod_revision=last.revision - 1", "mod_revision=-1"),
+        check=_ORDER_TESTS + "test_put_follows_a_restore_that_lowers_the_revision",
+    ),
+    _recipe(
+        "take_ignores_earlier_job",
+        "Jobs are delivered in order: a take that skips its read ignores jobs that now precede its candidate",
+        Change(_JOB_TRANSITIONS, "[is_first, is_none_due]", "[is_none_due]"),
+        check=_ORDER_TESTS + "test_take_notices_a_change_since_its_last_read[quorate-urgent]",
+    ),
+    _recipe(
+        "take_ignores_due_job",
+        "Jobs are delivered by priority: a take that skips its read ignores delayed jobs that are due",
+        Change(_JOB_TRANSITIONS, "[is_first, is_none_due]", "[is_first]"),
+        check=_ORDER_TESTS + "test_take_notices_a_change_since_its_last_read[quorate-due]",
+    ),
+    _recipe(
+        "single_candidate_taken_twice",
+        "One worker holds a job: a take with one candidate does not check that it is still waiting",
+        Change(_JOB_TRANSITIONS, "[compare_unchanged(job), *conditions]", "conditions"),
+        check=_ORDER_TESTS + "test_take_notices_a_change_since_its_last_read[quorate-taken]",
+    ),
+    _recipe(
+        "range_scan_admitted_as_emptiness_test",
+        "Scans are rate limited: a compare that holds for every key passes as a test for an empty range",
+        Change("quorate.services.etcd.store.txn", " and compare.result == pb.Compare.EQUAL and not ", " and not "),
+        check="tests/components/services/etcd/pipeline/test_expensive_txns.py::"
+        "test_few_emptiness_compares_are_not_rate_limited",
     ),
     _recipe(
         "completed_cron_run_repeated",

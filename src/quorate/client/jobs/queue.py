@@ -19,12 +19,16 @@ the job is removed. `job.id` is the same for all attempts, and `job.token` incre
 **Clocks.** Only delays depend on wall clocks. The producer's clock determines when a job is due, and the workers'
 clocks determine whether that time has come. If they differ by a minute, the job is delivered a minute early or late.
 
-**Cost.** A put and a take each need one read and one write, regardless of the number of jobs. While other clients
-take jobs too, a take's write contains up to 16 candidate jobs, and the take is repeated if all of them are gone. A
-deduplication ID adds one lease request. Concurrent calls from one client are batched. Workers that wait on an empty
-queue form a wait queue, so a new job wakes only the first one. A take first moves the delayed jobs that are due
-to the waiting state, up to 64 per write. If half of its timeout is not enough, it moves only the most urgent of the
-rest, which it searches for at most 0.8 seconds.
+**Cost.** A put and a take each need at most one read and one write, regardless of the number of jobs. On Quorate, they
+skip the read, and conditions in the write keep the order. A put can do that while no job is delayed or taken, and no
+job remains that another client has added since the previous put. Consecutive takes from one queue object read once for
+up to 17 jobs, but claim one at a time. If a condition fails, that write is wasted, and up to 256 calls read first.
+
+While other clients take jobs too, a take's write contains up to 16 candidate jobs, and the take is repeated if all of
+them are gone. A deduplication ID adds one lease request. Concurrent calls from one client are batched. Workers that
+wait on an empty queue form a wait queue, so a new job wakes only the first one. A take first moves the delayed jobs
+that are due to the waiting state, up to 64 per write. If half of its timeout is not enough, it moves only the most
+urgent of the rest, which it searches for at most 0.8 seconds.
 """
 
 from __future__ import annotations

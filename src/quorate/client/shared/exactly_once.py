@@ -54,6 +54,8 @@ class CommitResult:
     """The revision of the commit, or the revision at which the conditions failed."""
     responses: Sequence[ResponseOp] = field(default=())
     """The responses to `changes`, or to `on_failure`. Empty if the commit succeeded but its response was lost."""
+    slot_key: bytes = b""
+    """A key of the session that a successful commit wrote."""
 
 
 class _DeduplicationSlot:
@@ -170,13 +172,13 @@ class ExactlyOnceCommitter:
         response, ambiguous_error = await self._send_with_retries(slot, request, deadline_s)
         if response.succeeded:
             slot.version += 1
-            return CommitResult(True, response.header.revision, response.responses[:-1])
+            return CommitResult(True, response.header.revision, response.responses[:-1], slot.key)
         commit_revision = slot.committed_revision(response, ambiguous_error)
         if not commit_revision and ambiguous_error:
             # An earlier copy may still be in flight, and the conditions may hold by the time it arrives.
             commit_revision = await self._fence(slot, deadline_s, ambiguous_error)
         return (
-            CommitResult(True, commit_revision)
+            CommitResult(True, commit_revision, (), slot.key)
             if commit_revision
             else CommitResult(False, response.header.revision, response.responses[:-1])
         )

@@ -66,8 +66,12 @@ async def enqueue_job(actor: RecipeActor) -> None:
     jobs, random = actor.shared.history(JobObservations), actor.random
     (number,) = jobs.new_numbers(1)
     delay_s = random.choice((0.0, 0.0, 0.0, 2.0 * random.random()))
-    await actor.client.queue(QUEUE_NAME).put(number, priority=random.randint(0, 2), delay=delay_s)
-    jobs.enqueued[number] = None
+    earlier = [*jobs.enqueued]
+    job_id = await actor.client.queue(QUEUE_NAME).put(number, priority=random.randint(0, 2), delay=delay_s)
+    for other_id in (jobs.returned_ids[other] for other in earlier if other not in jobs.completing):
+        if other_id[:3] == job_id[:3] and other_id > job_id:
+            actor.world.fail("jobs", f"job {job_id} overtakes the earlier job {other_id} of the same priority")
+    jobs.enqueued[number], jobs.returned_ids[number] = None, job_id
     actor.world.coverage["jobs enqueued"] += 1
 
 
@@ -145,6 +149,25 @@ async def process_job(actor: RecipeActor) -> None:
     else:
         jobs.completed[number] = None
         world.coverage["jobs done"] += 1
+
+
+async def take_in_order(actor: RecipeActor) -> None:
+    """Put and take jobs one at a time on an unshared queue, where most calls skip their read."""
+    name = f"order-{actor.shared.history(JobObservations).new_numbers(1)[0]}"
+    queue, waiting = actor.client.queue(name), list[str]()
+    for is_put in (*[True] * 4, False, False, True, False, False):
+        if is_put:
+            waiting.append(await queue.put("", priority=actor.random.randint(0, 1)))
+            continue
+        async with queue.get(timeout=0) as job:
+            waiting.remove(first_id := min(waiting, key=lambda job_id: job_id[:3]))
+        if job.id != first_id:
+            # The take may have lost the first job with its session, which counts as an attempt.
+            entry = await actor.client.get(f"quorate/queues/{name}/waiting/{first_id}")
+            if entry and b"attempts" not in entry.value:
+                actor.world.fail("jobs", f"job {job.id} was taken although {first_id} was waiting")
+            return
+    actor.world.coverage["jobs taken in order"] += 1
 
 
 async def drain_and_check(jobs: JobObservations, world: ClientWorld, client: AsyncClient) -> None:
