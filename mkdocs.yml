@@ -94,6 +94,7 @@ nav:
   - Getting started:
       - getting-started/index.md
       - getting-started/locks-and-queues.md
+      - getting-started/background-jobs.md
       - getting-started/objects.md
       - getting-started/two-databases.md
       - getting-started/replace-etcd-or-zookeeper.md
@@ -106,6 +107,7 @@ nav:
           - guides/keys.md
           - guides/locks.md
           - guides/leader-election.md
+          - guides/jobs.md
           - guides/queues.md
           - guides/queue-operations.md
           - guides/scheduled-jobs.md
@@ -152,6 +154,7 @@ nav:
           - guides/simulate-your-code.md
           - guides/check-histories.md
       - Switch to Quorate:
+          - guides/from-celery.md
           - guides/from-redis.md
           - guides/from-kazoo.md
           - guides/from-python-etcd3.md
@@ -261,6 +264,7 @@ nav:
       - 入门:
           - zh/getting-started/index.md
           - zh/getting-started/locks-and-queues.md
+          - zh/getting-started/background-jobs.md
           - zh/getting-started/objects.md
           - zh/getting-started/two-databases.md
           - zh/getting-started/replace-etcd-or-zookeeper.md
