@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import shutil
+import signal
 import subprocess
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
@@ -93,6 +94,12 @@ class Etcd:
             raise
         return self
 
+    def restart(self, node: int, number: signal.Signals) -> None:
+        """End a node with a signal, start it again, and wait until all nodes are healthy."""
+        self._processes[node].stop(number)
+        self._processes[node].spawn(self._commands[node], env=environment())
+        eventually(self._is_ready, "every etcd node is healthy")
+
     def add_learner(self) -> str:
         """Start a learner for a cluster of one node, and return its address."""
         (first,), (client_port, peer_port) = self._commands, self._ports.take(2)
@@ -136,6 +143,12 @@ class Quorate:
     @property
     def endpoints(self) -> list[str]:
         return [str(node.config.listen["etcd"]) for node in self.cluster.nodes]
+
+    def restart(self, node: int, number: signal.Signals) -> None:
+        """End a node with a signal, start it again, and wait until all nodes have caught up."""
+        self.cluster.node(node).stop(number)
+        self.cluster.start_node(self.cluster.node(node))
+        self.cluster.wait_ready()
 
     def __enter__(self) -> Quorate:
         try:

@@ -1,0 +1,1 @@
+"""Tests of `quorate worker` with real processes."""
