@@ -296,8 +296,10 @@ class JobWorker:
 
     async def _write_while_busy(self) -> None:
         now = self._loop.time
-        pauses_s = [each.paused_until_s - now() for each in self._backlogs if each.paused_until_s > now()]
-        await self._until(lambda: self._runner.finished or self._next_backlog(now()), min(pauses_s, default=None))
+        await self._until(lambda: self._runner.finished or self._next_backlog(inf))
+        # A pause can begin during that wait, and nothing signals its end.
+        pause_s = min((each.paused_until_s - now() for each in self._backlogs if each.needs_read()), default=0)
+        await self._until(lambda: self._runner.finished or self._next_backlog(now()), pause_s)
         page = None
         self._is_writing = True
         try:
