@@ -186,7 +186,7 @@ def test_job_with_other_parameters_waits_uncounted_for_a_day(
             assert record["attempts"] == 0
             record["unreadable_ms"] -= 86_400_000
             try:
-                return bool(client.put(item.key, json.dumps(record), if_revision=item.revision))
+                return bool(client.replace(item, json.dumps(record)))
             except quorate.Conflict:
                 break
         return False
