@@ -102,7 +102,7 @@ def test_value_of_another_tool_does_not_block_a_full_queue(address: str) -> None
     with quorate.Client(address) as client:
         jobs = client.queue("jobs", attempts=1)
         client.put("quorate/queues/jobs/later/000000000000001/000/foreign", value := bytes(100_000))
-        count = fill(jobs, 250_000)
+        count = fill(jobs, 250_000) - 1  # The foreign job is due, so it counts as waiting.
         jobs.get(timeout=0).requeue()
         with suppress(ValueError), jobs.get(timeout=0):
             raise ValueError("the database is down")

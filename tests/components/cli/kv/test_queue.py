@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ from quorate.client.etcd.errors import NotExecuted
 from quorate.client.jobs.job import MAX_JOB_BYTES
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
-from tests.support.cli.runner import invoke_cli, spawn_in_terminal
+from tests.support.cli.runner import invoke_cli, spawn_cli, spawn_in_terminal
 from tests.support.client.function_jobs import ManualWorker, log_in, send_receipt
 from tests.support.client.recipe_helpers import in_threads, revoke_all_sessions_sync
 from tests.support.deadlines import scaled
@@ -122,13 +123,12 @@ def test_age_is_that_of_the_oldest_ready_job(operator: Operator, monkeypatch: py
     operator.queue.put_many(range(300), priority=5)
     with operator.at(-10_000) as past:
         past.queue("q").put("not due", delay=20_000)
-        for add, age_s in [
-            (lambda: past.queue("q").options(delay=9_000).submit(send_receipt, "due"), 1_000),
-            (lambda: past.queue("q").put("due", delay=8_000), 2_000),
-            (lambda: past.queue("q").put("old", priority=-7), 10_000),
-        ]:
-            add()
-            assert age_s <= operator.stats()["oldest_age_s"] < age_s + 900
+        past.queue("q").options(delay=9_000).submit(send_receipt, "due")
+        assert operator.stats()["oldest_age_s"] // 1_000 == 1
+        past.queue("q").put("due", delay=8_000)
+        assert operator.stats()["oldest_age_s"] // 1_000 == 2
+        past.queue("q").put("old", priority=-7)
+        assert operator.stats()["oldest_age_s"] // 1_000 == 10
     with operator.at(-20_000) as past:
         past.queue("q").options(priority=-99).submit(send_receipt, "older")
     assert operator.text("list").split()[-1] == "6h"
@@ -283,6 +283,36 @@ def test_submit_stores_an_unchecked_call(operator: Operator) -> None:
     assert operator.queue.job(operator.json("submit", "q", "send", "--delay", "60")["id"]).status() == "delayed"
     operator.text("put", "q", '{"a": [1, NaN]}')
     assert operator.json("jobs", "q")["jobs"][0]["value"] == {"a": [1, "NaN"]}
+
+
+SHOP = """
+import pathlib, quorate
+
+@quorate.activity(attempts=1, keep_result=60)
+def read_file(name: str) -> str:
+    return pathlib.Path(name).read_text()
+"""
+
+
+@pytest.mark.processes
+def test_worker_runs_what_the_command_submits_and_retries(
+    operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "shop.py").write_text(SHOP)
+    monkeypatch.chdir(tmp_path)
+    job = operator.queue.job(operator.json("submit", "q", "read_file", '{"name": "a.txt"}')["id"])
+    mistyped = operator.queue.job(operator.json("submit", "q", "read_file", '{"nmae": "a.txt"}')["id"])
+    with spawn_cli(operator.address, "worker", "shop", "--queue", "q"):
+        for handle, error in (job, "FileNotFoundError"), (mistyped, "nmae|name"):
+            with pytest.raises(quorate.JobFailed, match=error):
+                handle.wait(scaled(30))
+        assert "in read_file" in operator.text("dead", "q") and operator.stats()["workers"] == 1
+        [worker] = operator.worker.read("workers/")
+        assert worker.key == b"quorate/queues/q/functions/workers/%x" % worker.lease
+        (tmp_path / "a.txt").write_text("found")
+        operator.text("retry", "q", job.id)
+        assert job.result(scaled(30)) == "found"
+    revoke_all_sessions_sync(operator.address)
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ import pytest
 
 import quorate
 from quorate import JobStatus
+from tests.support.cli.runner import invoke_cli
 from tests.support.client.function_jobs import ManualWorker, add_tax, log_in, send_receipt
 from tests.support.client.recipe_helpers import in_threads
 from tests.support.deadlines import scaled
@@ -240,6 +241,8 @@ def test_asyncio_client_submits_concurrently(address: str, queue: quorate.Queue,
             assert (await result, await jobs.counts()) == (Decimal(6), (0, 69, 0, 0))
 
     asyncio.run(scenario())
+    # A purge of more jobs than one write holds must stay within etcd's limit of nested operations.
+    assert invoke_cli(address, "queue", "purge", queue._wrapped._name, "--yes").output == "69 purged\n"
 
 
 def test_outage_is_not_reported_as_a_status() -> None:

@@ -48,6 +48,7 @@ def test_signal_returns_running_jobs_uncounted(quorate_server: quorate.Server, n
             with pytest.raises(KeyboardInterrupt):
                 asyncio.run(main())
             assert client.queue("jobs").counts() == (workers, 0, 0, 0)
+            assert not [*client.scan("quorate/queues/jobs/taken/")]
     assert attempts == [1] * 2 * workers
 
 
@@ -79,7 +80,7 @@ def test_signal_during_a_request_leaves_no_job_in_flight(
         (jobs := client.queue("jobs")).put("")
         with pytest.raises(KeyboardInterrupt):
             asyncio.run(main())
-        assert jobs.counts() == (2 - request_number, 0, 0, 0)
+        assert jobs.counts() == (2 - request_number, 0, 0, 0) and not [*client.scan("quorate/queues/jobs/taken/")]
         assert request_number == 2 or jobs.get(timeout=0).attempt == 1
 
 

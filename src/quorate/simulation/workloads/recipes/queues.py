@@ -198,7 +198,6 @@ async def drain_and_check(jobs: JobObservations, world: ClientWorld, client: Asy
 
 async def _check_shutdown(world: ClientWorld, client: AsyncClient) -> None:
     """Stop a worker while it takes a job, and check that the job has not lost an attempt."""
-    queue = client.queue("shutdown", attempts=1)
     async with AsyncClient(world.servers, random=world.random, timeout=SHUTDOWN_CALL_TIMEOUT_S) as worker:
         await worker.queue("warm-up").put("")
         started_s = world.now_s()
@@ -210,8 +209,10 @@ async def _check_shutdown(world: ClientWorld, client: AsyncClient) -> None:
             return
         started_s = world.now_s()
     # Closing has a time limit, which a permanently slow disk can exceed.
-    if world.now_s() - started_s < 0.9 * CLOSE_TIMEOUT_S and (counts := await queue.counts()).waiting != 1:
-        world.fail("jobs", f"a job that its stopped worker never received was not returned: {counts}")
+    if world.now_s() - started_s < 0.9 * CLOSE_TIMEOUT_S:
+        keys = [entry.key async for entry in client.scan("quorate/queues/shutdown/", keys_only=True)]
+        if sum("/waiting/" in key for key in keys) != 1:  # `counts` would include the job of an ended session.
+            world.fail("jobs", f"a job that its stopped worker never received was not returned: {keys}")
     world.coverage["workers stopped during a take"] += 1
 
 
