@@ -63,6 +63,7 @@ CAMPAIGNS = {
     },
     "small-quota": Campaign("--service small-quota --nodes 3-5 --duration 25 --no-liveness"),
     "twophase": Campaign("--service twophase --clients 4 --rate 14 --duration 21 --no-liveness", 3),
+    "jobs": Campaign("--service jobs --clients 3 --rate 20 --duration 21 --no-liveness", 3),
 }
 SEEDS = {name: CAMPAIGNS[name].seeds(FIRST_SEED + SEED_STRIDE * i, SOAK_SEEDS) for i, name in enumerate(CAMPAIGNS)}
 FAILED_BEFORE = ("all-services", "shards", "eventual", "releases", "etcd-paxos")
@@ -141,7 +142,7 @@ GUARANTEES = (
     (
         "**An accepted job is delivered at least once**, if a worker runs. Repeated failures make it a dead letter.",
         "Every simulated job is accounted for",
-        ("recipes", "small-quota"),
+        ("recipes", "small-quota", "jobs"),
     ),
     (
         "**A successful object call takes effect once**, despite automatic retries. "

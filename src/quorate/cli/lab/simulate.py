@@ -229,6 +229,7 @@ class CountRange(RangeType):
     metavar="LIST",
     help="Comma-separated services that the cluster hosts together: zookeeper, etcd, consul, objects, recipes "
     "(quorate.AsyncClient on the etcd service), eventual (eventually consistent objects on the objects service), "
+    "jobs (`quorate worker` and its producers, on the etcd service), "
     "releases (deployments of object code; it runs alone, and needs pydantic), "
     "twophase (transactions across modeled SQL databases, on the etcd service), "
     "small-quota (a queue that fills the storage quota; it runs alone), "
@@ -496,7 +497,7 @@ def _validate_plan(plan: Plan, simulator: SimulatorApi) -> str:
         return "the releases workload adds and removes members, so it needs at least 3 nodes and no fixed quorum sizes"
     if "releases" in services and find_spec("pydantic") is None:
         return "the releases workload needs pydantic: pip install 'quorate-cluster[pydantic]'"
-    for name, other in (*combinations(("etcd", "recipes", "twophase"), 2), ("objects", "eventual")):
+    for name, other in (*combinations(("etcd", "recipes", "jobs", "twophase"), 2), ("objects", "eventual")):
         if name in services and other in services:
             hosted = "objects" if name == "objects" else "etcd"
             return f"the {name} and {other} workloads cannot run together, because each needs its own {hosted} service"

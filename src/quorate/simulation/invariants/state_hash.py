@@ -42,6 +42,8 @@ class StateHashChecker:
         """A store may call this with (state number, commands, results, time in ms) after each batch. A workload sets it
         if its checks need the order of the commands.
         """
+        self.on_revision: Callable[[Any], None] = lambda store: None
+        """An etcd store calls this after each batch, so that a workload can follow the changes of keys."""
         self.on_serving: Callable[[], None] = lambda: None
         """Like `on_applied`, for a node that has caught up after its start and begins to serve clients."""
         self.create_router: Callable[[Any, Any], Any] = lambda host, config: None

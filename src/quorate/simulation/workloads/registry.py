@@ -13,6 +13,7 @@ from quorate.simulation.workloads.consul.workload import CONSUL
 from quorate.simulation.workloads.etcd.observed_store import make_observed_etcd
 from quorate.simulation.workloads.etcd.workload import EtcdClients
 from quorate.simulation.workloads.eventual.workload import EVENTUAL
+from quorate.simulation.workloads.jobs import workload as jobs
 from quorate.simulation.workloads.objects.workload import OBJECTS
 from quorate.simulation.workloads.recipes import small_quota
 from quorate.simulation.workloads.recipes import workload as recipes
@@ -120,6 +121,11 @@ _SMALL_QUOTA = replace(
     storage=StorageConfig(segment_bytes=1 << 18),
     quota_bytes=small_quota.QUOTA_BYTES,
 )
+_JOBS = replace(
+    _RECIPES,
+    create_scenario=lambda workload: jobs.JobClients(workload).scenario(),
+    required_coverage=jobs.REQUIRED_COVERAGE,
+)
 _TWOPHASE = replace(
     _RECIPES,
     create_scenario=lambda workload: twophase.TwoPhaseClients(workload).scenario(),
@@ -131,6 +137,7 @@ SERVICES: Mapping[str, SimulatedService] = MappingProxyType(
         "zookeeper": _ZOOKEEPER,
         "etcd": _ETCD,
         "recipes": _RECIPES,
+        "jobs": _JOBS,
         "objects": OBJECTS,
         "eventual": EVENTUAL,
         "releases": RELEASES,

@@ -89,6 +89,7 @@ class ObservedStore(SmallChunkStore):
         applied = commands[: len(results)]
         self.applied_count += len(applied)
         self._check_revisions(revision, compacted, len(applied))
+        self._checker.on_revision(self)
         if self._max_size_bytes is not None and self.size_bytes > self._max_size_bytes:
             self._report_violation("quota", f"the store has {self.size_bytes} bytes, more than {self._max_size_bytes}")
         # Build lazy responses as the responding node would: immediately after the batch, wherever it ended on this
