@@ -17,7 +17,7 @@ from quorate.client.kv.expiry import expiry_leases
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.session import Session
 from quorate.client.worker.moves import Move, MoveWriter
-from quorate.client.worker.slots import Slots, TakenJob
+from quorate.client.worker.slots import SLOW_S, Slots, TakenJob
 from quorate.common.text import get_logger
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 from quorate.objects.protocol.messages import NOT_STARTED, ActivityResult, Catalogue, RunActivity, TraceContext
@@ -173,7 +173,8 @@ class JobRunner:
         self.running_count -= 1
         self._slots.release(job)
         assert job.started_s is not None
-        job.function.measure(self._loop.time() - job.started_s)
+        if (duration_s := self._loop.time() - job.started_s) > SLOW_S or result.problem is None:
+            job.function.measure(duration_s)  # A crash can end an attempt of a slow function at once.
         if result.problem is not None:
             self._on_failure(job, result)
         elif keep_result_s := job.function.options.keep_result_s:
