@@ -124,7 +124,9 @@ class Slots:
             if not (is_last_attempt or gates):
                 prefetch_us = self._prefetch_cost_us(function)
             if not prefetch_us:
-                return function if has_free_slot and not self.is_open(function) else None
+                if has_free_slot and self.is_open(function):
+                    function.duration_s = inf  # Close the gate until an attempt ends, or this job would block others.
+                return function if has_free_slot else None
             self.prefetched_us += prefetch_us
             self._prefetched_bytes += len(record.arguments)
         job = TakenJob(policy, record, function, prefetch_us, function.duration_s > SLOW_S, gates)

@@ -1,0 +1,269 @@
+"""Scripted tests in simulated time of the job worker's prefetch rules, which need a healthy cluster.
+
+The `jobs` workload checks the rules that also hold under faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple
+
+import pytest
+
+import quorate
+from quorate.client.async_client import AsyncClient
+from quorate.client.jobs.function_job import PREFETCHED, FunctionRecord, decode_record
+from quorate.client.worker.backlog import Backlog
+from quorate.client.worker.worker import JobWorker, WorkerSettings
+from quorate.objects.model.loader import UserCode
+from quorate.objects.protocol.pipe import WorkerPipe
+from quorate.objects.supervision.supervisor import WorkerOptions
+from quorate.objects.worker.outbound import OutboundResponse
+from quorate.services.etcd.store.store import EtcdStore
+from quorate.simulation.harness.cluster import CLIENT_PORT, ClusterSettings, SimulatedCluster, client_host, node_host
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runtime.machine import EPOCH_MS, Machine
+from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.workloads.etcd.observed_store import make_observed_etcd
+from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, SimulatedProcess, current_process
+
+WRITE_S = 0.005
+"""A write takes less than this in the simulated cluster."""
+
+
+async def _work(duration_s: float) -> None:
+    current_process().report(quorate.current_activity().idempotency_key)
+    await asyncio.sleep(duration_s)
+
+
+@quorate.activity
+async def timed(duration_s: float, payload: str = "") -> None:
+    await _work(duration_s)
+
+
+@quorate.activity(attempts=2, concurrency=1, backoff=quorate.Backoff(0.01, 0.01))
+async def limited(duration_s: float, fails: bool = False) -> None:
+    await _work(duration_s)
+    if fails:
+        raise ValueError("failed")
+
+
+class Change(NamedTuple):
+    """A job has entered a state, which is "deleted" if it has succeeded."""
+
+    at_s: float
+    revision: int
+    job_id: str
+    state: str
+    is_prefetched: bool
+    record: FunctionRecord
+
+
+class World:
+    """Three simulated nodes, a producer and workers, with the history of their jobs."""
+
+    def __init__(self) -> None:
+        self.simulation = Simulation(0)
+        self.changes: list[Change] = []
+        self.starts: list[tuple[str, float]] = []
+        self.children: list[SimulatedProcess] = []
+        self._workers: list[asyncio.Task[None]] = []
+        self._revision = 0
+        checker = StateHashChecker(self.simulation.stop)
+        checker.on_revision = self._record
+        nodes = SimulatedCluster(self.simulation, ClusterSettings(3, [make_observed_etcd(checker, 0)], "raft"))
+        for node in range(3):
+            nodes.start(node)
+        self.simulation.step_while(lambda: nodes.leader() is None)
+        self._address = f"{node_host(nodes.leader() or 0)}:{CLIENT_PORT}"
+        self._machine = self.simulation.boot(client_host(0))
+        self._client = self._connect()
+
+    def close(self) -> None:
+        for task in self._workers:
+            assert task.cancel(), task.exception()
+        self.simulation.step_while(lambda: not all(task.done() for task in self._workers))
+        self.simulation.run(self._machine, self._client.close())
+        for machine in self.simulation.machines.values():
+            machine.loop.close_unstarted_tasks()
+
+    def _connect(self) -> AsyncClient:
+        random = Random(self.simulation.random.random())
+        return AsyncClient(self._address, random=random, wall_clock=lambda: EPOCH_MS / 1000 + self.simulation.now_s)
+
+    def _record(self, store: EtcdStore) -> None:
+        changes: dict[tuple[int, str], Change] = {}
+        for item in sorted(store.changes_since(self._revision + 1), key=lambda item: (item.mod_revision, item.version)):
+            if item.mod_revision > store.revision:
+                break  # The store is in the middle of a long command.
+            self._revision = item.mod_revision
+            kind, *path = item.key.decode().partition("/functions/")[2].split("/")
+            if kind in ("waiting", "later", "taken", "dead"):
+                key, state = (item.mod_revision, "/".join(path[-2:])), kind if item.version else "deleted"
+                is_prefetched = state == "taken" and PREFETCHED in item.key
+                changes[key] = Change(self.simulation.now_s, *key, state, is_prefetched, decode_record(item.value))
+        self.changes += changes.values()
+
+    def sleep(self, duration_s: float) -> None:
+        self.simulation.run_until(self.simulation.now_s + duration_s)
+
+    def submit(self, function: Callable[..., Any], *calls: tuple[Any, ...], priority: int = 0) -> list[str]:
+        async def submit() -> list[str]:
+            queue = self._client.queue("default").options(priority=priority)
+            return [job.id for job in await asyncio.gather(*[queue.submit(function, *call) for call in calls])]
+
+        return self.simulation.run(self._machine, submit())
+
+    def start_worker(self, concurrency: int) -> Machine:
+        behavior = ProcessBehavior(on_report=lambda job_id: self.starts.append((job_id, self.simulation.now_s)))
+
+        async def post(request: object) -> OutboundResponse:
+            raise AssertionError("jobs send no outbound requests")
+
+        async def spawn(options: WorkerOptions, pipe: WorkerPipe) -> SimulatedProcess:
+            child = SimulatedProcess(UserCode([timed, limited]), behavior, post, options.time_limit_s, pipe)
+            self.children.append(child)
+            return child
+
+        async def run() -> None:
+            async with self._connect() as client:
+                options = WorkerOptions(Path("jobs"), job_modules=("jobs",))
+                await JobWorker(client._context, WorkerSettings(concurrency=concurrency, ttl_s=2), options, spawn).run()
+
+        machine = self.simulation.boot(client_host(len(self.simulation.machines)))
+        self._workers.append(self.simulation.start(machine, run()))
+        return machine
+
+    def start_warm_worker(self, concurrency: int, function: Callable[..., Any] = timed) -> Machine:
+        """Start a worker that has measured the function as fast."""
+        machine = self.start_worker(concurrency)
+        self.wait_for(self.submit(function, (0.001,)))
+        return machine
+
+    def wait_for(self, job_ids: list[str], timeout_s: float = 10) -> None:
+        deadline_s = self.simulation.now_s + timeout_s
+        while not {change.job_id for change in self.changes if change.state == "deleted"}.issuperset(job_ids):
+            assert self.simulation.now_s < deadline_s, "the jobs have not finished"
+            self.sleep(0.02)
+
+    def history(self, job_id: str) -> list[Change]:
+        return [change for change in self.changes if change.job_id == job_id]
+
+    def most_unstarted(self) -> int:
+        """Return the most jobs that workers have held at a time without having started them."""
+        claims = {change.job_id: change.at_s for change in self.changes if change.state == "taken"}
+        spans = [(claims[job_id], started_s) for job_id, started_s in self.starts]
+        return max(sum(start_s <= now_s < end_s for start_s, end_s in spans) for now_s in claims.values())
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    world = World()
+    yield world
+    world.close()
+
+
+def test_worker_prefetches_about_50_ms_of_work(world: World) -> None:
+    jobs = world.submit(timed, *[(0.01,)] * 100)
+    world.start_worker(concurrency=2)
+    world.wait_for(jobs)
+    assert 5 <= world.most_unstarted() <= 10 + 2
+
+
+def test_slow_function_is_not_prefetched(world: World) -> None:
+    jobs = world.submit(timed, *[(0.08,)] * 40)
+    world.start_worker(concurrency=8)
+    world.wait_for(jobs)
+    assert not any(change.is_prefetched for change in world.changes)
+
+
+def test_crash_does_not_make_a_slow_function_look_fast(world: World) -> None:
+    machine = world.start_worker(concurrency=2)
+    jobs = world.submit(timed, *[(0.5,)] * 8)
+    world.simulation.step_while(lambda: not world.starts)
+    machine.loop.call_later(0.005, world.children[0].kill)
+    world.wait_for(jobs)
+    assert not any(change.is_prefetched for change in world.changes)
+
+
+def test_held_job_returns_to_its_place_after_100_ms(world: World) -> None:
+    world.start_warm_worker(concurrency=1)
+    _, held, behind = world.submit(timed, (2.0,), (0.001,), (0.001,))
+    world.sleep(1)
+    _, taken, returned = world.history(held)
+    assert taken.is_prefetched and (returned.state, returned.record.attempts) == ("waiting", 0)
+    assert 0.1 <= returned.at_s - taken.at_s <= 0.1 + 2 * WRITE_S
+    (urgent,) = world.submit(timed, (0.001,), priority=1)
+    world.wait_for([behind])
+    assert [job_id for job_id, _ in world.starts[2:]] == [urgent, held, behind]
+
+
+def test_urgent_job_overtakes_a_backlog_within_100_ms(world: World) -> None:
+    world.submit(timed, *[(0.005,)] * 100)
+    world.start_worker(concurrency=1)
+    world.simulation.step_while(lambda: len(world.starts) < 20)
+    (urgent,) = world.submit(timed, (0.005,), priority=1)
+    world.wait_for([urgent])
+    assert dict(world.starts)[urgent] - world.history(urgent)[0].at_s <= 0.1
+
+
+def test_finished_job_is_acknowledged_within_10_ms_however_long_the_next_one_runs(world: World) -> None:
+    world.start_warm_worker(concurrency=1)
+    *short, _ = world.submit(timed, *[(0.004,)] * 40, (5.0,))
+    world.submit(timed, *[(0.004,)] * 20)
+    world.wait_for(short)
+    starts = dict(world.starts)
+    assert max(world.history(job)[-1].at_s - starts[job] - 0.004 for job in short) <= 0.01 + WRITE_S
+
+
+@pytest.mark.parametrize(("count", "size"), [(400, 0), (24, 200_000)])
+def test_claims_are_bounded_in_count_and_bytes(world: World, count: int, size: int) -> None:
+    world.start_warm_worker(concurrency=200)
+    # Small jobs come first, so that the worker's batches have grown when it meets the others.
+    world.wait_for(world.submit(timed, *[(0.001,)] * 100))
+    machine = [*world.simulation.machines.values()][-1]
+    machine.pause()
+    jobs = world.submit(timed, *[(0.001, "x" * size)] * count)
+    machine.resume()
+    world.wait_for(jobs)
+    largest = max(
+        Counter(each.revision for each in world.changes if each.state == "taken" and each.job_id in jobs).values()
+    )
+    assert 1 < largest <= 100 and largest * size <= 1 << 20
+
+
+def test_many_workers_do_not_fight_over_the_same_jobs(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    conflicts, on_conflict = list[None](), Backlog.on_conflict
+    monkeypatch.setattr(Backlog, "on_conflict", lambda *arguments: conflicts.append(on_conflict(*arguments)))
+    jobs = world.submit(timed, *[(0.06,)] * 320)
+    for _ in range(8):
+        world.start_worker(concurrency=4)
+    world.wait_for(jobs)
+    claims = {change.revision for change in world.changes if change.state == "taken"}
+    assert 0 < len(conflicts) < len(claims) / 2
+
+
+def test_last_attempt_at_its_concurrency_does_not_hold_up_other_jobs(world: World) -> None:
+    world.start_warm_worker(concurrency=4, function=limited)
+    retried, _ = world.submit(limited, (0.001, True), (5.0,))
+    world.sleep(0.5)
+    assert [(change.state, change.record.attempts) for change in world.history(retried)][-1] == ("waiting", 1)
+    world.wait_for(world.submit(timed, (0.001,)), timeout_s=0.2)
+
+
+def test_paused_worker_does_not_start_a_prefetched_job_that_it_has_lost(world: World) -> None:
+    machine = world.start_warm_worker(concurrency=1)
+    _, held = world.submit(timed, (0.03,), (0.001,))
+    world.simulation.step_while(lambda: len(world.starts) < 2)
+    world.sleep(0.02)
+    machine.pause()
+    world.start_worker(concurrency=2)
+    world.wait_for([held])
+    machine.resume()
+    world.sleep(1)
+    assert [(change.state, change.record.attempts) for change in world.history(held)][2] == ("waiting", 0)
+    assert [job_id for job_id, _ in world.starts].count(held) == 1
