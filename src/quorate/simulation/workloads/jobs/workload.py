@@ -47,7 +47,7 @@ class JobClients:
             self._run_client, self._inspect, probe=probe_etcd, count_finished_work=lambda: self._checker.finished_count
         )
 
-    def _connect(self, world: ClientWorld, name: str | None = None, timeout_s: float = 3) -> AsyncClient:
+    def _connect(self, world: ClientWorld, name: str = "producer", timeout_s: float = 3) -> AsyncClient:
         return AsyncClient(
             world.servers, name=name, random=world.random, wall_clock=world.wall_clock, timeout=timeout_s
         )
