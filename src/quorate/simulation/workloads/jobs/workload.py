@@ -39,6 +39,7 @@ class JobClients:
         """The queue and number of the jobs without deduplication IDs, by their IDs."""
         self._originals: dict[tuple[str, int], str] = {}
         self._number = 0
+        self._producers = set(workload.client_numbers)
         self._is_drained = False
         workload.checker.on_revision = self._checker.on_revision
 
@@ -61,6 +62,7 @@ class JobClients:
                 count = 1 if function == "slow" else random.choice((1, 1, 4, 20))
                 await asyncio.gather(*[self._submit(world, client, queue, function) for _ in range(count)])
                 await asyncio.sleep(random.uniform(0, 12) * plan.clients / plan.operations_per_s)
+            self._producers.discard(world.number)
 
     async def _submit(self, world: ClientWorld, client: AsyncClient, queue: str, function: str) -> None:
         random, checker = world.random, self._checker
@@ -93,7 +95,7 @@ class JobClients:
                 job_worker, worker = self._create_worker(world, client, name)
                 running = asyncio.ensure_future(job_worker.run())
                 while not self._is_drained and not (await asyncio.wait([running], timeout=0.25))[0]:
-                    if world.stopping:
+                    if not self._producers:
                         jobs = [job for job in self._checker.jobs.values() if job.record.function != "tick"]
                         self._is_drained |= not any(job.state in PENDING for job in jobs)
                     elif self._workload.plan.faults and world.now_s() < self._workload.plan.duration_s:
