@@ -112,6 +112,7 @@ nav:
           - guides/queue-operations.md
           - guides/scheduled-jobs.md
           - guides/celery-beat.md
+          - guides/django.md
           - guides/live-configuration.md
           - guides/rate-limits.md
           - guides/service-discovery.md

@@ -13,7 +13,8 @@
 #   opentofu 1.11            for tests/compat/consul/test_error_texts.py
 #   seaweedfs 4.18           an S3-compatible server, for tests/e2e/operations/test_scheduled_backups.py
 #   actionlint 1.7           with shellcheck, for tests/project/test_release.py
-#   python                   the newest release, for tests/project/installation/test_newest_python.py
+#   python                   the newest release, for tests/project/installation/test_newest_python.py and
+#                            tests/e2e/test_django_tasks.py
 #
 # `make peers` runs this script. Without micromamba it installs nothing, and the tests use the programs on the PATH or
 # skip themselves.

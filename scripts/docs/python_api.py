@@ -30,6 +30,7 @@ from griffe import (
 REFERENCE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 API_PACKAGES: Final = (
     "quorate.celery",
+    "quorate.django",
     "quorate.twophase",
     "quorate.client",
     "quorate.common.duration",

@@ -70,6 +70,7 @@ class ServerClock:
         if start_ms or source:
             self._offset_ms = (start_ms or time.time_ns() // 1_000_000) - self._source_ms()
         self._stopped_at_ms: int | None = None
+        self.start_ms = self.now_ms()
 
     def _source_ms(self) -> int:
         return time.time_ns() // 1_000_000 if self._source is None else int(self._source.now_s() * 1000)

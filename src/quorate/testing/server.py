@@ -6,11 +6,12 @@ import asyncio
 import os
 import random
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from types import TracebackType
+from types import ModuleType, TracebackType
 from typing import Any, Final, Self
 
 import msgspec
@@ -35,6 +36,7 @@ from quorate.node.security.authorizer import Authorizer
 from quorate.objects.debugging import LOCAL_SERVERS, forget_exceptions
 from quorate.objects.model.base import to_datetime
 from quorate.objects.model.loader import UserCode, with_activities
+from quorate.objects.protocol.messages import JobSchedule
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
 from quorate.objects.worker.unawaited import remove_hooks
@@ -56,6 +58,7 @@ from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.disk.posix import PosixDisk
 from quorate.storage.wal.errors import WalSyncError
 from quorate.testing.clock import POLL_INTERVAL_S, DebuggingClock, ServerClock, age_leases, run_tasks_for
+from quorate.testing.inline_jobs import InlineJobs
 from quorate.testing.outbound import Outbound
 
 HOST: Final = "127.0.0.1"
@@ -135,6 +138,7 @@ class Server:
         if start_time is not None or not timeouts:  # A request id from the future would make a call run twice.
             self._client_options["wall_clock"] = lambda: clock.now_ms() / 1000
         self._is_advancing = False
+        self._used_schedules: set[JobSchedule] = set()
         self._outbound = Outbound(self.now) if capture_outbound else None
         self._data_dir = None if data_dir is None else absolute_path(data_dir)
         self._disk: MemoryDisk | PosixDisk = MemoryDisk()
@@ -285,10 +289,7 @@ class Server:
         Raises:
             NodeStopped: The server is not running or has failed.
         """
-        self._check_process()
-        if self._thread is None:
-            raise NodeStopped("the server is not running")
-        self._thread.call(self._expire())
+        self._running_thread().call(self._expire())
 
     def now(self) -> datetime:
         """Return the server's time in UTC, which is also what `quorate.now` returns in its objects."""
@@ -329,15 +330,60 @@ class Server:
         duration_s = to_seconds(duration)
         if not 0 <= duration_s <= MAX_ADVANCE_S:
             raise ValueError(f"advance_time({duration!r}): the duration must be between 0 and 100 years")
+        if (thread := self._running_thread()).is_current:
+            raise RuntimeError("advance_time cannot be called from a method or transaction")
+        timeout_s = to_seconds(timeout) if self._debugging_clock is None else DISABLED_TIMEOUT_S
+        thread.call(self._advance_time(round(duration_s * 1000), timeout_s))
+        if self._outbound is not None:
+            self._outbound._raise_error()
+
+    def run_jobs(self, *code: Callable[..., Any] | ModuleType | str, queue: str | Sequence[str] = "default") -> int:
+        """Run function jobs in the caller's thread, one at a time and without timeouts, until none is ready.
+
+        The first failed attempt ends the call, which raises the function's exception. That job then waits for its
+        retry, or is a dead letter. Delayed jobs, retries and periodic jobs run once `advance_time` has made them due.
+
+        Args:
+            *code: Activities, or modules or their names, as for `quorate worker`.
+            queue: The name of a queue, or a list of names.
+
+        Returns:
+            The number of jobs that have run.
+
+        Raises:
+            JobFailed: A job's function is not in `code`, or its arguments or its result do not match their types.
+            RuntimeError: The caller runs on an event loop, and must use `arun_jobs`.
+            NodeStopped: The server is not running.
+
+        Example:
+            ```python
+            client.queue("emails").submit(shop.send_receipt, "1001")
+            server.run_jobs(shop, queue="emails")
+            ```
+        """
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            jobs = InlineJobs(code, queue, self._clock)
+        else:
+            raise RuntimeError("run_jobs would block the event loop: use `await server.arun_jobs(...)`")
+        return jobs.run(self._serve_jobs(jobs))
+
+    async def arun_jobs(
+        self, *code: Callable[..., Any] | ModuleType | str, queue: str | Sequence[str] = "default"
+    ) -> int:
+        """Do the same as `run_jobs`. Async functions run on the caller's event loop, and blocking ones in a thread."""
+        jobs = InlineJobs(code, queue, self._clock)
+        return await jobs.arun(self._serve_jobs(jobs))
+
+    def _serve_jobs(self, jobs: InlineJobs) -> Future[None]:
+        return self._running_thread().submit(jobs.serve(self.address, self._used_schedules))
+
+    def _running_thread(self) -> LoopThread:
         self._check_process()
         if self._thread is None:
             raise NodeStopped("the server is not running")
-        if self._thread.is_current:
-            raise RuntimeError("advance_time cannot be called from a method or transaction")
-        timeout_s = to_seconds(timeout) if self._debugging_clock is None else DISABLED_TIMEOUT_S
-        self._thread.call(self._advance_time(round(duration_s * 1000), timeout_s))
-        if self._outbound is not None:
-            self._outbound._raise_error()
+        return self._thread
 
     def _is_inherited(self) -> bool:
         return (thread := self._thread) is not None and thread.is_inherited

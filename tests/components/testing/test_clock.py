@@ -7,6 +7,7 @@ import pickle
 import time
 from datetime import UTC, datetime, timedelta
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -104,7 +105,7 @@ def test_ttl_counts_from_the_advanced_time(quorate_server: quorate.Server) -> No
 def test_rate_limiter_follows_the_server_unless_its_client_has_a_clock(quorate_server: quorate.Server) -> None:
     with quorate.Client() as client, quorate.Client(wall_clock=time.time) as real:
         limiters = [client.limiter("login", limit=1, per=3600), real.limiter("reset", limit=1, per=3600)]
-        assert all([limiter.hit() for limiter in limiters])
+        assert all(limiter.hit() for limiter in limiters)
         quorate_server.advance_time(timedelta(days=1))
         assert [bool(limiter.hit()) for limiter in limiters] == [True, False]
 
@@ -130,9 +131,12 @@ def test_waiting_clients_notice_the_new_time() -> None:
         ):
             queue, run = client.queue("reminders"), client.cron("report", "0 3 * * *")
             await queue.put("call", delay=3600)
-            waiters = [asyncio.ensure_future(queue.get()), asyncio.ensure_future(run.acquire())]
+            waiters: list[asyncio.Future[Any]] = [
+                asyncio.ensure_future(queue.get()),
+                asyncio.ensure_future(run.acquire()),
+            ]
             while not await client.get("quorate/cron/report"):
-                await asyncio.sleep(0.01)
+                await asyncio.wait(waiters, timeout=0.01)
             assert not (await asyncio.wait(waiters, timeout=0.05))[0]
             await asyncio.to_thread(server.advance_time, timedelta(hours=4))
             job, _ = await asyncio.gather(*waiters)

@@ -12,9 +12,8 @@ from scripts.install_venv import LOCK_FILE
 from tests.support.installation import smoke_check
 from tests.support.installation.resolver import create_venv
 from tests.support.paths import ROOT
-from tests.support.programs import require_program
+from tests.support.programs import NEWEST_PYTHON, require_program
 
-NEWEST_PYTHON = ROOT / ".venv" / "conda" / "newest" / "python" / "bin" / "python"
 FAST_UNIT_TESTS = ("tests/components", "-m", "not integration and not soak and not processes and not simulated")
 PACKAGES = (
     "--editable", ".[celery,pydantic,re2,reload,tracing]",

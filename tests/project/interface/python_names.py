@@ -22,6 +22,7 @@ PUBLIC_MODULES: Final = (
     "quorate",
     "quorate.celery",
     "quorate.crdt",
+    "quorate.django",
     "quorate.pytest_plugin",
     "quorate.simulation",
     "quorate.testing",

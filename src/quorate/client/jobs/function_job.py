@@ -55,6 +55,8 @@ class FunctionRecord(msgspec.Struct, omit_defaults=True, gc=False):
     trace: dict[str, str] | None = None
     """The W3C trace headers of the producer's span."""
     error: str = ""
+    error_class: str = ""
+    """The module and name of the exception's class, if the function has raised one."""
     traceback: str = ""
     failed_ms: int = 0
     unreadable_ms: int = 0
@@ -100,7 +102,7 @@ class FunctionPolicy(QueuePolicy):
         """
         job_id = job_id_of(job)
         key = self.dead_key(job_id) if delay_s is None else self.waiting_key(job_id)
-        bare = replace(record, error="", traceback="", failed_ms=0, unreadable_ms=0)
+        bare = replace(record, error="", error_class="", traceback="", failed_ms=0, unreadable_ms=0)
         if_full = move_job_op(job, key, encode_record(bare))
         if not delay_s:
             return move_job_op(job, key, encode_record(record)), if_full
@@ -110,8 +112,11 @@ class FunctionPolicy(QueuePolicy):
         operation.request_txn.success.add(request_put=PutRequest(key=self.index_prefix + job_id, value=prefix))
         return operation, if_full
 
-    def count_failure(self, record: FunctionRecord, error: str, traceback: str = "") -> FunctionRecord:
-        return replace(record, attempts=record.attempts + 1, error=error, traceback=traceback, failed_ms=self.now_ms())
+    def count_failure(
+        self, record: FunctionRecord, error: str, traceback: str = "", error_class: str = ""
+    ) -> FunctionRecord:
+        record = replace(record, error=error, error_class=error_class, traceback=traceback)
+        return replace(record, attempts=record.attempts + 1, failed_ms=self.now_ms())
 
     def retry_delay_s(self, record: FunctionRecord) -> float | None:
         """Return the delay after a job's latest failure, or None if it has no attempt left."""

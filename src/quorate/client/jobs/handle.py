@@ -143,6 +143,17 @@ class AsyncJobHandle(Generic[R]):
         """
         return (await locate_job(self._context, self._policy, self._id.encode())).status
 
+    async def _read(self) -> tuple[JobStatus, bytes]:
+        """Return the job's state with its record or its outcome. Raises `Unavailable`."""
+        etcd, job_id = self._context.etcd, self._id.encode()
+        while True:
+            status, item, _ = await locate_job(self._context, self._policy, job_id)
+            if status not in _PENDING:
+                return status, item.value
+            key = item.value + job_id if item.key.startswith(self._policy.index_prefix) else item.key
+            if jobs := (await etcd.read(etcd.range, RangeRequest(key=key))).kvs:
+                return status, jobs[0].value
+
     async def wait(self, timeout: Duration | None = None) -> JobStatus:
         """Wait until the job has finished, including its retries.
 
@@ -251,6 +262,7 @@ class JobHandle(SyncWrapper[AsyncJobHandle[R]]):
     """
 
     status = blocking(AsyncJobHandle[Any].status)
+    _read = blocking(AsyncJobHandle[Any]._read)
     wait = blocking(AsyncJobHandle[Any].wait)
     cancel = blocking(AsyncJobHandle[Any].cancel, is_write=True)
 

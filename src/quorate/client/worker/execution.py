@@ -198,11 +198,13 @@ class JobRunner:
             since_ms = record.unreadable_ms or now_ms
             waited_s = (now_ms - since_ms) / 1000
             is_final = waited_s >= MAX_UNREADABLE_S or (record.unchecked and result.problem.code == "invalid")
-            record = replace(record, error=result.error, traceback="", failed_ms=now_ms, unreadable_ms=since_ms)
+            record = replace(
+                record, error=result.error, error_class="", traceback="", failed_ms=now_ms, unreadable_ms=since_ms
+            )
             self._report(job, record, None if is_final else min(max(waited_s, 1.0), MAX_UNREADABLE_DELAY_S))
         else:
             record = replace(record, isolated=result.has_crashed, unreadable_ms=0)
-            record = policy.count_failure(record, result.error, result.traceback)
+            record = policy.count_failure(record, result.error, result.traceback, result.error_class)
             self._report(job, record, None if result.is_final else policy.retry_delay_s(record))
 
     def _interrupt(self, job: TakenJob, record: FunctionRecord, reason: str) -> None:

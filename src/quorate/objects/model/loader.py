@@ -172,13 +172,19 @@ def load_activities(modules: Sequence[str]) -> UserCode:
         sys.path.append(directory)  # A script or an installed module may import the application, or its settings.
     for name in modules:
         with _imported(Path(name), None, may_reuse=True) as (module, _):
-            # `isinstance` would evaluate a lazy proxy, such as Django's settings.
-            values = [each for each in vars(module).values() if callable(each) and not issubclass(type(each), type)]
-            definitions += [each for each in values if type(each) is not FunctionType or is_activity(each)]
+            definitions += job_definitions(module)
             user_code = UserCode(definitions)  # An error then names the module that has added its cause.
     if not any(map(is_activity, definitions)):
         raise LoadError(f"no function in {', '.join(modules)} is decorated with @quorate.activity")
     return user_code
+
+
+def job_definitions(module: ModuleType) -> list[object]:
+    """Return a module's activities, and the callables that may wrap one. `quorate.django` computes its own."""
+    values = vars(module).get("__activities__", vars(module).values)()
+    # `isinstance` would evaluate a lazy proxy, such as Django's settings.
+    values = [each for each in values if callable(each) and not issubclass(type(each), type)]
+    return [each for each in values if type(each) is not FunctionType or is_activity(each)]
 
 
 @contextmanager

@@ -550,6 +550,8 @@ class ActivityResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """For a failed job, the end of the traceback, if there is one."""
     is_unreadable: bool = False
     """Whether a job did not start, because the code lacks its activity or cannot decode its arguments."""
+    error_class: str = ""
+    """For a job that has raised an exception, the module and name of its class."""
 
 
 def failed_result(work_id: int, problem: Problem, **fields: Any) -> ActivityResult:

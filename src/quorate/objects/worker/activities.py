@@ -29,6 +29,7 @@ from quorate.objects.model.json_values.encoder import has_hidden_values
 from quorate.objects.model.outbound import Secret, decode_headers
 from quorate.objects.model.reflection import RemoteFunction
 from quorate.objects.protocol.messages import (
+    MAX_ERROR_CHARS,
     MAX_JOB_RESULT_BYTES,
     MAX_RESULT_BYTES,
     NOT_STARTED,
@@ -215,7 +216,10 @@ class ActivityAttempt:
         if request.is_job:
             fields = {"is_final": is_final, "outcome_unknown": is_unknown, "is_stuck": is_stuck}
             problem = Problem("failed", problem.name, describe_cause(error))
-            return failed_result(request.work_id, problem, traceback=describe_traceback(error), **fields)
+            path = f"{type(error).__module__}.{type(error).__qualname__}"[:MAX_ERROR_CHARS]
+            return failed_result(
+                request.work_id, problem, traceback=describe_traceback(error), error_class=path, **fields
+            )
         return ActivityResult(request.work_id, b"", problem, is_final, outcome_unknown=is_unknown, is_stuck=is_stuck)
 
     def _succeed(self, value: Any) -> ActivityResult:
