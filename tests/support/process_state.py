@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -19,3 +20,8 @@ def process_state(pid: int | str) -> str:
 
 def has_exited(pid: int | str) -> bool:
     return process_state(pid) in ("Z", "gone")
+
+
+def resident_bytes(pid: int) -> int:
+    """Return the resident set size of a process. This needs Linux."""
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -154,6 +154,20 @@ def test_two_workers_submit_each_periodic_job_once(
     assert len({start.job_id for start in starts}) == len(starts)
 
 
+def test_idle_workers_that_compete_for_jobs_stay_awake(
+    address: str, client: quorate.Client, start_worker: StartWorker, journal: Journal
+) -> None:
+    """Each new job wakes both workers, and the loser of a claim pauses."""
+    queue, workers = client.queue("contended"), [start_worker(address, "-q", "contended", "-c", "1") for _ in range(2)]
+    for worker in workers:
+        worker.wait_ready()
+    for _ in range(30):
+        assert queue.submit(app.add_tax, Decimal(5)).result(WAIT_S) == 6
+    for _ in workers:
+        queue.submit(app.work, journal.path, "", is_gated=True)
+    assert {start.worker_pid for start in wait_for_starts(journal, 2)} == {worker.pid for worker in workers}
+
+
 def test_worker_waits_through_outages(make_cluster: MakeCluster, start_worker: StartWorker, journal: Journal) -> None:
     cluster = make_cluster(1, services=["etcd"])
     [node] = cluster.nodes

@@ -157,6 +157,19 @@ def test_skipped_jobs_do_not_hold_up_the_others(
     assert worker.log_text().count("has jobs for 'unknown', which this worker has not loaded") == 1
 
 
+def test_last_attempt_of_a_limited_function_does_not_hold_up_the_others(queue: quorate.Queue, journal: Journal) -> None:
+    """The function has been fast, but the worker cannot prefetch a last attempt, so it must skip that job."""
+    retried = queue.submit(app.work_alone, journal.path, "retried", fails=True)
+    eventually(lambda: journal.events("failed"), "the first attempt fails")
+    slow = queue.submit(app.work_alone, journal.path, "slow", is_gated=True)
+    eventually(lambda: journal.events("start", "slow"), "the slow job starts")
+    eventually(lambda: retried.status() in ("waiting", "finished_or_unknown"), "the retry is due")
+    for _ in range(20):
+        assert queue.submit(app.add_tax, Decimal(5)).result(WAIT_S) == 6
+    journal.open_gate()
+    assert slow.wait(WAIT_S) == retried.wait(WAIT_S) == "finished_or_unknown"
+
+
 def test_prefetched_jobs_return_if_their_function_becomes_slow(
     address: str, client: quorate.Client, queue: quorate.Queue, journal: Journal
 ) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import random
 import signal
-import sys
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -23,12 +22,14 @@ from tests.support.e2e.job_app import Journal
 from tests.support.e2e.job_workers import Worker, stored_jobs
 from tests.support.etcd.servers import Etcd, Quorate, require_etcd
 from tests.support.marks import soak
+from tests.support.process_state import has_exited
 
-pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="finds children in /proc")]
+pytestmark = pytest.mark.processes
 
 FAULTS = [*product(("worker", "child", "node"), (signal.SIGKILL, signal.SIGTERM))]
 JOBS_BETWEEN_FAULTS = 30
 MAX_UNFINISHED = 100
+BURST = 20
 
 
 class Producer:
@@ -37,37 +38,38 @@ class Producer:
     def __init__(self, client: quorate.Client, journal: Journal) -> None:
         self._client = client
         self._journal = journal
+        self._numbers = count()
         self.jobs: dict[str, quorate.JobHandle[Any]] = {}
         """The jobs that the cluster has accepted, by their labels."""
 
     def run(self, stopping: threading.Event) -> None:
-        queue, numbers = self._client.queue("default"), count()
+        queue = self._client.queue("default")
         functions: list[Any] = [app.work] * 8 + [app.work_async, app.work_once]
-        while not stopping.wait(0.05):
+        while not stopping.wait(0.2):
             with suppress(quorate.Unavailable, quorate.OutcomeUnknown):
                 stored = stored_jobs(self._client, "default")
-                for number in islice(numbers, max(MAX_UNFINISHED - stored.total() + stored["dead"], 0)):
+                for number in islice(self._numbers, BURST if stored.total() - stored["dead"] < MAX_UNFINISHED else 0):
                     function = functions[number % len(functions)]
                     label, seconds = f"{function.__name__}-{number}", 0.001 if function is app.work else 0.1
                     submitter = queue.options(delay=0.1 if number % 7 == 0 else 0)
                     self.jobs[label] = submitter.submit(function, self._journal.path, label, seconds)
 
 
-def stop_worker(worker: Worker, number: signal.Signals) -> None:
-    worker.wait_ready().assert_running()
-    assert worker.stop(number) == (0 if number == signal.SIGTERM else -number)
-    worker.start()
-
-
-def signal_child(worker: Worker, number: signal.Signals, choices: random.Random) -> None:
-    def send() -> bool:
-        with suppress(IndexError, ProcessLookupError):
-            os.kill(choices.choice(worker.children()), number)
-            return True
-        return False
-
-    worker.wait_ready()  # A worker exits if its first child ends before it has loaded the code.
-    eventually(send, "the worker has a child")
+def inject(target: str, number: signal.Signals, cluster: Etcd | Quorate, workers: list[Worker], held: Journal) -> None:
+    """Signal a node, or the worker or the child that runs the job of `held`. Then let that job finish."""
+    start = eventually(lambda: held.events("start"), "the held job starts")[-1]
+    [worker] = [worker for worker in workers if worker.pid == start.worker_pid]
+    if target == "node":
+        cluster.restart(random.randrange(3), number)
+    else:
+        with suppress(ProcessLookupError):  # On a slow machine, the worker can lose its session and kill the child.
+            os.kill(worker.pid if target == "worker" else start.pid, number)
+        if number == signal.SIGKILL:
+            eventually(lambda: has_exited(start.pid), "the child has ended")
+    held.open_gate()
+    if target == "worker":
+        assert worker.exit_code() == (0 if number == signal.SIGTERM else -number)
+        worker.start()
 
 
 def check_history(producer: Producer, journal: Journal) -> None:
@@ -83,7 +85,6 @@ def check_history(producer: Producer, journal: Journal) -> None:
             assert job.result(0) == label
     assert len({(start.label, start.token) for start in starts}) == len(starts), "one claim has started twice"
     assert len({(start.label, start.job_id) for start in starts}) == len(start_counts), "a job was added twice"
-    assert len(starts) > len(start_counts), "no fault has interrupted a job"
     print(f"{len(producer.jobs)} jobs, {len(starts) - len(start_counts)} repeated starts")
 
 
@@ -94,26 +95,23 @@ def test_no_job_is_lost(
 ) -> None:
     if server == "etcd":
         require_etcd("etcd")
-    choices = random.Random()
-    cluster = Quorate(tmp_path, 3) if server == "quorate" else Etcd(tmp_path, 3, options=["--unsafe-no-fsync=false"])
+    etcd_options = ["--unsafe-no-fsync=false", "--heartbeat-interval=50", "--election-timeout=500"]
+    cluster = Quorate(tmp_path, 3) if server == "quorate" else Etcd(tmp_path, 3, options=etcd_options)
     address = ",".join(cluster.endpoints)
+    faults = random.sample([*islice(cycle(FAULTS), fault_count)], fault_count)
+    held_jobs = [Journal(str(tmp_path / f"held-{index}")) for index in range(fault_count)]
     with cluster, quorate.Client(address, timeout=READY_TIMEOUT_S) as client:
         workers = [start_worker(address, "-c", "4", "--ttl", "3", "--grace", grace) for grace in ("0", "25")]
-        producer = Producer(client, journal)
-        with running(producer.run):
-            faults = [*islice(cycle(FAULTS), fault_count)]
-            choices.shuffle(faults)
-            for target, number in faults:
+        producer, urgent = Producer(client, journal), client.queue("default").options(priority=1)
+        with running(producer.run, 3):
+            for (target, number), held in zip(faults, held_jobs, strict=True):
                 goal = len(journal.events("end")) + JOBS_BETWEEN_FAULTS
                 eventually(lambda: len(journal.events("end")) >= goal, "more jobs finish")  # noqa: B023
                 print(number.name, "to a", target)
-                if target == "node":
-                    cluster.restart(choices.randrange(3), number)
-                elif target == "worker":
-                    stop_worker(choices.choice(workers), number)
-                else:
-                    signal_child(choices.choice(workers), number, choices)
+                urgent.submit(app.work_async, held.path, "held", is_gated=True)
+                inject(target, number, cluster, workers, held)
         eventually(lambda: stored_jobs(client, "default").keys() <= {"dead"}, "all jobs have finished")
+        assert all(held.events("end") for held in held_jobs), "a job that a fault has hit is lost"
         check_history(producer, journal)
         print(stored_jobs(client, "default")["dead"], "dead letters")
         assert [worker.wait_ready().stop() for worker in workers] == [0, 0]

@@ -36,6 +36,7 @@ from quorate.node.config.config import NodeConfig, make_config, render_config
 from quorate.services.registry import listeners_of
 from tests.support.deadlines import scaled
 from tests.support.e2e import fork_server
+from tests.support.process_state import resident_bytes
 
 READY_TIMEOUT_S = scaled(60.0)
 """Timeout for operations that take well under a second on an idle machine, with a wide margin for a busy one."""
@@ -291,8 +292,7 @@ class Node(Process):
     def resident_bytes(self) -> int:
         """Return the resident set size of the process."""
         assert isinstance(self.process, subprocess.Popen), "to measure memory, use the fixture `new_interpreters`"
-        pages = Path(f"/proc/{self.pid}/statm").read_text().split()[1]
-        return int(pages) * os.sysconf("SC_PAGE_SIZE")
+        return resident_bytes(self.pid)
 
     def peak_resident_bytes(self) -> int:
         """Return the largest resident set size that the process has had."""

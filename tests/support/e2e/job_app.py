@@ -87,6 +87,14 @@ def work_in_pairs(path: str, label: str) -> None:
     work(path, label, is_gated=True)
 
 
+@quorate.activity(attempts=2, backoff=quorate.Backoff(0.5, 0.5), concurrency=1, timeout=HOUR_S)
+def work_alone(path: str, label: str, is_gated: bool = False, fails: bool = False) -> None:
+    if fails and quorate.current_activity().attempt == 1:
+        Journal(path).record("failed", label)
+        raise ValueError("the database is down")
+    work(path, label, is_gated=is_gated)
+
+
 @quorate.activity(keep_result=timedelta(hours=1))
 def add_tax(total: Decimal) -> Decimal:
     return total * Decimal("1.2")
@@ -99,6 +107,11 @@ async def make_text(size: int) -> str:
 
 @quorate.activity
 def discard(text: str) -> None:
+    pass
+
+
+@quorate.activity
+async def discard_async(text: str) -> None:
     pass
 
 

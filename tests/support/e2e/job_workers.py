@@ -8,7 +8,6 @@ import shutil
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -47,15 +46,6 @@ class Worker(Process):
     def wait_ready(self) -> Self:
         self.wait_for_log(READY, self._log_offset)
         return self
-
-    def children(self) -> list[int]:
-        """Return the ids of the worker's child processes. This needs Linux."""
-        children = []
-        for path in Path("/proc").glob("[0-9]*/stat"):
-            with suppress(OSError):
-                if int(path.read_text().rpartition(") ")[2].split()[1]) == self.pid:
-                    children.append(int(path.parent.name))
-        return children
 
     def close(self) -> None:
         super().close()
