@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import time
 from collections import Counter
 from collections.abc import Callable
 from decimal import Decimal
@@ -17,7 +18,7 @@ import quorate
 from tests.support.deadlines import scaled
 from tests.support.e2e import job_app as app
 from tests.support.e2e.cluster import READY_TIMEOUT_S as WAIT_S
-from tests.support.e2e.cluster import eventually
+from tests.support.e2e.cluster import eventually, pause
 from tests.support.e2e.job_app import Event, Journal
 from tests.support.e2e.job_workers import READY, Worker, jobs_prefix, stored_jobs, submit_many, wait_until_drained
 from tests.support.etcd.servers import etcdctl
@@ -140,18 +141,28 @@ def test_job_that_kills_its_workers_dies_alone(
     assert len({start.label for start in journal.events("start")}) == 601
 
 
-def test_two_workers_submit_each_periodic_job_once(
+def test_two_workers_submit_each_periodic_job_once_and_merge_missed_times(
     address: str, client: quorate.Client, start_worker: StartWorker, journal: Journal
 ) -> None:
+    def submitted_times() -> list[int]:
+        return [int(item.key.rpartition("@")[2]) for item in client.scan(jobs_prefix("ticks") + "dedup/")]
+
     workers = [start_worker(address, "-q", "ticks", variables={"TICK_JOURNAL": journal.path}) for _ in range(2)]
     for worker in workers:
         worker.wait_ready()
     for worker in workers:
         wait_for_starts(journal, len(journal.events("start")) + 2)
         assert worker.stop() == 0
-    starts, times = journal.events("start", "tick"), [*client.scan(jobs_prefix("ticks") + "dedup/")]
-    assert len(starts) + stored_jobs(client, "ticks").total() == len(times)
+    starts = journal.events("start", "tick")
+    assert len(starts) + stored_jobs(client, "ticks").total() == len(submitted_times())
     assert len({start.job_id for start in starts}) == len(starts)
+
+    stopped_s = time.time()
+    pause(2)
+    restarted_s = time.time()
+    workers[0].start()
+    eventually(lambda: max(submitted_times()) > restarted_s, "the schedule continues")
+    assert sum(stopped_s < each <= restarted_s for each in submitted_times()) <= 1
 
 
 def test_idle_workers_that_compete_for_jobs_stay_awake(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from decimal import Decimal
 
@@ -13,6 +13,7 @@ from opentelemetry.sdk.trace import TracerProvider
 import quorate
 from tests.support.deadlines import scaled
 from tests.support.e2e import job_app as app
+from tests.support.e2e import job_app_next as next_release
 from tests.support.e2e.cluster import READY_TIMEOUT_S as WAIT_S
 from tests.support.e2e.cluster import eventually
 from tests.support.e2e.job_app import Journal
@@ -22,14 +23,6 @@ from tests.support.process_state import has_exited
 pytestmark = pytest.mark.processes
 
 SLOTS = 4
-
-
-@quorate.activity
-def unknown() -> None: ...
-
-
-@quorate.activity(name="add_tax")
-def add_tax_of_next_release(total: Decimal, country: str) -> None: ...
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +61,7 @@ def test_job_can_be_cancelled_only_before_it_starts(queue: quorate.Queue, journa
 
 
 def test_failures_are_retried_and_logged(queue: quorate.Queue, worker: Worker, journal: Journal) -> None:
+    since = len(worker.log_text())
     queue.submit(app.fail, journal.path, "recovers", 2).wait(WAIT_S)
     job = queue.submit(app.fail, journal.path, "dies", 3)
     with pytest.raises(quorate.JobFailed, match="attempt 3: ValueError: the database is down") as failure:
@@ -79,8 +73,10 @@ def test_failures_are_retried_and_logged(queue: quorate.Queue, worker: Worker, j
         assert starts[0].token < starts[1].token < starts[2].token
     worker.wait_for_log(f"job {job.id} of queue 'default' (fail) failed on attempt 2, retrying")
     worker.wait_for_log(f"job {job.id} of queue 'default' (fail) failed on attempt 3, and is now a dead letter")
-    eventually(lambda: worker.log_text().count("raise ValueError") == 5, "each failure has logged its traceback")
-    assert all(job.id in part.splitlines()[-1] for part in worker.log_text().split("\nTraceback")[-4:-1])
+    eventually(lambda: worker.log_text()[since:].count("raise ValueError") == 5, "each traceback is logged")
+    for attempt in 1, 2, 3:
+        heading = f"attempt {attempt} of the activity fail failed in job {job.id} of queue 'default'"
+        assert f"{heading}\n    Traceback" in worker.log_text()
 
 
 def test_permanent_error_is_not_retried(queue: quorate.Queue) -> None:
@@ -144,7 +140,7 @@ def test_crash_counts_only_for_the_guilty_job(queue: quorate.Queue, journal: Jou
 def test_skipped_jobs_do_not_hold_up_the_others(
     address: str, client: quorate.Client, queue: quorate.Queue, worker: Worker, journal: Journal
 ) -> None:
-    submit_many(address, "default", unknown, [()] * 1500)
+    submit_many(address, "default", next_release.new_function, [()] * 1500)
     submit_many(address, "default", app.work_in_pairs, [(journal.path, f"limited-{index}") for index in range(1500)])
     for priority in 0, 5, -5:
         assert queue.options(priority=priority).submit(app.add_tax, Decimal(5)).result(WAIT_S) == 6
@@ -154,7 +150,7 @@ def test_skipped_jobs_do_not_hold_up_the_others(
     journal.open_gate()
     eventually(lambda: stored_jobs(client, "default") == {"waiting": 1500}, "only the unknown jobs remain")
     assert len({end.label for end in journal.events("end")}) == len(journal.events("start")) == 1500
-    assert worker.log_text().count("has jobs for 'unknown', which this worker has not loaded") == 1
+    assert worker.log_text().count("has jobs for 'new_function', which this worker has not loaded") == 1
 
 
 def test_last_attempt_of_a_limited_function_does_not_hold_up_the_others(queue: quorate.Queue, journal: Journal) -> None:
@@ -190,7 +186,7 @@ def test_prefetched_jobs_return_if_their_function_becomes_slow(
 def test_job_with_other_parameters_waits_uncounted_for_a_day(
     client: quorate.Client, queue: quorate.Queue, worker: Worker
 ) -> None:
-    job = queue.submit(add_tax_of_next_release, Decimal(1), "de")
+    job = queue.submit(next_release.add_tax, Decimal(1), "de")
     assert "country" in worker.wait_for_log(f"job {job.id} of queue 'default' (add_tax) cannot start, retrying")
 
     def age_by_a_day() -> bool:
@@ -206,6 +202,24 @@ def test_job_with_other_parameters_waits_uncounted_for_a_day(
 
     eventually(age_by_a_day, "the job is delayed")
     with pytest.raises(quorate.JobFailed, match="country"):
+        job.wait(WAIT_S)
+
+
+def test_worker_of_the_next_release_runs_the_jobs_that_this_one_cannot(
+    address: str, queue: quorate.Queue, worker: Worker, start_worker: Callable[..., Worker], journal: Journal
+) -> None:
+    new, changed = queue.submit(next_release.new_function), queue.submit(next_release.add_tax, Decimal(1), "de")
+    worker.wait_for_log(f"job {changed.id} of queue 'default' (add_tax) cannot start")
+    # Keep the old worker busy, because it might otherwise win the changed job again and again.
+    jobs = [queue.submit(app.work, journal.path, "", is_gated=True) for _ in range(SLOTS)]
+    next_worker = start_worker(address, module=next_release.__name__)
+    assert changed.result(WAIT_S) == 1
+    eventually(lambda: new.status() == "finished_or_unknown", "the new job has run, and its result has expired")
+    with pytest.raises(quorate.ResultNotKept):
+        new.result(0)
+    assert next_worker.stop() == 0
+    journal.open_gate()
+    for job in jobs:
         job.wait(WAIT_S)
 
 
