@@ -29,6 +29,8 @@ EVENTUAL_OPERATIONS_PER_S: Final = 50.0
 RELEASES: Final = "releases"
 TWOPHASE: Final = "twophase"
 """These two workloads also run with the options of `make campaigns`."""
+JOBS: Final = "jobs"
+"""So does this one, but shorter."""
 MAX_TEXT_CHARS = 4000
 """Maximum length of a finding's text, which the worker sends to the runner in a single line."""
 BROKEN_CODE: Final = re.compile(r"\b(?:Name|UnboundLocal|Type|Attribute|Import|ModuleNotFound)Error(?=[:(])")
@@ -100,6 +102,8 @@ def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation |
         options = replace(options, nodes=nodes, shards=shards, clients=4, operations_per_s=20.0, duration_s=25.0)
     elif service == TWOPHASE:
         options = replace(options, clients=4, operations_per_s=14.0, duration_s=21.0)
+    elif service == JOBS:
+        options = replace(options, clients=3, operations_per_s=20.0, duration_s=10.0, liveness=False)
     if duration_s is not None:
         options = replace(options, duration_s=duration_s)
     return run(generate_plan(seed, options)).violation

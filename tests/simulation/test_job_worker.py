@@ -41,8 +41,9 @@ async def _work(duration_s: float) -> None:
 
 
 @quorate.activity
-async def timed(duration_s: float, payload: str = "") -> None:
+async def timed(duration_s: float, payload: str = "", blocks_s: float = 0) -> None:
     await _work(duration_s)
+    current_process().spend(blocks_s)
 
 
 @quorate.activity(attempts=2, concurrency=1, backoff=quorate.Backoff(0.01, 0.01))
@@ -50,6 +51,11 @@ async def limited(duration_s: float, fails: bool = False) -> None:
     await _work(duration_s)
     if fails:
         raise ValueError("failed")
+
+
+@quorate.activity(attempts=2, backoff=quorate.Backoff(0.01, 0.01))
+async def twice(duration_s: float) -> None:
+    await _work(duration_s)
 
 
 class Change(NamedTuple):
@@ -84,6 +90,8 @@ class World:
         self._client = self._connect()
 
     def close(self) -> None:
+        for machine in self.simulation.machines.values():
+            machine.resume()
         for task in self._workers:
             assert task.cancel(), task.exception()
         self.simulation.step_while(lambda: not all(task.done() for task in self._workers))
@@ -125,7 +133,7 @@ class World:
             raise AssertionError("jobs send no outbound requests")
 
         async def spawn(options: WorkerOptions, pipe: WorkerPipe) -> SimulatedProcess:
-            child = SimulatedProcess(UserCode([timed, limited]), behavior, post, options.time_limit_s, pipe)
+            child = SimulatedProcess(UserCode([timed, limited, twice]), behavior, post, options.time_limit_s, pipe)
             self.children.append(child)
             return child
 
@@ -143,6 +151,10 @@ class World:
         machine = self.start_worker(concurrency)
         self.wait_for(self.submit(function, (0.001,)))
         return machine
+
+    def disconnect(self, machine: Machine) -> None:
+        for node in range(3):
+            self.simulation.network.link(machine.host, node_host(node)).delay_s = (5, 5)
 
     def wait_for(self, job_ids: list[str], timeout_s: float = 10) -> None:
         deadline_s = self.simulation.now_s + timeout_s
@@ -257,9 +269,9 @@ def test_last_attempt_at_its_concurrency_does_not_hold_up_other_jobs(world: Worl
 
 def test_paused_worker_does_not_start_a_prefetched_job_that_it_has_lost(world: World) -> None:
     machine = world.start_warm_worker(concurrency=1)
-    _, held = world.submit(timed, (0.03,), (0.001,))
+    _, held = world.submit(timed, (0.001, "", 0.005), (0.001,))
     world.simulation.step_while(lambda: len(world.starts) < 2)
-    world.sleep(0.02)
+    world.sleep(0.004)  # After the pause, the first job's result frees the slot before any timer has run.
     machine.pause()
     world.start_worker(concurrency=2)
     world.wait_for([held])
@@ -267,3 +279,27 @@ def test_paused_worker_does_not_start_a_prefetched_job_that_it_has_lost(world: W
     world.sleep(1)
     assert [(change.state, change.record.attempts) for change in world.history(held)][2] == ("waiting", 0)
     assert [job_id for job_id, _ in world.starts].count(held) == 1
+
+
+def test_disconnected_worker_ends_its_job_before_another_takes_it(world: World) -> None:
+    machine = world.start_worker(concurrency=1)
+    (job,) = world.submit(timed, (20.0,))
+    world.simulation.step_while(lambda: not world.starts)
+    has_ended = world.simulation.start(machine, world.children[0].wait())
+    world.disconnect(machine)
+    world.start_worker(concurrency=1)
+    world.simulation.step_while(lambda: len(world.history(job)) < 3)
+    assert has_ended.done()
+
+
+def test_job_that_kills_its_worker_dies_alone(world: World) -> None:
+    killer, *others = world.submit(twice, *[(0.1,)] * 4)
+    for count in 1, 2:
+        machine = world.start_worker(concurrency=4)
+        while [job_id for job_id, _ in world.starts].count(killer) < count:
+            world.sleep(0.02)
+        machine.pause()  # To the cluster, this is a crash.
+        world.sleep(3)
+    world.start_worker(concurrency=4)
+    world.wait_for(others)
+    assert world.history(killer)[-1].state == "dead"
