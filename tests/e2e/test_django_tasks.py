@@ -20,7 +20,7 @@ from tests.support.programs import NEWEST_PYTHON, require_program
 
 @pytest.mark.timeout(0)  # Each of the inner tests has its own timeout.
 def test_django_project_passes_its_tests(tmp_path: Path) -> None:
-    packages = ("--editable", ".", "django>=6", "pytest", "pytest-timeout")
+    packages = ("--editable", ".", "django~=6.1.0", "pytest", "pytest-timeout")
     python = create_venv(tmp_path / "venv", require_program(NEWEST_PYTHON), *packages)
     project = shutil.copytree(ROOT / "tests" / "support" / "django_project", tmp_path / "project")
     page = Page(DOCS / "guides" / "django.md")

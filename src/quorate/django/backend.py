@@ -12,6 +12,7 @@ import re
 import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cache
 from math import inf
@@ -20,6 +21,7 @@ from types import MappingProxyType, ModuleType
 from typing import Any, Final
 
 import msgspec
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
 from django.tasks.backends.base import BaseTaskBackend
@@ -43,6 +45,7 @@ DEFAULT_OPTIONS: Final = MappingProxyType({"attempts": 1, "timeout": 3600, "keep
 MAX_QUEUE_NAME_LENGTH: Final = 31
 """Django promises IDs of less than 64 characters, and an ID contains the name."""
 _RESULT_ID: Final = re.compile(r"(\d{3})-(\d{15}-[0-9a-f]{8}-\d+)-(.{1,31})", re.ASCII)
+_REFRESHED_FIELDS: Final = ("status", "started_at", "last_attempted_at", "finished_at", "errors", "worker_ids", "value")
 
 
 class _Call(msgspec.Struct):
@@ -62,6 +65,25 @@ class _Outcome(msgspec.Struct):
     started_at: datetime
     finished_at: datetime
     worker_ids: list[str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Result(TaskResult):  # type: ignore[misc]
+    """A result that holds its own return value, because Django's field for it is private."""
+
+    value: Any = None
+
+    @property
+    def return_value(self) -> Any:
+        _ = super(_Result, self).return_value  # It raises unless the task has succeeded.
+        return self.value
+
+    def refresh(self) -> None:
+        latest = self.task.get_backend().get_result(self.id)
+        _update(self, **{name: getattr(latest, name) for name in _REFRESHED_FIELDS})
+
+    async def arefresh(self) -> None:
+        await sync_to_async(self.refresh)()
 
 
 class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
@@ -202,7 +224,7 @@ def _find_task(call: _Call) -> Task:
 
 def _make_result(task: Task, call: _Call, job_id: str) -> TaskResult:
     """Return the result of a task that has not started. Its ID has no slash, so that it fits into a URL."""
-    return TaskResult(
+    return _Result(
         task=task,
         id=f"{job_id.replace('/', '-')}-{call.queue}",
         status=TaskResultStatus.READY,
@@ -218,9 +240,7 @@ def _make_result(task: Task, call: _Call, job_id: str) -> TaskResult:
 
 def _set_outcome(result: TaskResult, outcome: _Outcome) -> TaskResult:
     _update(result, started_at=outcome.started_at, last_attempted_at=outcome.started_at, worker_ids=outcome.worker_ids)
-    # Django has no other way to give a result its value. Its own backends set this field too.
-    _update(result, _return_value=outcome.value)
-    return _update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=outcome.finished_at)
+    return _update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=outcome.finished_at, value=outcome.value)
 
 
 def _update(result: TaskResult, **fields: Any) -> TaskResult:
