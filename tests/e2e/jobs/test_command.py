@@ -245,7 +245,7 @@ def test_role_limits_the_queues(make_cluster: MakeCluster, start_worker: StartWo
     grant = "role grant-permission app --prefix"
     for command in (
         *("user add root:secret", "user grant-role root root", "user add app:secret", "role add app"),
-        *(f"{grant} readwrite quorate/queues/ticks/", f"{grant} readwrite quorate/cron/ticks"),
+        *(f"{grant} readwrite quorate/queues/ticks/", f"{grant} readwrite quorate/cron/ticks:"),
         *(f"{grant} readwrite quorate/sessions/app:", f"{grant} read quorate/sessions/"),
         *("user grant-role app app", "auth enable"),
     ):
@@ -266,3 +266,4 @@ def test_role_limits_the_queues(make_cluster: MakeCluster, start_worker: StartWo
     assert etcdctl([address], "--user", "root:secret", "user", "revoke-role", "app", "app").returncode == 0
     assert worker.exit_code() == 1
     assert "permission denied" in worker.log_text().splitlines()[-1]
+    assert "for the queues 'other'" in refused[0].log_text().splitlines()[-1]

@@ -126,7 +126,8 @@ def worker(
     except CannotStart as error:
         raise CliError(f"cannot load {', '.join(modules)}: see the error above.") from error
     except QuorateError as error:
-        raise CliError(f"the cluster refuses the worker ({error}).") from error
+        names = ", ".join(map(repr, queues))
+        raise CliError(f"the cluster refuses the worker for the queues {names} ({error}).") from error
 
 
 async def _run(cluster: ConnectionConfig, settings: WorkerSettings, options: WorkerOptions) -> None:
