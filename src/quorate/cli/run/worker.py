@@ -31,7 +31,11 @@ Exit codes:
 
 
 def _check_queues(context: click.Context, option: click.Parameter, names: tuple[str, ...]) -> tuple[str, ...]:
+    from quorate.client.jobs.job import MAX_NAME_LENGTH
+
     for name in names:
+        if len(name) > MAX_NAME_LENGTH:
+            raise click.BadParameter(f"a name of {len(name)} characters: expected {MAX_NAME_LENGTH} at most")
         if not name or "," in name:
             raise click.BadParameter(f"{name!r}: expected one name; repeat the option for several queues")
     return names

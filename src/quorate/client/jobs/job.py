@@ -53,6 +53,7 @@ WORKER_LOST: Final = "its worker disappeared"
 MAX_ERROR_LENGTH: Final = 500
 MAX_TRACEBACK_BYTES: Final = 3000
 """With its error, a dead letter thus usually grows by less than the 4 KiB that a full quota admits."""
+MAX_NAME_LENGTH: Final = 1000
 MAX_JOB_BYTES: Final = 256 << 10
 """The limit for the record of a new job, without its time."""
 MAX_ID_LENGTH: Final = 100
@@ -216,6 +217,8 @@ class QueuePolicy:
     def __init__(self, name: str, retries: RetryPolicy, wall_clock: Callable[[], float], random: RandomSource) -> None:
         self.name = name
         self.root = recipe_prefix("queues", name)
+        if len(name) > MAX_NAME_LENGTH:  # A transaction repeats the name in hundreds of keys.
+            raise ValueError(f"a queue name of {len(name)} characters: expected {MAX_NAME_LENGTH} at most")
         self._retries = retries
         self._random = random
         self._wall_clock = wall_clock

@@ -395,3 +395,9 @@ def test_outage_is_an_error(command: str, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(connect, "CONNECT_TIMEOUT_S", 0.01)
     result = invoke_cli("127.0.0.1:1", "queue", *command.split())
     assert (result.exit_code, result.stdout) == (69, "")
+
+
+def test_queue_name_that_would_break_listings_is_refused(operator: Operator) -> None:
+    assert "expected 1000 at most" in operator.text("submit", "q" * 100_000, "send_receipt", exit_code=2)
+    operator.text("submit", "q" * 1000, "send_receipt")
+    assert [each["name"] for each in operator.json("list")["queues"]] == ["q" * 1000]
