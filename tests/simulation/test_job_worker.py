@@ -58,6 +58,14 @@ async def twice(duration_s: float) -> None:
     await _work(duration_s)
 
 
+@quorate.activity(attempts=1, timeout=0.5)
+async def once(cleanup_s: float) -> None:
+    try:
+        await _work(10)
+    finally:
+        await asyncio.sleep(cleanup_s)
+
+
 class Change(NamedTuple):
     """A job has entered a state, which is "deleted" if it has succeeded."""
 
@@ -133,7 +141,9 @@ class World:
             raise AssertionError("jobs send no outbound requests")
 
         async def spawn(options: WorkerOptions, pipe: WorkerPipe) -> SimulatedProcess:
-            child = SimulatedProcess(UserCode([timed, limited, twice]), behavior, post, options.time_limit_s, pipe)
+            child = SimulatedProcess(
+                UserCode([timed, limited, twice, once]), behavior, post, options.time_limit_s, pipe
+            )
             self.children.append(child)
             return child
 
@@ -259,11 +269,12 @@ def test_many_workers_do_not_fight_over_the_same_jobs(world: World, monkeypatch:
     assert 0 < len(conflicts) < len(claims) / 2
 
 
-def test_last_attempt_at_its_concurrency_does_not_hold_up_other_jobs(world: World) -> None:
+def test_last_attempt_is_not_prefetched_and_does_not_hold_up_other_jobs(world: World) -> None:
     world.start_warm_worker(concurrency=4, function=limited)
     retried, _ = world.submit(limited, (0.001, True), (5.0,))
     world.sleep(0.5)
     assert [(change.state, change.record.attempts) for change in world.history(retried)][-1] == ("waiting", 1)
+    assert not any(change.is_prefetched and change.record.attempts for change in world.changes)
     world.wait_for(world.submit(timed, (0.001,)), timeout_s=0.2)
 
 
@@ -303,3 +314,28 @@ def test_job_that_kills_its_worker_dies_alone(world: World) -> None:
     world.start_worker(concurrency=4)
     world.wait_for(others)
     assert world.history(killer)[-1].state == "dead"
+
+
+def test_running_job_between_finished_ones_stays_claimed(world: World) -> None:
+    first, running, last = world.submit(timed, (0.0,), (5.0,), (0.0,))
+    world.start_worker(concurrency=4)
+    world.wait_for([first, last])
+    assert world.history(running)[-1].state == "taken"
+
+
+def test_interrupted_single_attempt_becomes_a_dead_letter(world: World) -> None:
+    machine = world.start_worker(concurrency=1)
+    (job,) = world.submit(once, (0.0,))
+    world.simulation.step_while(lambda: not world.starts)
+    machine.loop.call_soon(world.children[0].kill)
+    world.sleep(1)
+    assert [change.state for change in world.history(job)] == ["waiting", "taken", "dead"]
+
+
+def test_job_that_has_timed_out_stays_claimed_until_it_has_ended(world: World) -> None:
+    world.start_worker(concurrency=2)
+    world.submit(timed, (5.0,))  # This keeps the process from being killed.
+    (job,) = world.submit(once, (2.5,))
+    world.sleep(4)
+    *_, taken, dead = world.history(job)
+    assert dead.state == "dead" and dead.at_s - taken.at_s >= 3

@@ -84,7 +84,7 @@ MUTANTS: Final = (
         _SLOTS,
         "if not (is_last_attempt or gates):",
         "if not gates:",
-        "prefetching",
+        _TEST + "last_attempt_is_not_prefetched_and_does_not_hold_up_other_jobs",
     ),
     _mutant(
         "claim_unbounded_in_count",
@@ -125,7 +125,7 @@ MUTANTS: Final = (
         _CLAIMS,
         "finished[end].number == finished[end - 1].number + 1",
         "finished[end].number <= finished[end - 1].number + 3",
-        ("job lost", "job starts"),
+        _TEST + "running_job_between_finished_ones_stays_claimed",
     ),
     _mutant(
         "lost_attempt_not_counted",
@@ -141,7 +141,7 @@ MUTANTS: Final = (
         _EXECUTION,
         "if job.function.options.attempts == 1:",
         "if job.function.options.attempts == 0:",
-        "job attempts",
+        _TEST + "interrupted_single_attempt_becomes_a_dead_letter",
     ),
     _mutant(
         "crash_counted_for_all_jobs",
@@ -189,7 +189,7 @@ MUTANTS: Final = (
         _POOL,
         "                process.stuck[work.work_id] = result\n",
         "                pass\n",
-        "job starts",
+        _TEST + "job_that_has_timed_out_stays_claimed_until_it_has_ended",
     ),
     _mutant(
         "function_concurrency_ignored",
