@@ -17,7 +17,7 @@ import pytest
 
 import quorate
 from tests.support.e2e import job_app as app
-from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually, running
+from tests.support.e2e.cluster import READY_TIMEOUT_S, SMALL_STORAGE, eventually, running
 from tests.support.e2e.job_app import Journal
 from tests.support.e2e.job_workers import Worker, stored_jobs
 from tests.support.etcd.servers import Etcd, Quorate, require_etcd
@@ -27,7 +27,7 @@ from tests.support.process_state import has_exited
 pytestmark = pytest.mark.processes
 
 FAULTS = [*product(("worker", "child", "node"), (signal.SIGKILL, signal.SIGTERM))]
-JOBS_BETWEEN_FAULTS = 30
+JOBS_BETWEEN_FAULTS = 20
 MAX_UNFINISHED = 100
 BURST = 20
 
@@ -45,7 +45,7 @@ class Producer:
     def run(self, stopping: threading.Event) -> None:
         queue = self._client.queue("default")
         functions: list[Any] = [app.work] * 8 + [app.work_async, app.work_once]
-        while not stopping.wait(0.2):
+        while not stopping.wait(0.5):
             with suppress(quorate.Unavailable, quorate.OutcomeUnknown):
                 stored = stored_jobs(self._client, "default")
                 for number in islice(self._numbers, BURST if stored.total() - stored["dead"] < MAX_UNFINISHED else 0):
@@ -53,6 +53,15 @@ class Producer:
                     label, seconds = f"{function.__name__}-{number}", 0.001 if function is app.work else 0.1
                     submitter = queue.options(delay=0.1 if number % 7 == 0 else 0)
                     self.jobs[label] = submitter.submit(function, self._journal.path, label, seconds)
+
+
+def wait_for_progress(journal: Journal) -> None:
+    def count_ends() -> int:  # Parsing a long journal would take too much time.
+        return path.read_bytes().count(b'["end"')
+
+    (path := Path(journal.path)).touch()
+    goal = count_ends() + JOBS_BETWEEN_FAULTS
+    eventually(lambda: count_ends() >= goal, "more jobs finish")
 
 
 def inject(target: str, number: signal.Signals, cluster: Etcd | Quorate, workers: list[Worker], held: Journal) -> None:
@@ -96,7 +105,7 @@ def test_no_job_is_lost(
     if server == "etcd":
         require_etcd("etcd")
     etcd_options = ["--unsafe-no-fsync=false", "--heartbeat-interval=50", "--election-timeout=500"]
-    cluster = Quorate(tmp_path, 3) if server == "quorate" else Etcd(tmp_path, 3, options=etcd_options)
+    cluster = Quorate(tmp_path, 3, SMALL_STORAGE) if server == "quorate" else Etcd(tmp_path, 3, options=etcd_options)
     address = ",".join(cluster.endpoints)
     faults = random.sample([*islice(cycle(FAULTS), fault_count)], fault_count)
     held_jobs = [Journal(str(tmp_path / f"held-{index}")) for index in range(fault_count)]
@@ -105,8 +114,7 @@ def test_no_job_is_lost(
         producer, urgent = Producer(client, journal), client.queue("default").options(priority=1)
         with running(producer.run, 3):
             for (target, number), held in zip(faults, held_jobs, strict=True):
-                goal = len(journal.events("end")) + JOBS_BETWEEN_FAULTS
-                eventually(lambda: len(journal.events("end")) >= goal, "more jobs finish")  # noqa: B023
+                wait_for_progress(journal)
                 print(number.name, "to a", target)
                 urgent.submit(app.work_async, held.path, "held", is_gated=True)
                 inject(target, number, cluster, workers, held)

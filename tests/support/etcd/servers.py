@@ -95,10 +95,10 @@ class Etcd:
         return self
 
     def restart(self, node: int, number: signal.Signals) -> None:
-        """End a node with a signal, start it again, and wait until all nodes are healthy."""
+        """Wait until all nodes are healthy, end one with a signal, and start it again without waiting for it."""
+        eventually(self._is_ready, "every etcd node is healthy")
         self._processes[node].stop(number)
         self._processes[node].spawn(self._commands[node], env=environment())
-        eventually(self._is_ready, "every etcd node is healthy")
 
     def add_learner(self) -> str:
         """Start a learner for a cluster of one node, and return its address."""
@@ -145,10 +145,12 @@ class Quorate:
         return [str(node.config.listen["etcd"]) for node in self.cluster.nodes]
 
     def restart(self, node: int, number: signal.Signals) -> None:
-        """End a node with a signal, start it again, and wait until all nodes have caught up."""
+        """Wait until all nodes have caught up, end one with a signal, and start it again without waiting for it."""
+        self.cluster.wait_ready()
+        for each in self.cluster.nodes:
+            each.assert_running()
         self.cluster.node(node).stop(number)
         self.cluster.start_node(self.cluster.node(node))
-        self.cluster.wait_ready()
 
     def __enter__(self) -> Quorate:
         try:
