@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import cache
+from types import FunctionType
 from typing import Any
 
 import pydantic
@@ -71,6 +72,29 @@ def test_secret_argument_is_stored_and_flagged() -> None:
 def test_wrong_arguments_raise_type_error(args: Any, kwargs: Any, message: str) -> None:
     with pytest.raises(TypeError, match=f"^bill: .*{message}"):
         encode_job_call(bill, args, kwargs)
+
+
+def test_text_is_not_decoded_as_base64() -> None:
+    class Note(pydantic.BaseModel):
+        text: bytes
+
+    @dataclass
+    class File:
+        content: bytes
+
+    def upload(data: Any) -> None: ...
+
+    def encode(annotation: Any, value: Any) -> bytes:
+        function = FunctionType(upload.__code__, {})
+        function.__annotations__ = {"data": annotation}
+        return encode_job_call(quorate.activity(function), (value,), {})[1]
+
+    text: Any = "c0ffee00"
+    for annotation, value in [(bytes, text), (list[bytes], [text]), (File, File(text)), (File, {"content": text})]:
+        with pytest.raises(TypeError, match=r"decoded as base64.*\$.data"):
+            encode(annotation, value)
+    assert encode(bytes, b"abc") == b'{"data":"YWJj"}'
+    assert encode(Note, {"text": text}) == b'{"data":{"text":"c0ffee00"}}'  # pydantic reads it as UTF-8
 
 
 def test_only_an_activity_can_be_a_job() -> None:

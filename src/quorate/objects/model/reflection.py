@@ -242,7 +242,7 @@ class RemoteFunction:
             encoded = msgspec.json.encode(parts)
             for name, received in zip(self._parameter_names, self._decoder.decode(encoded), strict=True):
                 if name in by_name:
-                    check_unchanged(by_name[name], received)
+                    check_unchanged(by_name[name], received, allows_base64=not must_decode)
         except msgspec.DecodeError:
             if must_decode:
                 raise

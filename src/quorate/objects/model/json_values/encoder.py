@@ -254,11 +254,12 @@ def _check_scalar(value: Any, declared: DeclaredType) -> None:
             raise ValueError("a time zone must be an offset in whole minutes, or the ZoneInfo of a datetime")
 
 
-def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
+def check_unchanged(sent: Any, received: Any, in_record: bool = False, *, allows_base64: bool = True) -> None:
     """Raise `ValueError` unless `received`, which was decoded from the JSON of `sent`, stands for the same value.
 
     A sender may pass a value in its JSON form, such as a dict for a dataclass, or one kind of collection for another.
     A parameter's own validator may change a value, but not that of a record, which has already run once.
+    Without `allows_base64`, a string cannot stand for bytes, because ordinary text is often valid base64 by accident.
     """
     if not _may_hide_changes(sent) and sent == received:
         return
@@ -270,25 +271,27 @@ def check_unchanged(sent: Any, received: Any, in_record: bool = False) -> None:
             arrived = getattr(received, name, None)
             if declared.config.get("use_enum_values"):  # pydantic converts neither defaults nor assigned values.
                 part, arrived = _enum_values(part), _enum_values(arrived)
-            check_unchanged(part, arrived, True)
+            check_unchanged(part, arrived, True, allows_base64=allows_base64)
         if not is_model(cls):
             _check_extra_attributes(sent, received)
     elif isinstance(sent, dict) and (isinstance(received, dict) or is_record(received.__class__)):
         if in_record and isinstance(received, dict) and len(received) > len(sent):
             raise ValueError(_CHANGED_FIELD)
         for pair in _paired_members(sent, received):
-            check_unchanged(*pair, in_record)
+            check_unchanged(*pair, in_record, allows_base64=allows_base64)
     elif isinstance(sent, _ARRAY_TYPES) and isinstance(received, _ARRAY_TYPES):
         if in_record and len(sent) != len(received):
             raise ValueError(_CHANGED_FIELD)
         if isinstance(sent, Set) or isinstance(received, Set):
             sent, received = sorted(sent, key=repr), sorted(received, key=repr)
         for pair in zip(sent, received, strict=False):
-            check_unchanged(*pair, in_record)
+            check_unchanged(*pair, in_record, allows_base64=allows_base64)
     elif isinstance(sent, ObjectBase | CRDT | msgspec.Raw):
         return
     elif cls is int and type(received) is float:
         check_fits_float(sent)
+    elif not allows_base64 and cls is str and isinstance(received, bytes | bytearray) and received != sent.encode():
+        raise ValueError("a str would be decoded as base64: pass bytes")
     elif type(received) is cls or sent is None or received is None:
         if in_record and (repr(sent) != repr(received) or is_wrapper(cls)):
             raise ValueError(_CHANGED_FIELD)
