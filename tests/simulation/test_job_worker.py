@@ -127,14 +127,16 @@ class World:
     def sleep(self, duration_s: float) -> None:
         self.simulation.run_until(self.simulation.now_s + duration_s)
 
-    def submit(self, function: Callable[..., Any], *calls: tuple[Any, ...], priority: int = 0) -> list[str]:
+    def submit(
+        self, function: Callable[..., Any], *calls: tuple[Any, ...], priority: int = 0, queue_name: str = "default"
+    ) -> list[str]:
         async def submit() -> list[str]:
-            queue = self._client.queue("default").options(priority=priority)
+            queue = self._client.queue(queue_name).options(priority=priority)
             return [job.id for job in await asyncio.gather(*[queue.submit(function, *call) for call in calls])]
 
         return self.simulation.run(self._machine, submit())
 
-    def start_worker(self, concurrency: int) -> Machine:
+    def start_worker(self, concurrency: int, queues: tuple[str, ...] = ("default",)) -> Machine:
         behavior = ProcessBehavior(on_report=lambda job_id: self.starts.append((job_id, self.simulation.now_s)))
 
         async def post(request: object) -> OutboundResponse:
@@ -150,7 +152,7 @@ class World:
         async def run() -> None:
             async with self._connect() as client:
                 options = WorkerOptions(Path("jobs"), job_modules=("jobs",))
-                await JobWorker(client._context, WorkerSettings(concurrency=concurrency, ttl_s=2), options, spawn).run()
+                await JobWorker(client._context, WorkerSettings(queues, concurrency, ttl_s=2), options, spawn).run()
 
         machine = self.simulation.boot(client_host(len(self.simulation.machines)))
         self._workers.append(self.simulation.start(machine, run()))
@@ -276,6 +278,17 @@ def test_last_attempt_is_not_prefetched_and_does_not_hold_up_other_jobs(world: W
     assert [(change.state, change.record.attempts) for change in world.history(retried)][-1] == ("waiting", 1)
     assert not any(change.is_prefetched and change.record.attempts for change in world.changes)
     world.wait_for(world.submit(timed, (0.001,)), timeout_s=0.2)
+
+
+@pytest.mark.parametrize(("count", "duration_s"), [(150, 0.3), (1000, 1.2)])
+def test_job_behind_skipped_ones_starts_while_another_queue_fills_the_slots(
+    world: World, count: int, duration_s: float
+) -> None:
+    world.submit(limited, *[(25.0,)] * count)
+    behind = world.submit(timed, (0.001,))
+    world.submit(timed, *[(duration_s,)] * 40, queue_name="busy")
+    world.start_worker(concurrency=2, queues=("default", "busy"))
+    world.wait_for(behind, timeout_s=8 * duration_s)
 
 
 def test_paused_worker_does_not_start_a_prefetched_job_that_it_has_lost(world: World) -> None:

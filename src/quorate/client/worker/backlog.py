@@ -3,7 +3,8 @@
 **Skipped jobs.** Normally, each page starts at the head of the queue. While the worker skips jobs behind closed gates
 (see `slots`), a cursor moves past them, and each gate remembers its first job, to which the worker returns when the
 gate opens. The head is still read every 50 ms for urgent jobs. A job that appears between the head and the cursor is
-found by the next full pass. Passes start every second, but take at most a tenth of the time.
+found by the next full pass. Passes start every second, but take at most a tenth of the time. A search
+for the next job is never restarted, because it could then fail forever while other queues keep the worker busy.
 
 **Contention.** A claim fails if another worker has taken one of its jobs. Each such conflict doubles the worker's
 *contention*, which decays with time. The worker then chooses at random among that many batches of the same priority. If
@@ -56,6 +57,8 @@ class Backlog:
         """Set while the worker has found nothing that it can take, up to the end of the queue."""
         self.exhausted_revision = 0
         self.paused_until_s = 0.0
+        self.searched_pages = 0
+        """How many pages in a row have had neither a job to take nor the end of the queue."""
         self._slots = slots
         self._random = context.random
         self._head = self._cursor = self._page_start = self.policy.waiting_key(b"")
@@ -98,7 +101,7 @@ class Backlog:
 
     def read_op(self, now_s: float) -> RequestOp:
         """Return the operation that reads the next page."""
-        if now_s - self._pass_started_s >= max(MIN_PASS_INTERVAL_S, 10 * self._skipping_s):
+        if not self.searched_pages and now_s - self._pass_started_s >= max(MIN_PASS_INTERVAL_S, 10 * self._skipping_s):
             self.restart_pass()
         self._page_read_s = now_s
         if self._cursor == self._head:
@@ -116,7 +119,7 @@ class Backlog:
         self, page: RangeResponse, revision: int, max_count: int, now_s: float
     ) -> tuple[list[tuple[TakenJob, KeyValue]], bool]:
         """Reserve room for jobs of the latest page. Also return whether the next job must wait for a free slot."""
-        items = page.kvs[:]
+        items, searched_pages, self.searched_pages = page.kvs[:], self.searched_pages, 0
         if items:
             self._job_bytes = max(len(items[0].value), len(items[-1].value), 1)
         if self._contention_at(now_s) >= 2 and not self._first_skipped and len(items) > self._batch_size:
@@ -139,6 +142,8 @@ class Backlog:
             position = max(self._cursor, items[-1].key + b"\0" if items else b"")
             self.exhausted_revision = revision
             self.exhausted.set()
+        if not chosen and not self.exhausted.is_set():
+            self.searched_pages = searched_pages + 1
         if skipped and self._page_start == self._head:
             self._head_read_s = now_s
         self._advance(position, skipped)

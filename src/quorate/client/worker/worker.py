@@ -42,6 +42,8 @@ LINGER_S: Final = 0.005
 FLUSH_TIMEOUT_S: Final = 3.0
 MAX_UNWRITTEN: Final = 1000
 """A worker takes no jobs while it has this many outcomes to write."""
+PAGES_PER_TURN: Final = 8
+"""A queue keeps its turn for this many pages of skipped jobs. The first is often the head, which is no progress."""
 WATCH_TIMEOUT_S: Final = 1.0
 WARNING_INTERVAL_S: Final = 10.0
 
@@ -347,7 +349,7 @@ class JobWorker:
         self._changed.set()
         # Prefetched jobs make room again before the write returns, so the next page is worth reading.
         self._is_full = is_full and not any(job.prefetch_us for job, _ in chosen)
-        if chosen or not is_full:
+        if chosen or not (is_full or page.backlog.searched_pages % PAGES_PER_TURN):
             self._backlogs.remove(page.backlog)
             self._backlogs.append(page.backlog)
         return chosen
