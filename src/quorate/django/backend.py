@@ -44,7 +44,7 @@ DEFAULT_OPTIONS: Final = MappingProxyType({"attempts": 1, "timeout": 3600, "keep
 """Django's API has neither retries nor timeouts, so a task that was written for it may be slow and not idempotent."""
 MAX_QUEUE_NAME_LENGTH: Final = 31
 """Django promises IDs of less than 64 characters, and an ID contains the name."""
-_RESULT_ID: Final = re.compile(r"(\d{3})-(\d{15}-[0-9a-f]{8}-\d+)-(.{1,31})", re.ASCII)
+_RESULT_ID: Final = re.compile(r"(\d{3}-\d{15}-[0-9a-f]{8}-\d+)-(.{1,31})", re.ASCII)
 _REFRESHED_FIELDS: Final = ("status", "started_at", "last_attempted_at", "finished_at", "errors", "worker_ids", "value")
 
 
@@ -122,9 +122,9 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return the current state of a task. Raises `TaskResultDoesNotExist`, or `Unavailable` during an outage."""
-        if (match := _RESULT_ID.fullmatch(str(result_id))) is None or not match[3].isprintable():
+        if (match := _RESULT_ID.fullmatch(str(result_id))) is None or not match[2].isprintable():
             raise TaskResultDoesNotExist(result_id)
-        job = _client().queue(match[3]).job(f"{match[1]}/{match[2]}")
+        job = _client().queue(match[2]).job(match[1])
         status, data = job._read()
         if status in (JobStatus.CANCELLED, JobStatus.FINISHED_OR_UNKNOWN):
             raise TaskResultDoesNotExist(f"{job} is {status}")
@@ -223,10 +223,10 @@ def _find_task(call: _Call) -> Task:
 
 
 def _make_result(task: Task, call: _Call, job_id: str) -> TaskResult:
-    """Return the result of a task that has not started. Its ID has no slash, so that it fits into a URL."""
+    """Return the result of a task that has not started."""
     return _Result(
         task=task,
-        id=f"{job_id.replace('/', '-')}-{call.queue}",
+        id=f"{job_id}-{call.queue}",
         status=TaskResultStatus.READY,
         enqueued_at=call.enqueued_at,
         args=call.args,

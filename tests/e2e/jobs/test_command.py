@@ -36,6 +36,14 @@ def wait_for_starts(journal: Journal, count: int) -> list[Event]:
     return journal.events("start")
 
 
+def test_client_in_a_job_uses_the_cluster_of_the_worker(
+    address: str, client: quorate.Client, start_worker: StartWorker
+) -> None:
+    client.put("cluster", "this one")
+    start_worker(address, "-q", "nested", variables={"QUORATE_URL": "not an address"})
+    assert client.queue("nested").submit(app.read_key, "cluster").result(WAIT_S) == "this one"
+
+
 def test_queues_take_turns_and_keep_their_order(
     address: str, client: quorate.Client, start_worker: StartWorker, journal: Journal
 ) -> None:

@@ -193,7 +193,7 @@ def test_job_with_other_parameters_waits_uncounted_for_a_day(
         for item in client.scan(jobs_prefix("default") + "later/"):
             record = json.loads(item.value)
             assert record["attempts"] == 0
-            record["unreadable_ms"] -= 86_400_000
+            record["unreadable_ms"] -= 2 * 3_600_000
             try:
                 return bool(client.replace(item, json.dumps(record)))
             except quorate.Conflict:

@@ -163,6 +163,13 @@ def current_trace_id() -> int:
     return trace.get_current_span().get_span_context().trace_id
 
 
+@quorate.activity(keep_result=HOUR_S, attempts=1)
+def read_key(key: str) -> str:
+    with quorate.Client() as client:
+        entry = client.get(key)
+    return "" if entry is None else entry.value.decode()
+
+
 @quorate.periodic("* * * * * *", queue="ticks", arguments={"name": "tick"})
 @quorate.activity
 def tick(name: str) -> None:

@@ -133,7 +133,7 @@ def dead(cluster: ConnectionConfig, name: str, as_json: bool, limit: int) -> Non
 @click.option("--delay", type=float, default=0.0, metavar="SECONDS", help="Wait this long before the job can start.")
 @click.option("--at", type=datetime.fromisoformat, metavar="TIME", help="Wait until a time such as 2030-01-31T08:00Z.")
 @click.option("--priority", type=int, default=0, help="From -99 to 99. Higher priorities start first.")
-@click.option("--dedup-id", metavar="ID", help="Add nothing if a job got this ID in the last five minutes.")
+@click.option("--dedup-id", metavar="ID", help="Add nothing if FUNCTION got this ID in the last five minutes.")
 @click.option("--secret", is_flag=True, help="Hide the arguments in listings.")
 def submit(
     cluster: ConnectionConfig, name: str, as_json: bool, function: str, arguments: str, secret: bool, **options: Any

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import signal
 from typing import TYPE_CHECKING, Final
 
@@ -123,6 +124,9 @@ def worker(
     if processes > concurrency:
         raise click.UsageError(f"--processes {processes} needs a --concurrency of at least {processes}")
     configure_logging(log := LogConfig(log_level, log_format), "worker")
+    # Otherwise, a `quorate.Client()` in a job could reach another cluster. The password of --user stays private.
+    inherited = {"url": cluster.url, **{name: cluster.options.get(name) for name in ("ca", "cert", "key")}}
+    os.environ.update({f"QUORATE_{name.upper()}": str(value) for name, value in inherited.items() if value})
     settings = WorkerSettings(queues, concurrency, processes, grace, ttl)
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:

@@ -19,6 +19,8 @@ from quorate.client.jobs.function_job import (
     FunctionRecord,
     decode_record,
     encode_record,
+    public_function_id,
+    stored_function_id,
 )
 from quorate.client.jobs.job import (
     JobRecord,
@@ -218,17 +220,15 @@ class AsyncQueueAdmin:
 
     def _describe(self, job: KeyValue) -> JobInfo:
         record = decode_record(job.value) if self._is_function(job) else JobRecord.decode(job.value)
-        function, value = None, None
+        job_id, function, value = public_id(job_id_of(job)), None, None
         if isinstance(record, JobRecord):
             value = record.value
         else:
-            function = record.function
+            job_id, function = public_function_id(job_id_of(job)), record.function
             with suppress(ValueError, RecursionError):
                 value = None if record.secret else json.loads(bytes(record.arguments))
         times = _to_datetime(queue_stats.due_ms(job.key) or record.ready_ms), _to_datetime(record.failed_ms)
-        return JobInfo(
-            public_id(job_id_of(job)), function, value, record.attempts, *times, record.error, record.traceback
-        )
+        return JobInfo(job_id, function, value, record.attempts, *times, record.error, record.traceback)
 
     async def _ranges(self, state: JobState) -> list[RangeRequest]:
         """Return the key ranges that hold the jobs that `counts` assigns to a state."""
@@ -261,10 +261,10 @@ class AsyncQueueAdmin:
         ]
 
     async def _find_dead(self, job_id: str) -> KeyValue | None:
-        keys = [each.dead_key(encode_key(job_id)) for each in (self._policy, self._function_policy)]
+        keys = [self._policy.dead_key(encode_key(job_id)), self._function_policy.dead_key(stored_function_id(job_id))]
         reads = [RangeRequest(key=key, range_end=prefix_range_end(key), limit=1) for key in keys]  # See `public_id`.
         found = (job for response in await _read_batch(self._context.etcd, reads) for job in response.kvs)
-        return next((job for job in found if public_id(job_id_of(job)) == job_id), None)
+        return next((job for job in found if self._describe(job).id == job_id), None)
 
     # --- changing ----------------------------------------------------------------------------
 

@@ -4,7 +4,8 @@ Function jobs have the states of plain jobs (see `quorate.client.jobs.job`) belo
 clients would drop the members of their records. With F for `quorate/queues/NAME/functions`, there are these keys:
 
 ```text
-F/waiting/..., F/later/..., F/dead/..., F/dedup/...  as for plain jobs
+F/waiting/..., F/later/..., F/dead/...               as for plain jobs
+F/dedup/DEDUP_ID/FUNCTION                            as for plain jobs, but each function has its own IDs
 F/taken/SESSION/NUMBER/RANK/ID                       held by a worker that had a free slot for it
 F/taken/SESSION/NUMBER-prefetched/RANK/ID            held by a worker that may not have started it
 F/delayed/RANK/ID                                    holds `F/later/TIME/`, so that the ID leads to the job
@@ -23,7 +24,16 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from quorate.client.jobs.job import WORKER_LOST, QueuePolicy, compare_unchanged, delete_job_op, job_id_of, move_job_op
+from quorate.client.jobs.job import (
+    WORKER_LOST,
+    QueuePolicy,
+    compare_unchanged,
+    delete_job_op,
+    job_id_of,
+    move_job_op,
+    public_id,
+)
+from quorate.client.shared.values import encode_key
 from quorate.common.retry_policy import DEFAULT_BACKOFF, RetryPolicy
 from quorate.common.runtime.random_source import RandomSource
 from quorate.net.wire.etcd.etcd_pb2 import DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
@@ -73,6 +83,16 @@ def decode_record(data: bytes) -> FunctionRecord:
         return _decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return FunctionRecord("", msgspec.Raw(b"{}"), 0, 0, 0, error="the stored value is not a function job")
+
+
+def public_function_id(job_id: bytes) -> str:
+    """Return the form of a function job's ID that users see. It has no slash, so it fits into a URL or a file name."""
+    return public_id(job_id).replace("/", "-", 1)
+
+
+def stored_function_id(job_id: str) -> bytes:
+    """Reverse `public_function_id`."""
+    return encode_key(job_id.replace("-", "/", 1))
 
 
 class FunctionPolicy(QueuePolicy):

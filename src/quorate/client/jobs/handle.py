@@ -14,7 +14,13 @@ import msgspec
 from quorate._stored_names import stored_as
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.jobs.function_job import CANCELLATION_TTL_S, CANCELLED, FunctionPolicy, decode_record
+from quorate.client.jobs.function_job import (
+    CANCELLATION_TTL_S,
+    CANCELLED,
+    FunctionPolicy,
+    decode_record,
+    stored_function_id,
+)
 from quorate.client.jobs.job import compare_unchanged
 from quorate.client.kv.expiry import expiry_leases
 from quorate.client.shared.context import ClientContext
@@ -26,7 +32,7 @@ from quorate.errors import QuorateError
 from quorate.net.wire.etcd.etcd_pb2 import Compare, KeyValue, RangeRequest, RequestOp, TxnRequest
 
 R = TypeVar("R")
-JOB_ID: Final = re.compile(r"\d{3}/\d{15}-[0-9a-f]{8}-\d+", re.ASCII)
+JOB_ID: Final = re.compile(r"\d{3}-\d{15}-[0-9a-f]{8}-\d+", re.ASCII)
 
 
 @stored_as("JobStatus", module="quorate.client.jobs.handle")
@@ -141,11 +147,11 @@ class AsyncJobHandle(Generic[R]):
         Raises:
             Unavailable: The cluster did not respond within the timeout.
         """
-        return (await locate_job(self._context, self._policy, self._id.encode())).status
+        return (await locate_job(self._context, self._policy, stored_function_id(self._id))).status
 
     async def _read(self) -> tuple[JobStatus, bytes]:
         """Return the job's state with its record or its outcome. Raises `Unavailable`."""
-        etcd, job_id = self._context.etcd, self._id.encode()
+        etcd, job_id = self._context.etcd, stored_function_id(self._id)
         while True:
             status, item, _ = await locate_job(self._context, self._policy, job_id)
             if status not in _PENDING:
@@ -205,7 +211,9 @@ class AsyncJobHandle(Generic[R]):
             while True:
                 is_last_read = has_passed(deadline_s)
                 try:
-                    status, item, revision = location = await locate_job(self._context, self._policy, self._id.encode())
+                    status, item, revision = location = await locate_job(
+                        self._context, self._policy, stored_function_id(self._id)
+                    )
                 except EtcdClientError as error:
                     if not error.is_transient:
                         raise
@@ -238,7 +246,7 @@ class AsyncJobHandle(Generic[R]):
             Refused: The job was not cancelled.
             OutcomeUnknown: The job may have been cancelled. It is safe to call this again.
         """
-        context, policy, job_id = self._context, self._policy, self._id.encode()
+        context, policy, job_id = self._context, self._policy, stored_function_id(self._id)
         while True:
             status, item, _ = await locate_job(context, policy, job_id)
             if status not in (JobStatus.WAITING, JobStatus.DELAYED):

@@ -259,8 +259,8 @@ class AsyncQueue(AsyncQueueAdmin):
             priority: A number from -99 to 99. Jobs with a higher priority start first.
             delay: Seconds, or a `timedelta`, before a worker can take the job.
             at: The time from which a worker can take the job, instead of `delay`. It needs a time zone.
-            dedup_id: If a function job was submitted to this queue with the same ID within its window, add nothing,
-                and return the handle of that job.
+            dedup_id: If the same function was submitted to this queue with this ID within its window, add nothing, and
+                return the handle of that job.
             dedup_window: How long the cluster remembers `dedup_id`, as in `put`.
 
         Raises:
@@ -279,7 +279,7 @@ class AsyncQueue(AsyncQueueAdmin):
             ValueError: `id` does not have the form of a job's ID.
         """
         if not isinstance(id, str) or not JOB_ID.fullmatch(id):
-            raise ValueError(f"{id!r:.100} is not the ID of a job, which looks like 099/000000000001234-0a1b2c3d-00")
+            raise ValueError(f"{id!r:.100} is not the ID of a job, which looks like 099-000000000001234-0a1b2c3d-00")
         return AsyncJobHandle(self._context, self._function_policy, id, function)
 
     # --- taking ------------------------------------------------------------------------------

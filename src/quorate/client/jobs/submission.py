@@ -11,9 +11,9 @@ from uuid import UUID
 import msgspec
 
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, wrapping
-from quorate.client.jobs.function_job import FunctionPolicy, FunctionRecord, encode_record
+from quorate.client.jobs.function_job import FunctionPolicy, FunctionRecord, encode_record, public_function_id
 from quorate.client.jobs.handle import AsyncJobHandle, JobHandle
-from quorate.client.jobs.job import MAX_JOB_BYTES, public_id
+from quorate.client.jobs.job import MAX_JOB_BYTES
 from quorate.client.jobs.transitions import JobProducer, NewJob
 from quorate.client.kv.expiry import whole_seconds
 from quorate.client.objects.tracing import with_trace_headers
@@ -111,11 +111,11 @@ class AsyncSubmitter:
             self._rank,
             encode_record(record),
             b"",
-            self._dedup_key,
+            self._dedup_key and self._dedup_key + b"/" + encode_key(record.function),
             self._dedup_window_s,
             policy.index_prefix if is_delayed else b"",
         )
-        return public_id((await self._context.get_shared(JobProducer, policy.root).put([job]))[0])
+        return public_function_id((await self._context.get_shared(JobProducer, policy.root).put([job]))[0])
 
 
 class Submitter(SyncWrapper[AsyncSubmitter]):

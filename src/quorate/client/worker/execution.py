@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from quorate.client.jobs.function_job import FunctionRecord
+from quorate.client.jobs.function_job import FunctionRecord, public_function_id
 from quorate.client.jobs.job import WORKER_LOST, delete_job_op
 from quorate.client.kv.expiry import expiry_leases
 from quorate.client.shared.context import ClientContext
@@ -29,7 +29,7 @@ MAX_HOLD_S: Final = 0.1
 """A claimed job that has not started after this time returns to the queue."""
 NOT_STARTED_DELAY_S: Final = 1.0
 MAX_UNREADABLE_DELAY_S: Final = 60.0
-MAX_UNREADABLE_S: Final = 86_400
+MAX_UNREADABLE_S: Final = 2 * 3600
 """For this long, a job whose arguments do not match the code waits for a worker with other code."""
 
 
@@ -123,7 +123,7 @@ class JobRunner:
         held.extendleft(reversed(blocked))
 
     def _start(self, job: TakenJob, pool: ActivityPool) -> None:
-        record, options, job_id = job.record, job.function.options, job.id.decode(errors="replace")
+        record, options, job_id = job.record, job.function.options, public_function_id(job.id)
         if record.attempts >= (options.attempts or inf):  # A worker without the function has counted the last one.
             self._slots.release(job)
             self._report(job, replace(record, error=record.error or WORKER_LOST), None)
@@ -233,4 +233,4 @@ def _item_of(job: TakenJob) -> KeyValue:
 
 
 def _describe(job: TakenJob) -> str:
-    return f"job {job.id.decode(errors='replace')} of queue {job.policy.name!r} ({job.record.function})"
+    return f"job {public_function_id(job.id)} of queue {job.policy.name!r} ({job.record.function})"

@@ -275,7 +275,7 @@ def test_purge_asks_on_a_terminal(operator: Operator, answer: str, left: int) ->
 def test_submit_stores_an_unchecked_call(operator: Operator) -> None:
     options = "--at", "2100-01-01T08:00+08:00", "--priority=-3", "--dedup-id", "a"
     job_id = operator.json("submit", "q", "send", '{"total": 0.10000000000000000001}', *options)["id"]
-    assert job_id.startswith("102/") and operator.text("submit", "q", "send", *options) == f"{job_id}\n"
+    assert job_id.startswith("102-") and operator.text("submit", "q", "send", *options) == f"{job_id}\n"
     assert [job.value for job in operator.worker.read("later/")] == [
         b'{"function":"send","arguments":{"total":0.10000000000000000001},"ready_ms":4102444800000,'
         b'"attempts":0,"losses":0,"unchecked":true}'

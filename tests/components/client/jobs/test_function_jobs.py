@@ -11,11 +11,13 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
 import quorate
 from quorate import JobStatus
+from quorate.client.jobs.function_job import public_function_id, stored_function_id
 from tests.support.cli.runner import invoke_cli
 from tests.support.client.function_jobs import ManualWorker, add_tax, log_in, send_receipt
 from tests.support.client.recipe_helpers import in_threads
@@ -132,7 +134,7 @@ def test_cancel_removes_the_job_and_wakes_a_waiter(
         assert job.cancel() and job.cancel()
     assert job.status() is JobStatus.CANCELLED
     [marker] = worker.read("")
-    assert marker.key.endswith(f"/outcome/{job.id}".encode()) and marker.lease
+    assert marker.key.endswith(b"/outcome/" + stored_function_id(job.id)) and marker.lease
 
 
 def test_cancel_and_take_exclude_each_other(queue: quorate.Queue, worker: ManualWorker) -> None:
@@ -170,7 +172,7 @@ def test_delays_and_times_end_at_the_right_moment(queue: quorate.Queue, clock: C
 
 def test_jobs_are_ordered_by_priority_and_submission(queue: quorate.Queue, worker: ManualWorker) -> None:
     ids = [queue.options(priority=priority).submit(send_receipt, "1").id for priority in (0, -99, 99, 0)]
-    assert [job.key.decode().partition("/waiting/")[2] for job in worker.read("waiting/")] == [
+    assert [public_function_id(job.key.partition(b"/waiting/")[2]) for job in worker.read("waiting/")] == [
         ids[index] for index in (2, 0, 3, 1)
     ]
 
@@ -182,6 +184,17 @@ def test_duplicate_gets_the_handle_of_the_original(queue: quorate.Queue, worker:
     assert queue.counts() == (1, 1, 0, 0) and len(worker.read("delayed/")) == 1
     assert original.cancel()
     assert queue.options(dedup_id=7).submit(send_receipt, "3").status() is JobStatus.CANCELLED
+
+
+def test_each_function_has_its_own_deduplication_ids(queue: quorate.Queue) -> None:
+    receipt = queue.options(dedup_id="order-1").submit(send_receipt, "1")
+    tax = queue.options(dedup_id="order-1").submit(add_tax, Decimal(1))
+    assert receipt.id != tax.id and queue.counts().waiting == 2
+
+
+def test_job_id_fits_into_a_url(queue: quorate.Queue) -> None:
+    job_id = queue.submit(send_receipt, "1").id
+    assert quote(job_id, safe="") == job_id and queue.job(job_id).status() is JobStatus.WAITING
 
 
 @pytest.mark.parametrize(
@@ -213,7 +226,7 @@ def test_invalid_call_adds_nothing(queue: quorate.Queue) -> None:
             submit(*call)
     with pytest.raises(ValueError, match="262144 at most"):
         submit(send_receipt, "x" * (256 << 10))
-    for job_id in ["", "099/", "../waiting", 5, "099/000000000000001-0a1b2c3d-00\n"]:
+    for job_id in ["", "099/", "../waiting", 5, "099-000000000000001-0a1b2c3d-00\n"]:
         with pytest.raises(ValueError, match="not the ID of a job"):
             queue.job(job_id)  # type: ignore[arg-type]
     assert queue.counts() == (0, 0, 0, 0)

@@ -83,7 +83,7 @@ class JobChecker:
                 elif kind == b"workers":
                     self._sessions.pop(path[0], None)
                 elif kind not in (b"", b"dedup", b"delayed"):
-                    job_id = b"/".join(path[-2:]).decode()
+                    job_id = b"-".join(path[-2:]).decode()
                     if change.version:
                         added[job_id] = [kind, *path], change.value
                     else:

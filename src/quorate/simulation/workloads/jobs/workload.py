@@ -80,8 +80,8 @@ class JobClients:
             if dedup_id is None:
                 self._submitted[handle.id] = queue, number
             else:
-                world.coverage["jobs deduplicated"] += (queue, dedup_id) in self._originals
-                original = self._originals.setdefault((queue, dedup_id), job.id)
+                world.coverage["jobs deduplicated"] += (f"{queue}/{function}", dedup_id) in self._originals
+                original = self._originals.setdefault((f"{queue}/{function}", dedup_id), job.id)
                 checker.require(original == job.id, "deduplication", job, f"duplicates job {original}")
             if random.random() < 0.05:
                 await asyncio.sleep(random.choice((0, 0.02, 0.2)))
