@@ -181,8 +181,8 @@ class JobUpkeep:
         due_s = (self.next_due_ms - self._policy.now_ms()) / 1000 if self.next_due_ms else POLL_INTERVAL_S
         return min(max(due_s, 0), POLL_INTERVAL_S)
 
-    async def wait_for_job(self, revision: int, timeout_s: float) -> int:
-        """Wait until a job is added after `revision`, and return that job's revision, or 0 after the timeout."""
+    async def wait_for_job(self, revision: int, timeout_s: float) -> None:
+        """Wait until a job is added after `revision`, or until the timeout."""
         request = WatchCreateRequest(
             key=self._waiting_prefix,
             range_end=prefix_range_end(self._waiting_prefix),
@@ -195,10 +195,9 @@ class JobUpkeep:
                 async with asyncio.timeout(timeout_s):
                     async for response in watch:
                         if response.events:
-                            return response.events[0].kv.mod_revision
+                            return
         finally:
             watch.cancel()
-        return 0
 
 
 def limit_to_txn_size(jobs: Sequence[KeyValue]) -> list[KeyValue]:
