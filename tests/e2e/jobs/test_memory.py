@@ -94,7 +94,10 @@ def test_memory_is_flat_at_full_speed(
     print(f"{submitted[-1] / DURATION_S:.0f} jobs/s with a quota of {quota >> 20} MiB")
     assert worker.log_text().count(READY) == 1
     middle, last = slice(SAMPLES // 3, 2 * SAMPLES // 3), slice(2 * SAMPLES // 3, None)
-    # A node grows until its history is compacted. Each job is stored twice: when it is added, and when it is taken.
-    assert 2 * len(PAYLOAD) * submitted[middle.stop] > quota, "the run was too short to fill the history"
-    for name, sizes in sizes_mib.items():
-        assert max(sizes[last]) <= 1.1 * max(sizes[middle]) + 2, f"{name} grows"
+    grown = {name for name, sizes in sizes_mib.items() if max(sizes[last]) > 1.1 * max(sizes[middle]) + 2}
+    assert not grown & {"worker", "child"}
+    # A node grows until compaction begins, at three quarters of the quota. Each job is stored when it is added and
+    # when it is taken, and a key has an overhead of 256 bytes.
+    history_bytes = 2 * (len(PAYLOAD) + 256) * submitted[middle.stop]
+    assert history_bytes > quota * 3 // 4, "the run was too short to fill the nodes' history"
+    assert not grown
