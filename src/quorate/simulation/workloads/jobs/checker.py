@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 from itertools import groupby
+from types import MappingProxyType
 from typing import Any, Final
 
 from quorate.client.jobs.function_job import CANCELLED, PREFETCHED, FunctionRecord, decode_record
@@ -21,12 +22,14 @@ from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.workloads.jobs.functions import FUNCTIONS, PERIOD_S, TICK, TIMEOUT_S, Run, Worker
 
 PENDING: Final = ("waiting", "later", "taken")
-_NEXT_STATES: Final = {
-    "new": ("waiting", "later"),
-    "waiting": ("taken", "cancelled"),
-    "later": ("waiting", "cancelled"),
-    "taken": ("waiting", "later", "dead", "succeeded", "deleted"),
-}
+_NEXT_STATES: Final = MappingProxyType(
+    {
+        "new": ("waiting", "later"),
+        "waiting": ("taken", "cancelled"),
+        "later": ("waiting", "cancelled"),
+        "taken": ("waiting", "later", "dead", "succeeded", "deleted"),
+    }
+)
 
 
 @dataclass(slots=True, eq=False)

@@ -120,16 +120,17 @@ def _define(name: str, attempts: int, **options: Any) -> Callable[..., Any]:
     return activity(name=name, attempts=attempts, backoff=Backoff(0.05, 0.4), timeout=TIMEOUT_S, **options)(function)
 
 
-_OPTIONS: Final[tuple[dict[str, Any], ...]] = (
-    {"name": "fast", "attempts": 3},
-    {"name": "slow", "attempts": 2},
-    {"name": "uneven", "attempts": 4},
-    {"name": "once", "attempts": 1},
-    {"name": "limited", "attempts": 3, "concurrency": 2},
-    {"name": "kept", "attempts": 2, "keep_result": 86_400},
-    {"name": "rare", "attempts": 2},
+FUNCTIONS: Final = MappingProxyType(
+    {
+        "fast": _define("fast", 3),
+        "slow": _define("slow", 2),
+        "uneven": _define("uneven", 4),
+        "once": _define("once", 1),
+        "limited": _define("limited", 3, concurrency=2),
+        "kept": _define("kept", 2, keep_result=86_400),
+        "rare": _define("rare", 2),
+    }
 )
-FUNCTIONS: Final = MappingProxyType({options["name"]: _define(**options) for options in _OPTIONS})
 """Only some workers have the function `rare`."""
 TICK: Final = periodic(
     f"*/{PERIOD_S} * * * * *", queue=QUEUES[0], arguments={"number": 0, "action": "return", "duration_s": 0.01}
