@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import time
 from collections import Counter
@@ -153,7 +154,8 @@ def test_two_workers_submit_each_periodic_job_once_and_merge_missed_times(
     address: str, client: quorate.Client, start_worker: StartWorker, journal: Journal
 ) -> None:
     def submitted_times() -> list[int]:
-        return [int(item.key.rpartition("@")[2]) for item in client.scan(jobs_prefix("ticks") + "dedup/")]
+        keys = " ".join(item.key for item in client.scan(jobs_prefix("ticks") + "dedup/"))
+        return [int(seconds) for seconds in re.findall(r"tick@(\d+)", keys)]
 
     workers = [start_worker(address, "-q", "ticks", variables={"TICK_JOURNAL": journal.path}) for _ in range(2)]
     for worker in workers:

@@ -7,7 +7,7 @@ import ctypes
 import json
 import os
 import signal
-import time
+import threading
 from datetime import timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -18,6 +18,11 @@ import quorate
 FAST = quorate.Backoff(0.01, 0.01)
 HOUR_S = 3600
 POLL_S = 0.02
+
+
+def pause(seconds: float) -> None:
+    """Stand in for a job's work, or wait between polls. Importing `cluster.pause` would slow down every child."""
+    threading.Event().wait(seconds)
 
 
 class Event(NamedTuple):
@@ -60,9 +65,9 @@ class Journal:
 def work(path: str, label: str, seconds: float = 0, is_gated: bool = False) -> None:
     journal = Journal(path)
     journal.record("start", label)
-    time.sleep(seconds)
+    pause(seconds)
     while is_gated and not journal.is_gate_open():
-        time.sleep(POLL_S)
+        pause(POLL_S)
     journal.record("end", label)
 
 
@@ -137,7 +142,7 @@ def crash(path: str, label: str) -> None:
 def kill_worker(path: str, label: str) -> None:
     Journal(path).record("start", label)
     os.kill(os.getppid(), signal.SIGKILL)
-    time.sleep(HOUR_S)
+    pause(HOUR_S)
 
 
 @quorate.activity(attempts=2, backoff=FAST, timeout=0.3)
