@@ -16,9 +16,14 @@ import pytest
 
 import quorate
 from quorate.client.async_client import AsyncClient
-from quorate.client.jobs.function_job import PREFETCHED, FunctionRecord, decode_record
+from quorate.client.etcd.errors import OutcomeUnknown
+from quorate.client.jobs.function_job import PREFETCHED, FunctionRecord, decode_record, public_function_id
+from quorate.client.jobs.job import job_id_of
+from quorate.client.shared.exactly_once import ExactlyOnceCommitter
 from quorate.client.worker.backlog import Backlog
 from quorate.client.worker.worker import JobWorker, WorkerSettings
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import KeyValue, PutRequest, RequestOp
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.supervision.supervisor import WorkerOptions
@@ -119,7 +124,7 @@ class World:
             self._revision = item.mod_revision
             kind, *path = item.key.decode().partition("/functions/")[2].split("/")
             if kind in ("waiting", "later", "taken", "dead"):
-                key, state = (item.mod_revision, "/".join(path[-2:])), kind if item.version else "deleted"
+                key, state = (item.mod_revision, "-".join(path[-2:])), kind if item.version else "deleted"
                 is_prefetched = state == "taken" and PREFETCHED in item.key
                 changes[key] = Change(self.simulation.now_s, *key, state, is_prefetched, decode_record(item.value))
         self.changes += changes.values()
@@ -352,3 +357,39 @@ def test_job_that_has_timed_out_stays_claimed_until_it_has_ended(world: World) -
     world.sleep(4)
     *_, taken, dead = world.history(job)
     assert dead.state == "dead" and dead.at_s - taken.at_s >= 3
+
+
+def test_batch_claim_keeps_a_job_that_appears_between_its_candidates(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit, inserted = ExactlyOnceCommitter.commit, list[str]()
+
+    async def insert_first(self: ExactlyOnceCommitter, changes: Any = (), conditions: Any = (), *rest: Any) -> Any:
+        if not inserted and any(each.range_end and each.target == each.MOD for each in conditions):
+            key = conditions[1].key + b"0"
+            inserted.append(public_function_id(job_id_of(KeyValue(key=key))))
+            await commit(self, [RequestOp(request_put=PutRequest(key=key, value=changes[1].request_put.value))])
+        return await commit(self, changes, conditions, *rest)
+
+    monkeypatch.setattr(ExactlyOnceCommitter, "commit", insert_first)
+    job_ids = world.submit(timed, *[(0.001,)] * 100)
+    world.start_worker(32)
+    world.wait_for(job_ids)
+    world.wait_for(inserted)
+    assert inserted and sorted(job_id for job_id, _ in world.starts) == sorted([*job_ids, *inserted])
+
+
+def test_jobs_of_a_claim_with_an_unknown_outcome_are_recovered(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    commit, lost = ExactlyOnceCommitter.commit, list[object]()
+
+    async def lose_response(self: ExactlyOnceCommitter, changes: Any = (), *rest: Any) -> Any:
+        result = await commit(self, changes, *rest)
+        if not lost and any(b"/taken/" in each.request_put.key for each in changes):
+            lost.append(result)
+            raise OutcomeUnknown("the response was lost; then the quota was full", EtcdError.NO_SPACE)
+        return result
+
+    monkeypatch.setattr(ExactlyOnceCommitter, "commit", lose_response)
+    world.start_worker(4)
+    world.wait_for(world.submit(timed, (0.001,)))
+    assert lost and len(world.starts) == 1

@@ -183,13 +183,13 @@ def test_prefetched_jobs_return_if_their_function_becomes_slow(
     assert [start.attempt for start in journal.events("start")] == [1] * 300
 
 
-def test_job_with_other_parameters_waits_uncounted_for_a_day(
+def test_job_with_other_parameters_waits_uncounted_for_two_hours(
     client: quorate.Client, queue: quorate.Queue, worker: Worker
 ) -> None:
     job = queue.submit(next_release.add_tax, Decimal(1), "de")
     assert "country" in worker.wait_for_log(f"job {job.id} of queue 'default' (add_tax) cannot start, retrying")
 
-    def age_by_a_day() -> bool:
+    def age_by_two_hours() -> bool:
         for item in client.scan(jobs_prefix("default") + "later/"):
             record = json.loads(item.value)
             assert record["attempts"] == 0
@@ -200,7 +200,7 @@ def test_job_with_other_parameters_waits_uncounted_for_a_day(
                 break
         return False
 
-    eventually(age_by_a_day, "the job is delayed")
+    eventually(age_by_two_hours, "the job is delayed")
     with pytest.raises(quorate.JobFailed, match="country"):
         job.wait(WAIT_S)
 

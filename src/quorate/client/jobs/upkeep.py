@@ -28,6 +28,7 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     TxnRequest,
     WatchCreateRequest,
 )
+from quorate.net.wire.queue_stats import count_by_session, due_end, due_ms, read_directory
 
 MAX_TXN_BYTES: Final = 1 << 20
 """The maximum size of the jobs in one transaction. etcd accepts requests of up to 1.5 MiB."""
@@ -52,11 +53,7 @@ class JobUpkeep:
         self._waiting_prefix = policy.waiting_key(b"")
         self._delayed_prefix = policy.root + b"later/"
         self._taken_prefix = policy.root + b"taken/"
-        self.read_next_due_op = RequestOp(
-            request_range=RangeRequest(
-                key=self._delayed_prefix, range_end=prefix_range_end(self._delayed_prefix), limit=1, keys_only=True
-            )
-        )
+        self.read_next_due_op = RequestOp(request_range=read_directory(self._delayed_prefix, limit=1, keys_only=True))
         self.next_due_ms = 0
         """When the earliest delayed job is due, in Unix milliseconds, or 0 if there is none."""
         self._searched_until = self._searched_min_id = b""
@@ -69,7 +66,7 @@ class JobUpkeep:
     def is_due(self, response: ResponseOp) -> bool:
         """Record the response to `read_next_due_op`, and return whether a delayed job is due."""
         jobs = response.response_range.kvs
-        self.next_due_ms = int(jobs[0].key.removeprefix(self._delayed_prefix).split(b"/")[0]) if jobs else 0
+        self.next_due_ms = due_ms(jobs[0].key) if jobs else 0
         return bool(jobs) and self.next_due_ms <= self._policy.now_ms()
 
     async def move_due(self, candidates: Sequence[KeyValue]) -> None:
@@ -78,7 +75,7 @@ class JobUpkeep:
         If a caller's time runs out first, move only the most urgent of the remaining ones. The previous search for them
         is continued if it shows that the waiting `candidates` are more urgent than the jobs that it left.
         """
-        key, range_end = self._delayed_prefix, self._delayed_prefix + b"%015d/" % (self._policy.now_ms() + 1)
+        key, range_end = self._delayed_prefix, due_end(self._policy.root, self._policy.now_ms())
         etcd, limit = self._context.etcd, TAKE_BATCH_SIZE
         backoff = etcd.backoff()
         while not self._is_out_of_time():
@@ -140,11 +137,8 @@ class JobUpkeep:
         if now_s - self._last_recovery_s < consumers * POLL_INTERVAL_S:
             return
         self._last_recovery_s = now_s
-        read_taken = RangeRequest(
-            key=self._taken_prefix, range_end=prefix_range_end(self._taken_prefix), keys_only=True
-        )
-        keys = (await self._context.etcd.range(read_taken)).kvs
-        session_ids = [*dict.fromkeys(job.key.removeprefix(self._taken_prefix).split(b"/")[0] for job in keys)]
+        taken = await self._context.etcd.range(read_directory(self._taken_prefix, keys_only=True))
+        session_ids = [*count_by_session(self._policy.root, taken)]
         self._worker_count = max(len(session_ids), 1)
         for offset in range(0, len(session_ids), TAKE_BATCH_SIZE):
             reads = [self._read_orphans_op(each) for each in session_ids[offset : offset + TAKE_BATCH_SIZE]]
@@ -173,7 +167,7 @@ class JobUpkeep:
             result=Compare.EQUAL,
             create_revision=0,
         )
-        jobs = RangeRequest(key=taken_prefix, range_end=prefix_range_end(taken_prefix))
+        jobs = read_directory(taken_prefix)
         return RequestOp(request_txn=TxnRequest(compare=[has_ended], success=[RequestOp(request_range=jobs)]))
 
     def next_check_s(self) -> float:

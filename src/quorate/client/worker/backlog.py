@@ -3,8 +3,8 @@
 **Skipped jobs.** Normally, each page starts at the head of the queue. While the worker skips jobs behind closed gates
 (see `slots`), a cursor moves past them, and each gate remembers its first job, to which the worker returns when the
 gate opens. The head is still read every 50 ms for urgent jobs. A job that appears between the head and the cursor is
-found by the next full pass. Passes start every second, but take at most a tenth of the time. A search
-for the next job is never restarted, because it could then fail forever while other queues keep the worker busy.
+found by the next full pass. Passes start every second, but take at most a tenth of the time. A search for the next job
+is never restarted, because it could then fail forever while other queues keep the worker busy.
 
 **Contention.** A claim fails if another worker has taken one of its jobs. Each such conflict doubles the worker's
 *contention*, which decays with time. The worker then chooses at random among that many batches of the same priority. If
@@ -14,8 +14,9 @@ the page has too few jobs for that, it pauses instead.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass, field
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final
 
 from quorate.client.jobs.function_job import FunctionPolicy, decode_record
 from quorate.client.jobs.upkeep import MAX_TXN_BYTES, JobUpkeep
@@ -27,6 +28,7 @@ from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RangeResponse
 
 LOG: Final = get_logger("quorate.worker")
 MAX_PAGE: Final = 100
+MIN_RANGE: Final = 16
 HEAD_INTERVAL_S: Final = 0.05
 MIN_PASS_INTERVAL_S: Final = 1.0
 MAX_CONTENTION: Final = 128
@@ -35,14 +37,22 @@ PAUSE_PER_CONTENTION_S: Final = 0.002
 MAX_REPORTED_FUNCTIONS: Final = 100
 
 
-class _Choice(NamedTuple):
+@dataclass(slots=True)
+class Choice:
     """The result of offering the jobs of a page to the worker's slots, in order."""
 
-    chosen: list[tuple[TakenJob, KeyValue]]
-    first_skipped: dict[Gate, bytes]
-    stop_key: bytes | None
+    chosen: list[tuple[TakenJob, KeyValue]] = field(default_factory=list)
+    first_skipped: dict[Gate, bytes] = field(default_factory=dict)
+    stop_key: bytes | None = None
     """The first job that was neither chosen nor skipped."""
-    needs_free_slot: bool
+    needs_free_slot: bool = False
+
+    @property
+    def is_range(self) -> bool:
+        """Whether the claim should delete a range, because there are many jobs and none was skipped before the last."""
+        return len(self.chosen) >= MIN_RANGE and all(
+            key > self.chosen[-1][1].key for key in self.first_skipped.values()
+        )
 
 
 class Backlog:
@@ -115,23 +125,21 @@ class Backlog:
         read = RangeRequest(key=self._page_start, range_end=prefix_range_end(self._head), limit=max(limit, 1))
         return RequestOp(request_range=read)
 
-    def choose(
-        self, page: RangeResponse, revision: int, max_count: int, now_s: float
-    ) -> tuple[list[tuple[TakenJob, KeyValue]], bool]:
-        """Reserve room for jobs of the latest page. Also return whether the next job must wait for a free slot."""
+    def choose(self, page: RangeResponse, revision: int, max_operations: int, now_s: float) -> Choice:
+        """Reserve room for as many jobs of the latest page as `max_operations` can claim."""
         items, searched_pages, self.searched_pages = page.kvs[:], self.searched_pages, 0
         if items:
             self._job_bytes = max(len(items[0].value), len(items[-1].value), 1)
         if self._contention_at(now_s) >= 2 and not self._first_skipped and len(items) > self._batch_size:
             offset = self._random.randrange(0, len(items) // self._batch_size) * self._batch_size
             rank_end = len(self._head) + 3
-            if offset and items[offset].key[:rank_end] == items[0].key[:rank_end]:
-                chosen, _, _, is_full = self._reserve(items[offset:], max_count)
-                if chosen:
-                    return chosen, is_full
-        chosen, skipped, stop_key, is_full = self._reserve(items, max_count)
+            has_same_rank = items[offset].key[:rank_end] == items[0].key[:rank_end]
+            if offset and has_same_rank and (choice := self._reserve(items[offset:], max_operations)).chosen:
+                return choice
+        choice = self._reserve(items, max_operations)
+        chosen, skipped = choice.chosen, choice.first_skipped
         # A claim can fail, so the cursor passes a chosen job only once that job has disappeared.
-        position = chosen[0][1].key if chosen else stop_key
+        position = chosen[0][1].key if chosen else choice.stop_key
         if position is not None:
             self.exhausted.clear()
         elif page.more:
@@ -147,31 +155,33 @@ class Backlog:
         if skipped and self._page_start == self._head:
             self._head_read_s = now_s
         self._advance(position, skipped)
-        return chosen, is_full
+        return choice
 
-    def _reserve(self, items: list[KeyValue], max_count: int) -> _Choice:
-        chosen: list[tuple[TakenJob, KeyValue]] = []
-        skipped: dict[Gate, bytes] = {}
-        size, policy, reserve = 0, self.policy, self._slots.reserve
+    def _reserve(self, items: list[KeyValue], max_operations: int) -> Choice:
+        choice, size, max_count = Choice(), 0, max_operations - 1
+        chosen, policy, reserve = choice.chosen, self.policy, self._slots.reserve
         for item in items:
             value = item.value
             size += len(value)
             if len(chosen) >= max_count or (chosen and size > MAX_TXN_BYTES):
-                return _Choice(chosen, skipped, item.key, False)
+                choice.stop_key = item.key
+                return choice
             record = decode_record(value)
             result = reserve(policy, record)
             if isinstance(result, TakenJob):
                 chosen.append((result, item))
             elif result is None:
                 self._batch_size = max(len(chosen), self._batch_size // 2, 1)
-                return _Choice(chosen, skipped, item.key, True)
+                choice.stop_key, choice.needs_free_slot = item.key, True
+                return choice
             else:
-                skipped.setdefault(result, item.key)
+                choice.first_skipped.setdefault(result, item.key)
+                max_count = max_operations // 2  # Each job may now need its own deletion.
                 if result is SharedGate.UNKNOWN_FUNCTION:
                     self._report_unknown(record.function)
         if len(items) >= self._batch_size:
             self._batch_size = min(2 * self._batch_size, MAX_PAGE)
-        return _Choice(chosen, skipped, None, False)
+        return choice
 
     def _advance(self, position: bytes, skipped: dict[Gate, bytes]) -> None:
         """Record that the page had only skipped jobs before `position`."""

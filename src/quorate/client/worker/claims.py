@@ -34,23 +34,32 @@ def delete_ops(finished: list[TakenJob]) -> tuple[list[RequestOp], int]:
     return operations, start
 
 
-def claim_txn(chosen: Sequence[tuple[TakenJob, KeyValue]], session_id: bytes, first_number: int) -> TxnRequest:
+def claim_txn(
+    chosen: Sequence[tuple[TakenJob, KeyValue]], session_id: bytes, first_number: int, *, is_range: bool
+) -> TxnRequest:
     """Give the jobs their keys and numbers, and return the conditions and changes that take all of them or none.
 
-    The numbers are below `first_number + 2 * MAX_OPERATIONS`.
+    The numbers are below `first_number + 2 * MAX_OPERATIONS`. With `is_range`, the jobs must have been adjacent. One
+    deletion then removes them, unless another job has appeared between them, which saves the nodes much work.
     """
     root = chosen[0][0].policy.root
     id_start, prefix = len(root + b"waiting/"), root + b"taken/%b/%d" % (session_id, first_number)
     prefixes, numbers = (prefix + b"/", prefix + PREFETCHED + b"/"), [first_number, first_number + MAX_OPERATIONS]
     txn = TxnRequest()
     add_compare, add_change = txn.compare.add, txn.success.add
+    if is_range:
+        first, end = chosen[0][1].key, chosen[-1][1].key + b"\0"
+        newest = max(item.mod_revision for _, item in chosen)
+        add_compare(key=first, range_end=end, target=Compare.MOD, result=Compare.LESS, mod_revision=newest + 1)
+        add_change(request_delete_range=DeleteRangeRequest(key=first, range_end=end))
     for job, item in chosen:
         key, kind = item.key, job.prefetch_us > 0
         job.id = key[id_start:]
         job.key, job.number = prefixes[kind] + job.id, numbers[kind]
         numbers[kind] += 1
         add_compare(key=key, target=Compare.MOD, mod_revision=item.mod_revision)
-        add_change().request_delete_range.key = key
+        if not is_range:
+            add_change().request_delete_range.key = key
         put = add_change().request_put
         put.key, put.value = job.key, item.value
     return txn

@@ -17,6 +17,7 @@ from quorate.client.jobs.upkeep import MAX_TXN_BYTES
 from quorate.client.kv.expiry import ExpiryLeases
 from quorate.client.shared.context import ClientContext
 from quorate.common.text import get_logger
+from quorate.errors import Unavailable
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import RequestOp, TxnRequest
 
@@ -98,6 +99,8 @@ class MoveWriter:
                         move.operation.request_txn.success[-1].request_put.lease = leases[move.leases]
                 request = TxnRequest(success=[move.operation for move in moves])
                 await self._etcd.read(self._etcd.txn, request)  # It is as safe to resend as a read.
+            except Unavailable:
+                await backoff.sleep()
             except EtcdClientError as error:
                 if error.error in STORAGE_ERRORS:
                     return False

@@ -24,15 +24,15 @@ from quorate.client.etcd.errors import STORAGE_ERRORS, EtcdClientError
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import CommitResult, SessionEnded
 from quorate.client.shared.session import Session
-from quorate.client.worker.backlog import LOG, Backlog
+from quorate.client.worker.backlog import LOG, Backlog, Choice
 from quorate.client.worker.claims import MAX_OPERATIONS, claim_txn, delete_ops
 from quorate.client.worker.execution import JobRunner
 from quorate.client.worker.moves import MoveWriter
 from quorate.client.worker.periodic import submit_next_run
-from quorate.client.worker.slots import PREFETCH_US, Slots, TakenJob
+from quorate.client.worker.slots import PREFETCH_US, Slots
 from quorate.common.retry_policy import RetryPolicy
 from quorate.errors import CannotStart, LockLost, NotAcquired, OutcomeUnknown, QuorateError, Unavailable
-from quorate.net.wire.etcd.etcd_pb2 import KeyValue, PutRequest, RangeResponse, RequestOp, TxnRequest
+from quorate.net.wire.etcd.etcd_pb2 import PutRequest, RangeResponse, RequestOp, TxnRequest
 from quorate.objects.protocol.messages import Catalogue, JobSchedule
 from quorate.objects.supervision.activity_pool import ActivityPool
 from quorate.objects.supervision.supervisor import Spawn, WorkerOptions, spawn_subprocess
@@ -326,11 +326,11 @@ class JobWorker:
         """Delete finished jobs, claim jobs of the page, and return the next page."""
         now_s, etcd = self._loop.time(), self._context.etcd
         operations, deleted_count = delete_ops(self._runner.finished)
-        chosen = self._choose(page, (MAX_OPERATIONS - len(operations)) // 2, now_s)
+        choice = self._choose(page, MAX_OPERATIONS - len(operations), now_s)
         if (backlog := self._next_backlog(now_s)) is not None:
             operations.append(backlog.read_op(now_s))
-        if page is not None and chosen:
-            commit = await self._claim(page.backlog, chosen, operations)
+        if page is not None and choice.chosen:
+            commit = await self._claim(page.backlog, choice, operations)
         elif operations:
             response = await etcd.read(etcd.txn, TxnRequest(success=operations))  # Deletions are safe to resend.
             commit = CommitResult(True, response.header.revision, response.responses)
@@ -342,29 +342,30 @@ class JobWorker:
             page.backlog.on_conflict(read, self._loop.time())
         return None if backlog is None or read is None else _Page(backlog, read, commit.revision)
 
-    def _choose(self, page: _Page | None, max_count: int, now_s: float) -> list[tuple[TakenJob, KeyValue]]:
+    def _choose(self, page: _Page | None, max_operations: int, now_s: float) -> Choice:
         if page is None or not self._may_take() or page.backlog.paused_until_s > now_s:
-            return []
-        chosen, is_full = page.backlog.choose(page.response, page.revision, max_count, now_s)
+            return Choice()
+        choice = page.backlog.choose(page.response, page.revision, max_operations, now_s)
+        chosen, is_full = choice.chosen, choice.needs_free_slot
         self._changed.set()
         # Prefetched jobs make room again before the write returns, so the next page is worth reading.
         self._is_full = is_full and not any(job.prefetch_us for job, _ in chosen)
         if chosen or not (is_full or page.backlog.searched_pages % PAGES_PER_TURN):
             self._backlogs.remove(page.backlog)
             self._backlogs.append(page.backlog)
-        return chosen
+        return choice
 
-    async def _claim(
-        self, backlog: Backlog, chosen: list[tuple[TakenJob, KeyValue]], operations: list[RequestOp]
-    ) -> CommitResult:
+    async def _claim(self, backlog: Backlog, choice: Choice, operations: list[RequestOp]) -> CommitResult:
         """Take all the jobs or none, and execute the other operations in either case."""
-        session, jobs, commit = self._session, [job for job, _ in chosen], None
+        session, jobs, commit = self._session, [job for job, _ in choice.chosen], None
         assert session is not None
-        txn = claim_txn(chosen, session.id, next(self._numbers))
+        txn = claim_txn(choice.chosen, session.id, next(self._numbers), is_range=choice.is_range)
         try:
             commit = await session.exactly_once.commit([*txn.success, *operations], txn.compare, operations)
-        except QuorateError:
+        except QuorateError as error:
             backlog.on_conflict(None, self._loop.time())  # A smaller claim may fit into a full quota.
+            if isinstance(error, OutcomeUnknown):  # Only the end of the session frees the jobs that it may have taken.
+                await session.close(f"a claim's outcome is unknown: {error}")
             raise
         finally:
             if commit is None or not commit.succeeded:
