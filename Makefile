@@ -1,7 +1,7 @@
 # To get started, use `make run` and `make test`.
 #
 # Both create a virtual environment in .venv on first use. Stamp files in it let later runs skip
-# the installation. To use another interpreter: make run PYTHON=/path/to/python3.12
+# the installation. To use another interpreter: make run PYTHON=/path/to/python3.15
 
 # This file must work with the make 3.81 and bash 3.2 of macOS. That make ignores .SHELLFLAGS.
 SHELL := /bin/bash -eu -o pipefail
@@ -11,9 +11,9 @@ SHELL := /bin/bash -eu -o pipefail
 # `python3` for the error message. The system Python comes first: distributions use profile-guided optimization, which
 # pyenv omits, so their builds run 10% to 33% faster.
 PYTHON ?= $(shell for headers in True False; do \
-	for python in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do \
+	for python in /usr/bin/python3 python3 python3.15; do \
 	"$$python" -c "import ensurepip, os, sys, sysconfig; header = os.path.join(sysconfig.get_path('include'), 'Python.h'); \
-		sys.exit(sys.version_info < (3, 11) or $$headers and not os.path.exists(header))" \
+		sys.exit(sys.version_info < (3, 15) or $$headers and not os.path.exists(header))" \
 		2>/dev/null && echo "$$python" && exit; \
 	done; done; echo python3)
 VENV := .venv
@@ -171,7 +171,7 @@ leader-stability: $(VENV)/.stamp-dev compile
 lock:
 	@# Installing would fail while the lock file contradicts pyproject.toml, so use the existing environment.
 	@[ -x $(BIN)/uv ] || $(MAKE) --no-print-directory $(VENV)/.stamp-dev
-	$(BIN)/uv pip compile pyproject.toml --quiet --all-extras --universal --python-version 3.11 --no-annotate \
+	$(BIN)/uv pip compile pyproject.toml --quiet --all-extras --universal --python-version 3.15 --no-annotate \
 		--custom-compile-command 'make lock' --output-file requirements-dev.txt $(ARGS)
 
 .PHONY: lint
@@ -232,9 +232,9 @@ REQUIREMENT_bench := .[dev,bench]
 REQUIREMENT_release := .[release]
 
 $(addprefix $(VENV)/.stamp-,run compile dev integration bench release): $(VENV)/.stamp-%: pyproject.toml requirements-dev.txt
-	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-		echo "Quorate needs Python 3.11 or newer; '$(PYTHON)' is $$("$(PYTHON)" --version 2>&1 || true)." >&2; \
-		echo "Choose another interpreter:  make $(MAKECMDGOALS) PYTHON=/path/to/python3.11" >&2; \
+	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null || { \
+		echo "Quorate needs Python 3.15 or newer; '$(PYTHON)' is $$("$(PYTHON)" --version 2>&1 || true)." >&2; \
+		echo "Choose another interpreter:  make $(MAKECMDGOALS) PYTHON=/path/to/python3.15" >&2; \
 		exit 1; }
 	@echo "Installing Quorate$(REQUIREMENT_$*:.%=%) into $(VENV) ..."
 	@"$(PYTHON)" scripts/install_venv.py $(VENV) '$(REQUIREMENT_$*)'

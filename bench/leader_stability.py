@@ -129,7 +129,7 @@ def sample_node(endpoint: str, *, reset: bool = True) -> NodeSample | None:
             admin_request(endpoint, "GET", "/metrics").decode(),
             stall_ms,
         )
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None
 
 

@@ -33,7 +33,7 @@ def add_once(client: quorate.Client, job_id: str, primes: int) -> bool:
                 t.put("primes/total", primes + (total.json() if total else 0))
                 t.put(f"primes/done/{job_id}", primes)
             return True
-        except (quorate.Conflict, quorate.OutcomeUnknown):
+        except quorate.Conflict, quorate.OutcomeUnknown:
             continue  # Another worker committed first, or the response was lost. The recorded ID makes a retry safe.
 
 

@@ -113,7 +113,7 @@ class Shop:
             try:
                 await buy()
                 group.bought += 1
-            except (OutOfStock, Broke):
+            except OutOfStock, Broke:
                 group.refused += 1
             finally:
                 self._in_flight -= 1
@@ -215,7 +215,7 @@ class Cluster:
             with urllib.request.urlopen(request, timeout=1) as response:
                 status = json.load(response)
             return {"node": node, "role": status["role"], "process": status["pid"]}
-        except (OSError, ValueError, LookupError):
+        except OSError, ValueError, LookupError:
             return {"node": node, "role": "down", "process": 0}
 
     def kill(self, role: str) -> None:

@@ -108,7 +108,7 @@ async def _read_words(reader: asyncio.StreamReader) -> list[str]:
     """Read one line and return its words, or an empty list if the connection is closed."""
     try:
         return (await reader.readuntil(b"\n")).decode().split()
-    except (asyncio.IncompleteReadError, OSError):
+    except asyncio.IncompleteReadError, OSError:
         return []
 
 

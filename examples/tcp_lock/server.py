@@ -111,7 +111,7 @@ class LockServer:
     async def handle(self, connection: Connection) -> None:
         try:
             await connection.serve()
-        except (OSError, quorate.NodeStopped):
+        except OSError, quorate.NodeStopped:
             pass  # The session is closed below, or its lease expires.
         finally:
             connection.writer.close()
@@ -124,7 +124,7 @@ class LockServer:
         while True:
             try:
                 await self.locks.submit(command, *args)
-            except (quorate.Refused, quorate.OutcomeUnknown):
+            except quorate.Refused, quorate.OutcomeUnknown:
                 await asyncio.sleep(0.1)
             except quorate.NodeStopped:
                 return  # The lease will expire.
@@ -162,7 +162,7 @@ class LockServer:
             if alive:
                 try:
                     expired = await self.locks.submit(Locks.renew, alive, self.lease_ms)
-                except (quorate.Refused, quorate.OutcomeUnknown):
+                except quorate.Refused, quorate.OutcomeUnknown:
                     continue
                 for session in expired:
                     if (connection := self.connections.get(session)) is not None and connection.has_session:
@@ -177,7 +177,7 @@ class LockServer:
             if leader_for_s * 1000 > self.lease_ms:
                 try:
                     await self.locks.submit(Locks.expire)
-                except (quorate.Refused, quorate.OutcomeUnknown):
+                except quorate.Refused, quorate.OutcomeUnknown:
                     continue
 
 

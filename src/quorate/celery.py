@@ -190,7 +190,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
         try:
             delay_s = self._send_if_due(entry)
             return float(self.max_interval if delay_s is None else delay_s)
-        except (QuorateError, OperationalError):
+        except QuorateError, OperationalError:
             raise
         except Exception:
             logger.exception("beat: Cannot schedule %s; trying again in %g s", entry.name, ENTRY_RETRY_DELAY_S)

@@ -57,7 +57,7 @@ class Views:
                 status = request(node, "POST", f"{key}/view", {}).status
             except ConnectionRefusedError:
                 continue
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 status = 504
             assert status in (200, 503, 504), status
             with self._lock:

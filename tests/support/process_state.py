@@ -14,7 +14,7 @@ def process_state(pid: int | str) -> str:
         return output.strip()[:1] or "gone"
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "gone"
 
 

@@ -297,6 +297,6 @@ def format_value(value: object, max_length: int = 40) -> str:
     """Format `value` as JSON for a message, truncated to `max_length` characters."""
     try:
         text = msgspec.json.encode(value).decode()
-    except (TypeError, ValueError, OverflowError, RecursionError, UnicodeEncodeError):
+    except TypeError, ValueError, OverflowError, RecursionError, UnicodeEncodeError:
         text = ascii(value)
     return text if len(text) <= max_length else text[: max_length - 3] + "..."

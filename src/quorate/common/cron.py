@@ -81,5 +81,5 @@ def _load_zone(name: str) -> tzinfo:
         return UTC
     try:
         return ZoneInfo(name)  # Falls back to the tzdata package if the system has no database.
-    except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
+    except ZoneInfoNotFoundError, ValueError, TypeError, OSError:
         raise ValueError(f"unknown time zone {name!r}: expected an IANA name such as 'Europe/Berlin'") from None

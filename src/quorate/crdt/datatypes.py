@@ -364,7 +364,7 @@ class Map(Mapping[K, V], CRDT):
 
     def get(self, key: K, default: Any = None) -> Any:
         """Return the value of a key that exists, and `default` otherwise."""
-        return self[key] if key in self else default  # noqa: SIM401
+        return self[key] if key in self else default
 
     def items(self) -> ItemsView[K, V]:
         """Return a view of the keys that exist, with their values."""

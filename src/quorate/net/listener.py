@@ -153,7 +153,7 @@ class Listener:
             with _borrow_socket(listener) as borrowed:
                 connection, _address = borrowed.accept()
             connection.setblocking(False)
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return 0
         except OSError as error:
             if self._log_throttle.should_log(None, "accept"):

@@ -100,5 +100,5 @@ def _try_read_identity(disk: Disk) -> Identity | None:
     """Return the stored identity, even if the directory is marked for quarantine, or None if it is unreadable."""
     try:
         return read_identity(disk, IDENTITY_FILE_NAME)
-    except (OSError, CorruptIdentityError, UnknownFormatError):
+    except OSError, CorruptIdentityError, UnknownFormatError:
         return None

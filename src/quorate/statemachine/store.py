@@ -296,7 +296,7 @@ class StateMachineStore(Generic[M]):
         return {"commands": self.applied_count}
 
 
-def _verified_chunks(header: bytes, state: bytes, verification: Iterator[int]) -> Generator[bytes, None, None]:
+def _verified_chunks(header: bytes, state: bytes, verification: Iterator[int]) -> Generator[bytes]:
     """Yield the header and the state, and raise `StateMachineFailed` if the state would not be restored identically.
 
     The log is compacted once all chunks have been written, so the snapshot must be known to be restorable by then.

@@ -372,7 +372,7 @@ class _NodeProcess:
             with closing(HTTPConnection(address.host, address.port, timeout=TIMEOUT_S)) as connection:
                 connection.request("GET", "/status", headers=headers)
                 status = json.load(connection.getresponse())
-        except (OSError, HTTPException, ValueError):
+        except OSError, HTTPException, ValueError:
             return {}
         for router in status.get("routers", ()):
             if router["frontend"].get("code_hash") == 0 and not router["schemas"]["refusal"]:

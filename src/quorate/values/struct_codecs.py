@@ -44,7 +44,7 @@ class AddedField:
         seen: dict[int, int] = {}
         try:
             encoded = msgspec.msgpack.encode(self._codec.encode(value, seen))
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             raise NotInLayout from None  # the layout that has the field reports the error with its path
         if encoded != self._encoded:
             raise NotInLayout

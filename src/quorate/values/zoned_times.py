@@ -41,5 +41,5 @@ def parse_zoned(value: Any) -> Any:
             if (local := instant.replace(tzinfo=zone, fold=fold)).utcoffset() == instant.utcoffset():
                 return local
         return instant.astimezone(zone)
-    except (LookupError, OSError, OverflowError):
+    except LookupError, OSError, OverflowError:
         raise ValueError(f"Unknown time zone `{match[2]}`, or a time outside its range") from None

@@ -164,7 +164,7 @@ def grpc_js(tmp_path_factory: pytest.TempPathFactory) -> Path:
     try:
         result = run(npm, "install", "--no-audit", "--no-fund", GRPC_JS, directory=directory, timeout_s=NPM_TIMEOUT_S)
         assert result.returncode == 0
-    except (AssertionError, subprocess.TimeoutExpired):
+    except AssertionError, subprocess.TimeoutExpired:
         report_missing(f"{GRPC_JS}, which npm could not fetch")
     return directory
 

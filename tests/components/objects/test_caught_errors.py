@@ -183,7 +183,7 @@ class Account(_Wallet):
             self._note(str(number))
         self.pay(30)
 
-    def _close(self, t: quorate.Transaction, other: "Account", notes: list[str]) -> None:
+    def _close(self, t: quorate.Transaction, other: Account, notes: list[str]) -> None:
         other.promise_gift()
         notes.append("closed")
         t.later().call(Account._ship, other.key)

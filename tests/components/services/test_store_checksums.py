@@ -143,7 +143,7 @@ def test_stores_with_different_snapshots_have_different_checksums(service: str) 
     for path, changed in variants([msgspec.msgpack.decode(chunk) for chunk in chunks]):
         try:
             replica = load(sample.create_store, map(msgspec.msgpack.encode, changed))
-        except (ValueError, AssertionError, msgspec.DecodeError, UnknownFormatError):
+        except ValueError, AssertionError, msgspec.DecodeError, UnknownFormatError:
             continue  # No replica can have this state.
         if [*replica.snapshot()] != chunks and not (service == "etcd" and path in LOCAL_ETCD_FIELDS):
             loaded_count += 1

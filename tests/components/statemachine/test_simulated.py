@@ -33,7 +33,7 @@ async def add_and_take(world: ClientWorld) -> None:
                             assert error.args == ("apples", 3)
                             world.coverage["sold out"] += 1
                             operation.fail()
-            except (quorate.Refused, quorate.OutcomeUnknown):
+            except quorate.Refused, quorate.OutcomeUnknown:
                 pass
             await asyncio.sleep(world.random.uniform(0.0, 0.1))
 

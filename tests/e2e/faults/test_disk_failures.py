@@ -294,7 +294,7 @@ def write_until_rejected(clients: list[Any], disks: list[SmallDisk]) -> dict[str
             if time.monotonic() > last_success_s + scaled(5):
                 return written
             pause(0.05)
-        except (ConnectionLoss, KazooTimeoutError):
+        except ConnectionLoss, KazooTimeoutError:
             last_success_s = time.monotonic()
     raise AssertionError("the disks are full, but writes still succeed")
 

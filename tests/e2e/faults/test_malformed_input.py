@@ -313,7 +313,7 @@ def test_client_that_never_reads_uses_bounded_memory(cluster: Cluster) -> None:
                 stalled.socket.sendall(request * 20)
                 sent += 20
                 peak_bytes[0] = max(peak_bytes[0], node.resident_bytes() - before_bytes)
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             pass
         # The node stops reading from the client, so the session expires and the connection is closed.
         node.wait_for_log("did not read its last replies")

@@ -207,7 +207,7 @@ def test_session_moves_to_another_node_only_with_its_password(cluster: Cluster) 
         # The old connection is notified that the session has moved, and is closed.
         try:
             code, _ = before.call(create_body(2, "/too-late", b""))
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             code = SESSION_MOVED
         assert code == SESSION_MOVED
         assert after.call(get_data_body(2, "/too-late"))[0] == NO_NODE

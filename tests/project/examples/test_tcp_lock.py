@@ -100,7 +100,7 @@ async def retry_until_success(operation: Callable[[], Any]) -> Any:
     while True:
         try:
             return await operation()
-        except (quorate.Refused, quorate.OutcomeUnknown):
+        except quorate.Refused, quorate.OutcomeUnknown:
             await asyncio.sleep(0.1)
 
 
@@ -125,7 +125,7 @@ async def use_lock(world: ClientWorld) -> None:
                     await locks.submit(Locks.unlock, session, "door")
                     operation.ok()
                 assert token > 0
-            except (quorate.Refused, quorate.OutcomeUnknown):
+            except quorate.Refused, quorate.OutcomeUnknown:
                 world.coverage["given up"] += 1
             await retry_until_success(lambda: locks.submit(Locks.close, session))  # noqa: B023 - awaited here
 

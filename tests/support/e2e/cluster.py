@@ -264,7 +264,7 @@ class Node(Process):
         """Return the JSON at `path` on the admin listener, or None if the node does not respond."""
         try:
             return json.loads(self.get(path, scaled(5)))
-        except (OSError, HTTPException, ValueError):
+        except OSError, HTTPException, ValueError:
             return None
 
     def status(self) -> NodeStatus | None:

@@ -21,7 +21,7 @@ def send(node: Node, listener: str, method: str, path: str, body: object = None,
             response = connection.getresponse()
             # A stream never ends.
             return response.status, response.read1() if response.length is None else response.read()
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return 0, b""
 
 

@@ -72,7 +72,7 @@ class ApiServer(Process):
         self.assert_running()
         try:
             return self.request("GET", "/readyz") == b"ok"
-        except (ApiError, OSError, HTTPException):
+        except ApiError, OSError, HTTPException:
             return False
 
     def helm_options(self) -> list[str]:

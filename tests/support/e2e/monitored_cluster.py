@@ -198,7 +198,7 @@ class MonitoredCluster:
                 connection.request(method, path, content, {"content-type": "application/json"})
                 response = connection.getresponse()
                 return response.status, response.read()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return 0, b""
 
     def write(
@@ -219,7 +219,7 @@ class MonitoredCluster:
         try:
             client.start(timeout_s)
             client.set_async("/", b"value").get(timeout=timeout_s)
-        except (KazooException, KazooTimeoutError):
+        except KazooException, KazooTimeoutError:
             return False
         finally:
             close_client(client)

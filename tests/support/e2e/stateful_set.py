@@ -187,5 +187,5 @@ def send_probe(pod: Container, container: Any, kind: str) -> bool:
         with closing(connection):
             connection.request("GET", request["path"], headers={"User-Agent": "kube-probe/1.34"})
             return 200 <= connection.getresponse().status < 400
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False

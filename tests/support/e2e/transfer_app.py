@@ -201,9 +201,9 @@ class TransferApp:
         try:
             yield transactions.append
             outcome = Outcome.COMMITTED
-        except (Refused, Declined, DBAPIError, ConnectionError):  # asyncpg's network errors are not always wrapped.
+        except Refused, Declined, DBAPIError, ConnectionError:  # asyncpg's network errors are not always wrapped.
             outcome = Outcome.ABORTED
-        except (OutcomeUnknown, Interrupt):
+        except OutcomeUnknown, Interrupt:
             outcome = Outcome.UNKNOWN
         for tx in transactions:
             assert tx.outcome is outcome, (tx.id, tx.outcome, outcome)

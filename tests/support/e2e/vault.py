@@ -46,7 +46,7 @@ class Vault(Process):
         try:
             with urllib.request.urlopen(request, timeout=scaled(30)) as response:
                 return json.load(response) if response.status == 200 else {"status": response.status}
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return None
 
     def call(self, path: str, body: object = None) -> Any:

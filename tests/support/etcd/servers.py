@@ -169,7 +169,7 @@ def is_healthy(endpoint: str) -> bool:
     try:
         with urllib.request.urlopen(f"http://{endpoint}/health", timeout=scaled(5)) as response:
             return bool(json.load(response)["health"] == "true")
-    except (OSError, HTTPException, ValueError):
+    except OSError, HTTPException, ValueError:
         return False
 
 

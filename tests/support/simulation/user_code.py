@@ -156,7 +156,7 @@ async def increment_with_blind_retries(world: ClientWorld) -> None:
                     try:
                         operation.ok(int(await counter.call(b"increment")))
                         done = True
-                    except (Refused, OutcomeUnknown):
+                    except Refused, OutcomeUnknown:
                         await asyncio.sleep(0.05)
             await asyncio.sleep(world.random.uniform(0.0, 0.1))
 
@@ -201,7 +201,7 @@ async def read_from_cache(world: ClientWorld) -> None:
                     with world.history.operation("read") as operation:
                         await asyncio.sleep(0.001)
                         operation.ok(cached)
-            except (Refused, OutcomeUnknown):
+            except Refused, OutcomeUnknown:
                 pass
             await asyncio.sleep(world.random.uniform(0.0, 0.2))
 

@@ -289,7 +289,7 @@ def _problem_in(response: bytes) -> str | None:
     """Return the reason that an error response gives, if any."""
     try:
         return msgspec.json.decode(response, type=ChangeResponse).problem
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 
@@ -463,7 +463,7 @@ def _local_token(address: Address, response: bytes) -> str:
     """Return the token that a node on this machine has written to the directory that its refusal names, or ""."""
     try:
         return read_local_token(Path(msgspec.json.decode(response, type=_Refusal).token_file).parent, *address)
-    except (msgspec.DecodeError, OSError, ValueError):
+    except msgspec.DecodeError, OSError, ValueError:
         return ""
 
 

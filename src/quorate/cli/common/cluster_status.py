@@ -710,7 +710,7 @@ async def _query_other_endpoints(endpoints: Endpoints, first: NodeStatus) -> dic
         try:
             async with asyncio.timeout(STATUS_TIMEOUT_S):
                 return await _query_endpoint(endpoint, endpoints.credentials)
-        except (AdminRequestError, TimeoutError):
+        except AdminRequestError, TimeoutError:
             return None
 
     responses = [

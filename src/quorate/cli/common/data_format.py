@@ -21,7 +21,7 @@ def check_node_format(data_dir: Path, config_file: Path | None = None, token_fil
 
     try:
         identity = (data_dir / IDENTITY_FILE_NAME).read_bytes()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # The node itself handles a missing or unreadable file.
     try:
         try:

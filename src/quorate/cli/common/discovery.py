@@ -33,7 +33,7 @@ def _is_holder_running(lock_file: Path) -> bool:
     # Testing the lock itself would take it for a moment, and could make a cluster fail to start.
     try:
         os.kill(int(read_text(lock_file)), 0)
-    except (OSError, ValueError, OverflowError):
+    except OSError, ValueError, OverflowError:
         return False
     return True
 
@@ -59,7 +59,7 @@ def local_endpoints(listener: str, directory: Path = DEFAULT_DATA_DIR) -> tuple[
             if listener not in listen:
                 return ()
             endpoints.append(str(listen[listener]))
-        except (OSError, ValueError, LookupError, TypeError):
+        except OSError, ValueError, LookupError, TypeError:
             continue  # the file is incomplete or is not a node configuration
     return tuple(endpoints)
 
@@ -72,5 +72,5 @@ def read_tokens(directory: Path) -> tuple[str, str]:
 def _read_token(file: Path) -> str:
     try:
         return read_text(file).strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""

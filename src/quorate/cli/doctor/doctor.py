@@ -84,7 +84,7 @@ def _own_expiries(credentials: Credentials) -> dict[str, list[float]]:
 
             try:
                 expiries_s[option] = read_expiries(path)
-            except (CertificateError, OSError):
+            except CertificateError, OSError:
                 expiries_s[option] = []
     return expiries_s
 

@@ -294,5 +294,5 @@ def _create_engine(text: str) -> object:
     try:
         url = make_url(text)
         return create_async_engine(url) if url.get_dialect().is_async else create_engine(url)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         raise ValueError("expected a URL such as postgresql+psycopg://USER:PASSWORD@HOST/DATABASE") from None

@@ -329,7 +329,7 @@ def _members_of(info: BackupInfo) -> ClusterStore:
 
     try:
         return ClusterStore.deserialize(info.header.members)
-    except (ValueError, UnknownFormatError):
+    except ValueError, UnknownFormatError:
         return ClusterStore()
 
 

@@ -146,7 +146,7 @@ def _load_term_formatters(disk: PosixDisk) -> dict[int, Callable[[int], str]]:
     try:
         identity = Identity.load(disk)
         records = {} if identity is None else group_records(ClusterStore(), identity.protocol)
-    except (CorruptIdentityError, IdentityMismatchError, RecoveryError, UnknownFormatError):
+    except CorruptIdentityError, IdentityMismatchError, RecoveryError, UnknownFormatError:
         return {}
     # The protocols of later groups are in the group directory. This command must also work if that cannot be read.
     with suppress(RecoveryError, CorruptWalError, CorruptSnapshotError, UnknownFormatError, OSError):

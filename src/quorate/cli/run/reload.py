@@ -101,7 +101,7 @@ class CodeWatcher:
                     async for _ in events:
                         if self._read_versions() != self._versions:
                             return
-            except (OSError, RuntimeError):  # A directory was removed, or the system's limit on watches is reached.
+            except OSError, RuntimeError:  # A directory was removed, or the system's limit on watches is reached.
                 await asyncio.sleep(POLL_INTERVAL_MS / 1000)
 
     async def _load(self) -> tuple[list[Path], str]:

@@ -320,7 +320,7 @@ def _config_overrides(config: Path, file: Path, variables: Mapping[str, str]) ->
     settings: dict[str, SettingValue] = {"objects.code": str(file.absolute())}
     try:
         has_services = "services" in tomllib.loads(read_text(config))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         has_services = True
     return settings if has_services or variable_for("services") in variables else {"services": "objects", **settings}
 

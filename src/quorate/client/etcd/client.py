@@ -343,7 +343,7 @@ class EtcdClient:
         if self._traits is None or self._traits[0] is not channel:
             try:
                 self._traits = channel, await read_traits(channel, min(TRAITS_TIMEOUT_S, self._timeout_s))
-            except (GrpcError, DecodeError):
+            except GrpcError, DecodeError:
                 return ServerTraits()
         return self._traits[1]
 
@@ -451,7 +451,7 @@ class EtcdClient:
                 connection = self._connection or await self._wait_for_connection(operation)
                 with self.failover.attempt(connection.member, can_repeat=True):
                     return await self._keep_alives.send(lease)
-        except (TimeoutError, AbandonedError):
+        except TimeoutError, AbandonedError:
             raise OutcomeUnknown(f"{operation}: no response; {self.failover.describe()}") from None
 
     # --- requests ----------------------------------------------------------------------------

@@ -108,7 +108,7 @@ class JobRecord:
             attempts, error = int(record.get("attempts", 0)), str(record.get("error", ""))
             times_ms = int(record.get("ready_ms", 0)), int(record.get("failed_ms", 0))
             return cls(value, attempts, error, *times_ms, str(record.get("traceback", "")))
-        except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
+        except ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError:
             return cls(data)
 
 

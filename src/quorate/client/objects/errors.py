@@ -168,7 +168,7 @@ def _restore_attributes(error: ObjectError, attributes: Mapping[str, msgspec.Raw
         value = values[name]
         try:
             value = result_decoder(hints[name]).decode(bytes(data))
-        except (KeyError, TypeError, msgspec.DecodeError):
+        except KeyError, TypeError, msgspec.DecodeError:
             with contextlib.suppress(KeyError, TypeError, ValueError):
                 if not describe_classes(value) and msgspec.json.encode(vars(error)[name]) == bytes(data):
                     continue  # the constructor has rebuilt it, with its original type

@@ -270,7 +270,7 @@ class AsyncService:
             self._cached_instances = await anext(changes)
             self._watch_task = self._context.tasks.spawn(self._follow(changes))
 
-    async def _follow(self, changes: AsyncGenerator[list[Instance], None]) -> None:
+    async def _follow(self, changes: AsyncGenerator[list[Instance]]) -> None:
         async with aclosing(changes):
             async for self._cached_instances in changes:
                 for callback in self._callbacks:
@@ -337,7 +337,7 @@ class AsyncService:
             instances = self._parse_instances(keys)
         return _copy_instance(instances[self._context.random.randrange(0, len(instances))])
 
-    async def changes(self) -> AsyncGenerator[list[Instance], None]:
+    async def changes(self) -> AsyncGenerator[list[Instance]]:
         """Iterate over the states of the service, starting with the current one.
 
         Yields:

@@ -81,7 +81,7 @@ class AsyncElection(AsyncBaseLock):
         )
         return Leader._from_key_value(response.kvs[0]) if response.kvs else None
 
-    async def observe(self) -> AsyncGenerator[Leader, None]:
+    async def observe(self) -> AsyncGenerator[Leader]:
         """Iterate over the leaders without campaigning.
 
         Yields:

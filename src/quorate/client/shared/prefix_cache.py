@@ -21,7 +21,7 @@ from quorate.net.wire.etcd.etcd_pb2 import Event, KeyValue, RangeRequest, WatchC
 Keys: TypeAlias = Mapping[bytes, KeyValue]
 
 
-async def watch_prefix(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys, None]:
+async def watch_prefix(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys]:
     """Yield the keys under `prefix`, initially and after each revision that changes them.
 
     The yielded mapping is updated in place, and always reflects a single revision. No revision is skipped after a lost

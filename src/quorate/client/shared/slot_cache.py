@@ -148,5 +148,5 @@ class SlotCache(Generic[N]):
             async with asyncio.timeout(REFRESH_INTERVAL_S):
                 response = await node.client.probe("/-/shards", self._auth_headers)
             return msgspec.json.decode(response.body, type=_SlotMap) if response.status == 200 else None
-        except (OSError, msgspec.DecodeError):  # includes TimeoutError
+        except OSError, msgspec.DecodeError:  # includes TimeoutError
             return None

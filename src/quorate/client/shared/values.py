@@ -195,7 +195,7 @@ def refuse_erasing_members(entry: Entry | None, value: Value) -> None:
     assert entry is not None
     try:
         written = Counter(frozenset(members) for members in json_objects(json.loads(encode_value(value))))
-    except (json.JSONDecodeError, UnicodeDecodeError):
+    except json.JSONDecodeError, UnicodeDecodeError:
         return
     for record, count in Counter(dropped).items():
         kept_count = sum(number for members, number in written.items() if members >= record.stored)

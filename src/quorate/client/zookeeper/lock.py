@@ -126,7 +126,7 @@ class AsyncZnodeLock:
                         with contextlib.suppress(TimeoutError):
                             async with asyncio.timeout_at(deadline_s):
                                 await self._wait_for_change(predecessor)
-        except (NotAcquired, Unavailable):
+        except NotAcquired, Unavailable:
             await self.close()
             raise
         self._loss_watcher = asyncio.ensure_future(self._watch_for_loss())
@@ -181,7 +181,7 @@ class AsyncZnodeLock:
         while not self._is_lost:
             try:
                 self._is_lost = not await self._wait_for_change(self._node_name)
-            except (SessionExpired, ZooKeeperClientClosed):
+            except SessionExpired, ZooKeeperClientClosed:
                 self._is_lost = True
             except ZooKeeperError:
                 await asyncio.sleep(RETRY_DELAY_S)

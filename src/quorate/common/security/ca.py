@@ -258,7 +258,7 @@ def _keep_replaced(path: Path) -> None:
     """Copy a certificate that is about to be overwritten to `replaced/`, if there is one."""
     try:
         serial = load_certificate(path).serial_number
-    except (FileNotFoundError, CertificateError):
+    except FileNotFoundError, CertificateError:
         return
     directory = path.parent / REPLACED_DIRECTORY
     directory.mkdir(0o755, exist_ok=True)

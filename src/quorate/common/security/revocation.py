@@ -94,7 +94,7 @@ class RevocationList:
                 certificate.verify_directly_issued_by(issuer)
             except InvalidSignature:
                 continue  # Another CA has the same name, as during a rotation.
-            except (ValueError, TypeError, UnsupportedAlgorithm):
+            except ValueError, TypeError, UnsupportedAlgorithm:
                 pass  # The signature cannot be checked, so the matching name and serial number decide.
             return True
         return False
@@ -162,7 +162,7 @@ def _version(crl: x509.CertificateRevocationList) -> tuple[int, float]:
 def _is_signed_by(crl: x509.CertificateRevocationList, authority: x509.Certificate) -> bool:
     try:
         return authority.subject == crl.issuer and crl.is_signature_valid(cast(Any, authority.public_key()))
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return False
 
 

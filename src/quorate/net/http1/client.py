@@ -183,7 +183,7 @@ class HttpClient:
                 connection.abort()
                 raise
             return connection
-        except (WrongClusterError, ServerBusyError):
+        except WrongClusterError, ServerBusyError:
             raise
         except (OSError, h11.RemoteProtocolError, UnicodeError) as error:  # A host like "a..b" causes UnicodeError.
             raise ConnectionRefusedError(f"cannot connect: {str(error) or 'timed out'}") from error
@@ -338,7 +338,7 @@ class BaseConnection(ABC):
             try:
                 while (event := parser.next_event()) is h11.NEED_DATA:
                     parser.receive_data(await self._read())
-            except (h11.RemoteProtocolError, ConnectionResetError):
+            except h11.RemoteProtocolError, ConnectionResetError:
                 if not (status and self._truncate):
                     raise
                 break

@@ -119,7 +119,7 @@ class _SocketConnection(BaseConnection):
         while self._unsent:
             try:
                 count = await self.perform(select.POLLOUT, self._socket.send, self._unsent)
-            except (ConnectionError, ssl.SSLError):
+            except ConnectionError, ssl.SSLError:
                 count = len(self._unsent)  # The server may have explained why it closed the connection.
             self._unsent = memoryview(self._unsent)[count:] if count < len(self._unsent) else b""
         await self._wait(select.POLLIN)

@@ -119,7 +119,7 @@ class HpackDecoder:
                 start = offset
             else:
                 return fields, last_literal
-        except (IndexError, HPACKError):
+        except IndexError, HPACKError:
             pass  # `hpack` reports the error below.
         return self._decode_slow_path(block, start, fields), -1
 

@@ -135,7 +135,7 @@ async def _send_file(
         ack = msgspec.msgpack.decode(await _send_chunks(handshake, reader, writer, file, offer), type=SnapshotAck)
     except TimeoutError:
         raise SnapshotTransferError(f"timed out waiting for node {peer}") from None
-    except (SnapshotTransferError, HandshakeError):
+    except SnapshotTransferError, HandshakeError:
         raise
     except Exception as error:
         raise SnapshotTransferError(f"node {peer}: {type(error).__name__}: {error}") from error

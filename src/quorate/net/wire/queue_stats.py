@@ -130,7 +130,7 @@ def _read_ready_times(waiting: bytes) -> Reads[list[int]]:
 def _ready_ms(value: bytes) -> int:
     try:
         return max(msgspec.json.decode(value, type=_ReadyTime).ready_ms, 0)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return 0
 
 

@@ -206,7 +206,7 @@ class ClusterApi:
             node_info = await probe((parsed.host, parsed.port), self._handshake, PROBE_TIMEOUT_S)
             if node_info.cluster == local.cluster and node_info.node not in self._members.members:
                 return node_info.node
-        except (HandshakeError, OSError, TimeoutError, ValueError):
+        except HandshakeError, OSError, TimeoutError, ValueError:
             pass
         store = self._members
         return max([*store.members, *store.leaving, *store.removed.values()]) + 1

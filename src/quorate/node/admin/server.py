@@ -270,7 +270,7 @@ class AdminRouter:
             return False
         try:
             removal = msgspec.convert(read_json_object(request, msgspec.json.decode), _Removal)
-        except (BadRequestError, msgspec.ValidationError):
+        except BadRequestError, msgspec.ValidationError:
             return False
         return removal.node == holder.node and removal.node in self._data_nodes() and not removal.force
 

@@ -91,7 +91,7 @@ class StatusStream:
 
     # --- subscribers -------------------------------------------------------------------------
 
-    async def subscribe(self, hello: Mapping[str, Any]) -> AsyncGenerator[bytes, None]:
+    async def subscribe(self, hello: Mapping[str, Any]) -> AsyncGenerator[bytes]:
         """Yield the encoded server-sent events for one browser, starting with `hello`."""
         self.subscriber_count += 1
         self._last_subscriber_id += 1
@@ -175,7 +175,7 @@ class StatusStream:
         try:
             # Encoding again validates the JSON and removes line breaks, which would end the server-sent event.
             self._reports[node] = self._encode(msgspec.json.decode(report.status))
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             return  # A faulty peer must not stop this node. The console treats it like a peer that did not respond.
         if report.samples:
             self._samples[node] = report.samples

@@ -294,7 +294,7 @@ class HostedRouter:
             return False
         try:
             return (await frontend.submit(command)).problem is None
-        except (ChangeRejectedError, OutcomeUnknownError):
+        except ChangeRejectedError, OutcomeUnknownError:
             return False
 
     def now_ms(self) -> int:

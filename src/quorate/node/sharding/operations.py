@@ -186,7 +186,7 @@ class ShardOperations:
                     problem = (await frontend.submit(command)).problem
             except (InvalidChangeError, PlacementError, ChangeRejectedError) as error:
                 problem = str(error)
-            except (OutcomeUnknownError, TimeoutError):
+            except OutcomeUnknownError, TimeoutError:
                 message = "no leader confirmed the request, which may still take effect: check `quorate shard list`"
                 raise ClusterChangeError(ClusterErrorCode.UNKNOWN, message) from None
             if problem is None:

@@ -431,7 +431,7 @@ class _TrackedObject(Restorable):
         if self.instance is not None:
             try:
                 data = self.encode(self.instance, self.baseline_state)
-            except (SerializationError, TooLarge, NewerSchema):  # A state must be valid only at the commit.
+            except SerializationError, TooLarge, NewerSchema:  # A state must be valid only at the commit.
                 data = repr(vars(self.instance))
         is_unchanged = data == (self.default_state or self.baseline_state) and not tasks and not self.was_deleted
         return () if is_unchanged else (self.name, data, tasks)

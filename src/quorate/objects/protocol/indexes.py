@@ -80,7 +80,7 @@ class Index(msgspec.Struct, frozen=True, gc=False):
         """Encode a value that is written as in JSON, but without quotes. Raises `ValueError`."""
         try:
             return self.encode(_PARSERS[self.kind](text))
-        except (ValueError, ArithmeticError):
+        except ValueError, ArithmeticError:
             raise ValueError(f"expected a {self.kind}, not {text[:80]!r}") from None
 
 
@@ -169,7 +169,7 @@ def decode_entries(encoded: bytes) -> dict[str, bytes]:
     """Decode the result of `encoded_entries`. It never raises, because a store accepts any bytes as a state."""
     try:
         return _decode_entries(encoded) if encoded else {}
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return {}
 
 

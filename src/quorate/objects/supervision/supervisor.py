@@ -158,7 +158,7 @@ class _Subprocess:
     def cpu_wait_s(self) -> float:
         try:
             return int(Path(f"/proc/{self._process.pid}/schedstat").read_text().split()[1]) / 1e9
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             return 0.0
 
 

@@ -208,7 +208,7 @@ class _CachedObject:
         """
         try:
             return object_type.encode_state(self.instance, None, self.formats) == self.state
-        except (TooLarge, SerializationError, NewerSchema):
+        except TooLarge, SerializationError, NewerSchema:
             return False
 
 
@@ -907,7 +907,7 @@ class _TrackedCoroutine(Coroutine[Any, Any, None]):
     def close(self) -> None:
         self._inner.close()
 
-    def __await__(self) -> Generator[Any, Any, None]:
+    def __await__(self) -> Generator[Any, Any]:
         return self._inner.__await__()
 
 

@@ -267,7 +267,7 @@ class _StateHistory(StateFormats):
                     with_defaults.add_field(container, key, default)
         try:
             expected = super().migrate(number, lambda: with_defaults, upgrade)
-        except (SchemaMismatchError, SerializationError):
+        except SchemaMismatchError, SerializationError:
             return fields  # The steps for this version rule out those fields, as in `Line(**line, unit="kg")`.
         codec = super().reader(number)
         if codec.encode(fields) != codec.encode(expected):
@@ -335,7 +335,7 @@ class _StateHistory(StateFormats):
                     # The default is itself a value that was written with that schema.
                     reader = ObjectCodecBuilder(self._find_additions(later)).codec_for(hint)
                     return AddedField(codec, reader.decode(msgspec.msgpack.decode(default), []))
-                except (TypeError, ValueError, LookupError):
+                except TypeError, ValueError, LookupError:
                     continue  # it belongs to an older version of the class, whose nested classes differ
         return AddedField(codec)
 

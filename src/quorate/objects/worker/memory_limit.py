@@ -70,7 +70,7 @@ class MemoryLimit:
 def _can_reserve(size_bytes: int) -> bool:
     try:
         mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE).close()
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return False
     return True
 

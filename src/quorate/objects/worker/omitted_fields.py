@@ -271,7 +271,7 @@ def _json_of(default: Any, record: DeclaredType, name: str) -> Any:
     """Return the parsed JSON in which a client would have received a field's default."""
     try:
         return msgspec.json.decode(encode_output(default, record.fields[name]))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ["$absent"]  # A client never receives this default, so every value that it has dropped differs.
 
 

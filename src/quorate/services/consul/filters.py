@@ -398,7 +398,7 @@ def _compile_regex(pattern: str, total_complexity: int) -> Any:
 def _coerce(value: str, kind: type, selector: str) -> object:
     try:
         return _BOOLEANS[value] if kind is bool else int(value, 0) if kind is int else value
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         function = "ParseBool" if kind is bool else "ParseInt"
         raise FilterError(
             f'Failed to coerce value "{value}" for selector "{selector}": '

@@ -100,7 +100,7 @@ class StateMachineClient:
                     try:
                         async with asyncio.timeout(CONNECT_TIMEOUT_S):
                             _, connection = await loop.create_connection(_Connection, host, port)
-                    except (OSError, TimeoutError):
+                    except OSError, TimeoutError:
                         continue
                     self._connection = connection
                     self._has_connected = True

@@ -136,7 +136,7 @@ def run_campaign(
     twice: bool = False,
     limit_s: Callable[[Plan], float] = time_limit_s,
     on_tick: Callable[[], None] = do_nothing,
-) -> Generator[Summary, None, None]:
+) -> Generator[Summary]:
     """Run plans in parallel and yield a summary of each, in order of completion.
 
     Closing the generator stops the runs in progress. A plan whose process dies is tried once more, because the cause

@@ -127,7 +127,7 @@ class ProcessPool(Generic[T, R]):
         if handle.connection.poll():
             try:
                 return cast("R | TaskFailure", handle.connection.recv())
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 handle.process.join(1.0)  # get its own exit code before `_discard` kills it
                 self._discard(worker)
                 if handle.process.exitcode == HANG_EXIT_CODE:

@@ -135,7 +135,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
                             handle.context.run(handle.callback, *handle.args)
                         else:
                             handle.context.run(handle.callback)
-                    except (SystemExit, KeyboardInterrupt):
+                    except SystemExit, KeyboardInterrupt:
                         raise
                     except BaseException as error:
                         self._report_callback_error(handle, error)

@@ -81,7 +81,7 @@ def has_quarantined_member(disk: Disk) -> bool:
 def _was_never_member(disk: Disk, archive_dir: str) -> bool:
     try:
         return not read_identity(disk, f"{archive_dir}/{IDENTITY_FILE_NAME}").cluster_id
-    except (OSError, CorruptIdentityError, UnknownFormatError):
+    except OSError, CorruptIdentityError, UnknownFormatError:
         return False
 
 

@@ -138,7 +138,7 @@ def test_lock_entered_without_with_statement_stays_held(client: quorate.Client) 
 def test_generators_that_share_a_semaphore_release_their_own_permits(client: quorate.Client) -> None:
     semaphore = client.semaphore("generators", limit=2)
 
-    def download() -> Generator[Permit, None, None]:
+    def download() -> Generator[Permit]:
         with semaphore as permit:
             yield permit
 

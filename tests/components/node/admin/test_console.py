@@ -161,7 +161,7 @@ class ConsolePage:
         response = cluster.nodes[node].admin_router.handle(Request("GET", "/-/stream", headers=HEADERS))
         assert isinstance(response, StreamingResponse)
         self._cluster = cluster
-        self._chunks = cast(AsyncGenerator[bytes, None], response.chunks)
+        self._chunks = cast(AsyncGenerator[bytes], response.chunks)
 
     def next_event(self, name: str) -> Any:
         """Return the data of the next event with the given name."""

@@ -167,7 +167,7 @@ def test_partitioned_leader_does_not_acknowledge_writes(cluster: ZooKeeperCluste
                 await client.start()
                 await client.create("/lost", b"")
                 return "acknowledged"
-        except (TimeoutError, ConnectionLoss):
+        except TimeoutError, ConnectionLoss:
             return "not acknowledged"
         finally:
             client.abandon()

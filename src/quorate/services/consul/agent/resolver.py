@@ -55,7 +55,7 @@ class Resolver:
     async def _look_up_if_exists(self, host: str) -> list[str]:
         try:
             return await self._look_up(host)
-        except (socket.gaierror, UnicodeError):
+        except socket.gaierror, UnicodeError:
             return []
 
     async def _look_up(self, host: str) -> list[str]:

@@ -155,7 +155,7 @@ def _memory_bytes(record: bytes) -> int:
     """Estimate the memory of a record's rows. The store rejects a record that is not a list of rows."""
     try:
         return len(record) + ROW_OVERHEAD_BYTES * len(msgspec.msgpack.decode(record, type=list[msgspec.Raw]))
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return len(record)
 
 

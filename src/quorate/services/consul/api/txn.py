@@ -152,7 +152,7 @@ def _parse_operations(request: Request) -> tuple[list[AnyOperation], Outcome]:
     """Return the valid operations in a request's body, and the errors of the others."""
     try:
         count = len(msgspec.json.decode(request.http.body, type=list[msgspec.Raw]))
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         count = 0  # `decode_body` reports the error.
     if count > MAX_OPERATIONS:
         raise ConsulError(413, f"Transaction contains too many operations ({count} > {MAX_OPERATIONS}): too large")

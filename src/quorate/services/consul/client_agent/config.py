@@ -249,7 +249,7 @@ def _is_same_value(value: Any, expected: object) -> bool:
     """Compare with the conversions that apply to other settings, such as from "false" to false."""
     try:
         return msgspec.convert(value, type(expected), strict=False) == expected
-    except (msgspec.ValidationError, UnicodeError):
+    except msgspec.ValidationError, UnicodeError:
         return False
 
 

@@ -110,7 +110,7 @@ def decode_query(wire: bytes, is_tcp: bool, max_udp_bytes: int) -> Query | None:
             )
         else:
             udp_bytes, version, is_valid = 0, 0, len(wire) == end
-    except (dns.exception.DNSException, struct.error):
+    except dns.exception.DNSException, struct.error:
         is_valid = False
     if not is_valid or (questions, answers, authorities) != (1, 0, 0):
         return Query(id_, flags, error=Rcode.FORMERR)

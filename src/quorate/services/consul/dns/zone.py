@@ -255,7 +255,7 @@ class Lookup:
         """Return the name of a node, or else of a service, that has the address of a reverse lookup."""
         try:
             address = ipaddress.ip_address(dns.reversename.to_address(name))
-        except (dns.exception.DNSException, ValueError):
+        except dns.exception.DNSException, ValueError:
             return None
         for prefix in (rows.NODE_PREFIX, rows.SERVICE_PREFIX):
             for key, _, data in self._state.scan(prefix):

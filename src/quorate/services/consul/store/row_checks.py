@@ -24,7 +24,7 @@ def is_valid(state: State, key: bytes, data: bytes) -> bool:
     check = _CHECKS.get(key[:2])
     try:
         return check is None or check(state, key, data)
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+    except ValueError, RecursionError, msgspec.MsgspecError:
         return False
 
 

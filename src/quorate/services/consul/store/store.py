@@ -168,12 +168,12 @@ class ConsulStore(State):
         for data in commands:
             decode_command(data)
 
-    def snapshot(self) -> Generator[bytes, None, None]:
+    def snapshot(self) -> Generator[bytes]:
         chunks = self._snapshot_chunks()
         next(chunks)  # A generator that has not started would neither capture the state nor clean up.
         return chunks
 
-    def _snapshot_chunks(self) -> Generator[bytes, None, None]:
+    def _snapshot_chunks(self) -> Generator[bytes]:
         table = self.table
         header = SnapshotHeader(FORMAT_VERSION, self.index, self.min_index, len(table))
         table.begin_snapshot()

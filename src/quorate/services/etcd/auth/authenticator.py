@@ -195,7 +195,7 @@ class Authenticator:
         """Return the principal of `call`: the token's user if valid, or else the connection's principal."""
         try:
             user = self._authenticate(call) if self.auth_store.enabled else None
-        except (EtcdRequestError, AuthRevisionAhead):
+        except EtcdRequestError, AuthRevisionAhead:
             user = None
         connection_principal = call.principal
         return (

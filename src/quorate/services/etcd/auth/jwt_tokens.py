@@ -146,7 +146,7 @@ class JwtTokens:
         options: Any = {"verify_exp": False, "verify_nbf": False, "verify_iat": False, "verify_aud": False}
         try:
             claims = jwt.decode(token, self._config.verifying_key, [self._config.method], options)
-        except (jwt.PyJWTError, RecursionError):  # Older PyJWT raises the latter for a deeply nested header.
+        except jwt.PyJWTError, RecursionError:  # Older PyJWT raises the latter for a deeply nested header.
             return None
         name, revision = claims.get("username"), claims.get("revision")
         not_before_s, expires_s = claims.get("nbf", 0), claims.get("exp", _FOREVER_S)

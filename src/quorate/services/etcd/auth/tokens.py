@@ -84,7 +84,7 @@ class SimpleTokens:
             signature, payload = decoded[:_SIGNATURE_BYTES], decoded[_SIGNATURE_BYTES:]
             issued_ms, revision = _PAYLOAD_HEADER.unpack_from(payload)
             name = payload[_PAYLOAD_HEADER.size :].decode()
-        except (ValueError, struct_error):
+        except ValueError, struct_error:
             return None
         if revision > self._auth_store.revision:
             raise AuthRevisionAhead

@@ -193,7 +193,7 @@ def _convert_bytes(value: object) -> bytes:
     text: str = _expect_type(value, str, "[]uint8")
     try:
         return base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         unwrapped = text.replace("\r", "").replace("\n", "")
         if unwrapped != text:
             return _convert_bytes(unwrapped)

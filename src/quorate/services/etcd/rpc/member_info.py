@@ -55,7 +55,7 @@ def parse_peer_address(urls: Sequence[str]) -> str:
     try:
         parts = urlsplit(urls[0].strip())
         has_port = parts.port is not None
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         has_port = False
     if not has_port or parts.scheme not in ("http", "https") or parts.path:
         raise RpcError.from_etcd_error(EtcdError.MEMBER_BAD_URLS)

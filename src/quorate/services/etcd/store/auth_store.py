@@ -121,7 +121,7 @@ class AuthStore:
         if permissions is None:
             try:
                 permissions = self.permissions_for(*commands.decode_user_prefix(prefix))
-            except (struct_error, UnicodeDecodeError):
+            except struct_error, UnicodeDecodeError:
                 return ANONYMOUS, b""  # the empty command does not decode either
             if len(self._permissions_by_prefix) >= _MAX_CACHE_ENTRIES:
                 self._permissions_by_prefix.clear()

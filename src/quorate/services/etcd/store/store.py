@@ -208,7 +208,7 @@ class EtcdStore:
                 if permissions is not None:
                     permissions.check_command(raw_command, self.has_unwritable_key)
                 outcome = handler(raw_command)
-            except (DecodeError, struct_error):
+            except DecodeError, struct_error:
                 self.check_commands([raw_command])
                 outcome = self._reject(EtcdError.MALFORMED)
             except EtcdRequestError as rejection:

@@ -205,7 +205,7 @@ class ListQuery:
         fields = _decode_fields(state)
         try:
             entries = {index.id: index.encode_json(bytes(fields[field])) for field, index in self._indexes.items()}
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             message = f"the indexes of {self.type_name} are not ready until every node runs the same code"
             raise RequestError("unavailable", message, INDEX_NOT_READY) from None
         return self.selection.position(key.encode(), entries)
@@ -225,7 +225,7 @@ def _parse_values(index: Index, text: str) -> tuple[bytes, ...]:
     """Return the sorted, encoded values in the JSON array of an `in` condition. Raises `ValueError`."""
     try:
         items = [bytes(item) for item in _decode_values(text)]
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise ValueError(f'expected a JSON array such as ["new","paid"], not {text[:80]!r}') from None
     if len(items) > MAX_IN_VALUES:
         raise ValueError(f"there are {len(items)} values, but the limit is {MAX_IN_VALUES}: use several queries")

@@ -214,7 +214,7 @@ class SlotMover:
         try:
             async with asyncio.timeout(PATIENCE_S):
                 outcome: OfferOutcome = await self._client.request(batch.target, OfferSlots(batch, size_bytes))
-        except (TimeoutError, ShardGone):
+        except TimeoutError, ShardGone:
             return MoveObstacle.NO_LEADER
         return outcome.obstacle
 

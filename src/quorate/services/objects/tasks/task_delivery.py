@@ -182,7 +182,7 @@ class TaskDelivery:
         try:
             async with asyncio.timeout(TASK_TIMEOUT_MS / 1000) as timeout:
                 return await self._client.request(shard, request)
-        except (TimeoutError, ShardGone):
+        except TimeoutError, ShardGone:
             raise self._defer_for_outage(shard) from None
         finally:
             timer.cancel()

@@ -165,7 +165,7 @@ class Coordinator:
         try:
             async with asyncio.timeout(RELEASE_TIMEOUT_S):
                 await self._client.request(shard, ReleaseObjects(lock_id))
-        except (TimeoutError, ShardGone):
+        except TimeoutError, ShardGone:
             pass
 
     async def confirm_reads(
@@ -303,7 +303,7 @@ class Coordinator:
         await self._find_leader(shard)
         try:
             response = await self._client.request(shard, request, resend, waits_for_leader=False)
-        except (RequestLost, ShardGone):
+        except RequestLost, ShardGone:
             raise AttemptFailed from None
         self.awaited_shards.pop(shard, None)
         return response

@@ -410,7 +410,7 @@ class TransactionExecutor:
                 txn.task_label,
                 txn.versions,
             )
-        except (AttemptFailed, asyncio.CancelledError):
+        except AttemptFailed, asyncio.CancelledError:
             txn.extend_read_set(attempt.prefetch_misses)
             raise
         # A missing object is usually one with a generated key, which the next attempt will not read.

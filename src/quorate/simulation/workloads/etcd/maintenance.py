@@ -195,7 +195,7 @@ async def call_random_member(client: WorkloadClient, send: Callable[[Channel], A
             if client.shared.use_auth:
                 await Authenticator(ROOT, ROOT).log_in(channel, channel.metadata, CALL_TIMEOUT_S)
             return await send(channel)
-    except (GrpcError, TimeoutError):
+    except GrpcError, TimeoutError:
         client.shared.recorder.coverage["maintenance calls failed"] += 1
         return None
     finally:

@@ -117,7 +117,7 @@ async def _check_liveness(actor: RecipeActor) -> None:
         try:
             await locks.acquire_all_locks(actor)
             await config_discovery.check_views_converge(actor)
-        except (Refused, OutcomeUnknown, LockLost):
+        except Refused, OutcomeUnknown, LockLost:
             await asyncio.sleep(POLL_INTERVAL_S)
         else:
             return

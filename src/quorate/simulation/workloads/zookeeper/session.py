@@ -105,7 +105,7 @@ class RecordedSession:
         try:
             async with asyncio.timeout(timeout_s):
                 await self.zk.start()
-        except (TimeoutError, ZooKeeperError):
+        except TimeoutError, ZooKeeperError:
             self.abandon()
             return False
         self.record.session_id = self.zk.session_id

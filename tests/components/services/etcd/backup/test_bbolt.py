@@ -62,6 +62,6 @@ def test_bit_flip_is_either_detected_or_harmless() -> None:
         corrupted[offset] ^= 1 << rng.randrange(8)
         try:
             read_database(bytes(corrupted), content)
-        except (CorruptDatabaseError, NotADatabaseError):
+        except CorruptDatabaseError, NotADatabaseError:
             rejected += 1
     assert rejected > 75

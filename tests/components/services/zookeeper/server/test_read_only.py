@@ -51,7 +51,7 @@ async def is_refused(cluster: FakeEnsemble, request: ConnectRequest) -> bool:
     cluster.reject_pending(RejectReason.NO_LEADER)
     try:
         await raw.frame()
-    except (asyncio.IncompleteReadError, ConnectionResetError):
+    except asyncio.IncompleteReadError, ConnectionResetError:
         return True
     return False
 
