@@ -77,9 +77,12 @@ async def work() -> None:
 
 
 if __name__ == "__main__":
-    {
-        "install": lambda: uvloop.run(install(sys.argv[2])),
-        "produce": produce,
-        "produce-async": lambda: uvloop.run(produce_async()),
-        "work": lambda: uvloop.run(work()),
-    }[sys.argv[1]]()
+    match sys.argv[1]:
+        case "install":
+            uvloop.run(install(sys.argv[2]))
+        case "produce":
+            produce()
+        case "produce-async":
+            uvloop.run(produce_async())
+        case _:
+            uvloop.run(work())

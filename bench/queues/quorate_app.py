@@ -44,4 +44,7 @@ async def produce_async() -> None:
 
 
 if __name__ == "__main__":
-    {"produce": produce, "produce-async": lambda: uvloop.run(produce_async())}[sys.argv[1]]()
+    if sys.argv[1] == "produce":
+        produce()
+    else:
+        uvloop.run(produce_async())

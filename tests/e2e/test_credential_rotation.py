@@ -75,7 +75,7 @@ def use_super_digest(connection: socket.socket, secrets: Secrets) -> None:
 
 def use_jwt(connection: socket.socket, secrets: Secrets) -> None:
     client = EtcdClient(connection, None)
-    client.token = jwt.encode({"username": "root", "revision": 1_000}, f"{secrets.secret}\n")
+    client.token = jwt.encode({"username": "root", "revision": 1_000}, jwt.Key.load(f"{secrets.secret}\n", "HS256"))
     client.read("key")
 
 

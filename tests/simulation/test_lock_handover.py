@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import permutations
 from random import Random
@@ -600,10 +600,12 @@ def test_distant_worker_overtakes_no_job_at_the_end_of_a_burst(cluster: Cluster,
     claim = far._consumer._claim_jobs
     bursts = [burst_size]
 
-    async def claim_after_burst(jobs: list[pb.KeyValue], count: int) -> list[AsyncJob]:
+    async def claim_after_burst(
+        jobs: list[pb.KeyValue], count: int, conditions: Sequence[pb.Compare] = ()
+    ) -> list[AsyncJob]:
         while bursts:
             taken.extend(job.value for job in await asyncio.gather(*[near.get() for _ in range(bursts.pop())]))
-        return await claim(jobs, count)
+        return await claim(jobs, count, conditions)
 
     async def take_concurrently() -> list[AsyncJob]:
         return await asyncio.gather(*[far.get() for _ in range(8)])

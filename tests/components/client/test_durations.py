@@ -31,7 +31,7 @@ def public_parameters() -> Iterator[tuple[str, str, object]]:
         members = inspect.getmembers(item) if isinstance(item, type) and not is_typeddict(item) else [("", item)]
         for name, member in members:
             # The client constructs its recipes, their results and its readers, and a manager its transactions.
-            is_constructed = not re.search(r"recipes|kv\.|cron|Reader|GlobalTransaction", repr(item))
+            is_constructed = not re.search(r"recipes|jobs|kv\.|cron|Reader|GlobalTransaction", repr(item))
             if not name.startswith("_") or name == "__call__" or (name == "__init__" and is_constructed):
                 for parameter, hint in getattr(member, "__annotations__", {}).items():
                     yield f"{item.__name__}.{name}", parameter, getattr(hint, "__name__", hint)

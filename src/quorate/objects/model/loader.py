@@ -291,7 +291,8 @@ class _SourceImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         if fullname != self._name:
             return None
         locations = [str(self._file.parent)] if self._file.name == "__init__.py" else None
-        return spec_from_file_location(fullname, self._file, loader=self, submodule_search_locations=locations)
+        loader: Any = self  # The type stubs demand `load_module`, which Python no longer has.
+        return spec_from_file_location(fullname, self._file, loader=loader, submodule_search_locations=locations)
 
     def exec_module(self, module: ModuleType) -> None:
         exec(compile(self._source, str(self._file), "exec", dont_inherit=True), vars(module))

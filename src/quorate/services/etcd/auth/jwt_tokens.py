@@ -48,9 +48,9 @@ class JwtConfig:
     """The signing method, keys and token lifetime for JWT authentication."""
 
     method: str
-    signing_key: Any
+    signing_key: jwt.Key | None
     """None if this node can only verify tokens."""
-    verifying_key: Any
+    verifying_key: jwt.Key
     ttl_ms: int
 
 
@@ -78,7 +78,7 @@ def load_jwt_config(setting: str) -> JwtConfig:
     if method.startswith("HS"):
         if not private_bytes:
             raise ValueError(f"{method} needs a priv-key")
-        return JwtConfig(method, private_bytes, private_bytes, ttl_ms)
+        return _make_config(method, private_bytes, private_bytes, ttl_ms)
     try:
         signing_key = None if private_bytes is None else serialization.load_pem_private_key(private_bytes, None)
     except TypeError as error:
@@ -91,7 +91,15 @@ def load_jwt_config(setting: str) -> JwtConfig:
         verifying_key = derived_public_key
     if verifying_key is None:
         raise ValueError(f"{method} needs a priv-key or a pub-key")
-    return JwtConfig(method, signing_key, verifying_key, ttl_ms)
+    return _make_config(method, signing_key, verifying_key, ttl_ms)
+
+
+def _make_config(method: str, signing_key: Any, verifying_key: Any, ttl_ms: int) -> JwtConfig:
+    try:
+        signer = None if signing_key is None else jwt.Key.load(signing_key, method)
+        return JwtConfig(method, signer, jwt.Key.load(verifying_key, method), ttl_ms)
+    except jwt.InvalidKeyError as error:
+        raise ValueError(f"the key does not suit sign-method={method}: {error}") from error
 
 
 def _load_public_key(pem: bytes) -> Any:
@@ -146,7 +154,7 @@ class JwtTokens:
         options: Any = {"verify_exp": False, "verify_nbf": False, "verify_iat": False, "verify_aud": False}
         try:
             claims = jwt.decode(token, self._config.verifying_key, [self._config.method], options)
-        except jwt.PyJWTError, RecursionError:  # Older PyJWT raises the latter for a deeply nested header.
+        except jwt.PyJWTError:
             return None
         name, revision = claims.get("username"), claims.get("revision")
         not_before_s, expires_s = claims.get("nbf", 0), claims.get("exp", _FOREVER_S)

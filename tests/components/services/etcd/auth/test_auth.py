@@ -314,7 +314,7 @@ def test_jwt_of_a_replaced_password_has_no_rights(tmp_path: Path, changes: list[
         ann = anonymous.log_in("ann", "secret")
         if is_external:
             claims = {"username": "ann", "revision": root.call(pb.AuthStatusRequest()).authRevision}
-            ann = AuthClient(nodes, jwt.encode(claims, key.read_bytes()))
+            ann = AuthClient(nodes, jwt.encode(claims, jwt.Key.load(key.read_bytes(), "HS256")))
         ann.call_all(pb.LeaseGrantRequest(ID=7, TTL=600), pb.AuthUserListRequest())
         root.call_all(*changes)  # The token of root outlives its revision, as in etcd.
         for request in (

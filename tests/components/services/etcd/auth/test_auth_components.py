@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
+import base64
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -203,14 +203,12 @@ def pem_files(directory: Path, key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateK
     return private, public
 
 
-def test_jwt_with_a_deeply_nested_header_is_invalid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """PyJWT 2.8 parses the header as this test does, and lets the RecursionError escape."""
+def test_jwt_with_a_deeply_nested_header_is_invalid(tmp_path: Path) -> None:
     (tmp_path / "key").write_bytes(bytes(32))
     tokens = JwtTokens(
         load_jwt_config(f"jwt,sign-method=HS256,priv-key={tmp_path / 'key'}"), auth_enabled_store().auth_store, int
     )
-    monkeypatch.setattr(jwt, "decode", lambda token, *_: json.loads(token))
-    assert tokens.verify("[" * 1_000_000, 0) is None
+    assert tokens.verify(base64.urlsafe_b64encode(b"[" * 999_999).decode() + ".e30.AAAA", 0) is None
 
 
 def test_jwt_is_invalidated_by_expiry_and_by_any_auth_change(tmp_path: Path) -> None:
@@ -223,7 +221,7 @@ def test_jwt_is_invalidated_by_expiry_and_by_any_auth_change(tmp_path: Path) -> 
         load_jwt_config(f"jwt,sign-method=ES256,pub-key={public}"), store.auth_store, lambda: clock_ms[0]
     )
     token = tokens.issue(store.auth_store.users["ann"], 0)
-    claims = jwt.decode(token, public.read_bytes(), ["ES256"], {"verify_exp": False})
+    claims = jwt.decode(token, jwt.Key.load(public.read_bytes(), "ES256"), ["ES256"], {"verify_exp": False})
     assert claims.pop("credential")
     assert claims == {"username": "ann", "revision": store.auth_store.revision, "exp": 5_090}
     authenticator = Authenticator(store, verifier, 0)
@@ -254,6 +252,12 @@ def test_jwt_is_invalidated_by_expiry_and_by_any_auth_change(tmp_path: Path) -> 
 def test_invalid_auth_token_setting_is_rejected(setting: str, problem: str) -> None:
     with pytest.raises(OSError, match=problem):
         create_service(EtcdConfig(auth_token=setting))
+
+
+def test_jwt_key_of_another_kind_than_its_method_is_rejected(tmp_path: Path) -> None:
+    key, _ = pem_files(tmp_path, ec.generate_private_key(ec.SECP256R1()))
+    with pytest.raises(ValueError, match="does not suit sign-method=RS256"):
+        load_jwt_config(f"jwt,sign-method=RS256,priv-key={key}")
 
 
 def test_jwt_key_with_a_passphrase_is_rejected(tmp_path: Path) -> None:
