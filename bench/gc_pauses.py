@@ -7,12 +7,9 @@ With `--objects`, clients change both indexed fields of random objects, first du
 alternate between the clusters. The pauses cover all of these writes, and the CPU time of the nodes and their workers
 covers the rounds. Leader changes count from the start of the filling. The command fails if a target is missed.
 
-The growing heap compares Python's default collector with a node's tuning. Run it on each supported Python version.
-Pauses are CPU time, so other processes hardly affect them. These were the longest pauses, in milliseconds:
-
-    Python    3.11.7   3.12.1   3.13.0   3.14.8
-    default       85       95       86       77
-    tuned         20       17       19       13
+The growing heap compares Python's default collector with a node's tuning. Run it on each new Python version.
+Pauses are CPU time, so other processes hardly affect them. On Python 3.15.1, the longest pause was 64 ms
+with the default collector, and 14 ms with the tuning.
 """
 
 from __future__ import annotations

@@ -14,6 +14,6 @@ needs_tested_interpreter = pytest.mark.skipif(
 
 
 def simulate_untested_interpreter(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make this Python version too new, and remove `sys.getrefcount`, which PyPy lacks."""
-    monkeypatch.setattr(interpreter, "NEWEST_TESTED_VERSION", (3, 0))
+    """Make this Python version untested, and remove `sys.getrefcount`, which PyPy lacks."""
+    monkeypatch.setattr(interpreter, "TESTED_VERSIONS", frozenset())
     monkeypatch.delattr(sys, "getrefcount")

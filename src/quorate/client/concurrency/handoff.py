@@ -36,8 +36,8 @@ MAX_POLL_INTERVAL_S: Final = 0.5
 Release: TypeAlias = Callable[[], object]
 """Starts to release one acquisition, on the event loop.  It does nothing if that acquisition has already ended."""
 
-_WITH_OPCODES: Final = frozenset(opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in opmap)
-"""The instruction with which a `with` statement looks up `__exit__`.  Python 3.14 replaced the first by the second."""
+_WITH_OPCODE: Final = opmap.get("LOAD_SPECIAL")
+"""The instruction with which a `with` statement looks up `__exit__`. An untested interpreter may not have it."""
 _PENDING_STATEMENT: Final = threading.local()
 """Passes the statement from the lookup of `__exit__` to the call of `__enter__`, which follows it immediately."""
 
@@ -75,7 +75,7 @@ class _TrackedExit:
             return bound
         caller = sys._getframe().f_back
         # Code that looks up `__exit__` itself may drop the result while the lock is still in use.
-        if caller is not None and caller.f_code.co_code[caller.f_lasti] in _WITH_OPCODES:
+        if caller is not None and caller.f_code.co_code[caller.f_lasti] == _WITH_OPCODE:
             statement = WithStatement(instance)
             vars(bound)["marker"] = statement.marker
             if self._takes_statement:

@@ -14,7 +14,7 @@ These require only `has_tested_stdlib`:
 
 docs/internals/dependencies.md also lists the private interfaces that are used without a check, as in the simulator.
 
-To add a version, extend the ranges, and run the tests and `bench/gc_pauses.py` on that version.
+Before adding a version, run the tests and `bench/gc_pauses.py` on it.
 """
 
 from __future__ import annotations
@@ -22,16 +22,13 @@ from __future__ import annotations
 import sys
 from typing import Final
 
-OLDEST_TESTED_VERSION: Final = (3, 11)
-NEWEST_TESTED_VERSION: Final = (3, 14)
-NEWEST_TESTED_STDLIB: Final = (3, 15)
+TESTED_VERSIONS: Final = frozenset({(3, 14), (3, 15)})
+"""In a browser, the laboratory runs its simulated workers on Python 3.14."""
 
 
 def has_tested_stdlib() -> bool:
     """Return whether `atexit` and asyncio are those of a tested CPython, in any build and on any platform."""
-    return (
-        sys.implementation.name == "cpython" and OLDEST_TESTED_VERSION <= sys.version_info[:2] <= NEWEST_TESTED_STDLIB
-    )
+    return sys.implementation.name == "cpython" and sys.version_info[:2] in TESTED_VERSIONS
 
 
 def is_tested_interpreter() -> bool:
@@ -40,8 +37,4 @@ def is_tested_interpreter() -> bool:
     A free-threaded build is untested even while its GIL is enabled, because its reference counting and its garbage
     collector differ.
     """
-    return (
-        sys.implementation.name == "cpython"
-        and OLDEST_TESTED_VERSION <= sys.version_info[:2] <= NEWEST_TESTED_VERSION
-        and "t" not in getattr(sys, "abiflags", "t")  # Windows has no ABI flags, and is untested.
-    )
+    return has_tested_stdlib() and "t" not in getattr(sys, "abiflags", "t")  # Windows has no flags, and is untested.

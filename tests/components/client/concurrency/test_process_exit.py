@@ -71,7 +71,7 @@ def test_client_stays_open_when_the_exit_handlers_are_discarded(monkeypatch: pyt
 
 
 def test_untested_python_closes_clients_in_the_exit_handler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interpreter, "NEWEST_TESTED_STDLIB", (3, 0))
+    monkeypatch.setattr(interpreter, "TESTED_VERSIONS", frozenset())
     monkeypatch.setattr(finalizer, "atexit", atexit := Mock())
     monkeypatch.setattr(finalizer, "_BY_PROCESS", WeakValueDictionary())
     client, close = Mock(), Mock()
@@ -81,7 +81,7 @@ def test_untested_python_closes_clients_in_the_exit_handler(monkeypatch: pytest.
 
 
 def test_untested_python_refuses_gevent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interpreter, "NEWEST_TESTED_STDLIB", (3, 0))
+    monkeypatch.setattr(interpreter, "TESTED_VERSIONS", frozenset())
     monkeypatch.setitem(sys.modules, "gevent.monkey", Mock())
     with pytest.raises(RuntimeError, match="does not support gevent on"), quorate.Client() as client:
         client.get("key")
