@@ -23,6 +23,9 @@ SEED ?= 0
 SEEDS ?= 20
 SOAK_MINUTES ?= 30
 
+# `make peers` installs Node.js here, unless the PATH has the required version.
+export PATH := $(CURDIR)/$(VENV)/conda/nodejs/bin:$(PATH)
+
 # Container images and CI often set this. Every node process would then recompile the source: a third of its startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
@@ -55,7 +58,7 @@ help:
 	@echo "make format       format the code and apply ruff's fixes"
 	@echo "make lock         update requirements-dev.txt after a change of dependencies (ARGS=--upgrade for newer versions)"
 	@echo "make bench        compare with etcd, ZooKeeper, Consul and others, and update the benchmark page; needs make peers"
-	@echo "make docs         build the documentation site into site/; make docs-serve previews it; both need npm"
+	@echo "make docs         build the documentation site into site/; make docs-serve previews it; both need Node.js 26"
 	@echo "make docs-images  regenerate the images in docs/images; needs make peers"
 	@echo "make dist         build an sdist, a pure wheel, and a compiled wheel for this Python and system, in dist/"
 	@echo "make clean        remove the virtual environment and caches; cluster data is kept"
@@ -99,7 +102,7 @@ peers:
 
 # Biome, TypeScript and axe-core, which check the browser code. npm writes this file after it has installed them.
 node_modules/.package-lock.json: package-lock.json
-	npm ci --ignore-scripts --no-audit --no-fund
+	npm ci --engine-strict --ignore-scripts --no-audit --no-fund
 
 .PHONY: wine
 wine:
@@ -159,7 +162,7 @@ deployment: $(VENV)/.stamp-dev $(if $(CI),deployment-programs)
 
 .PHONY: deployment-programs
 deployment-programs: peers
-	scripts/install-peers.sh busybox-static openssh-client python3-venv containernetworking-plugins iptables libdevmapper1.02.1 socat
+	scripts/install-peers.sh busybox-static openssh-client containernetworking-plugins iptables libdevmapper1.02.1 socat
 	scripts/unpack-from-debian.sh containerd docker.io runc
 	scripts/install-from-conda.sh coredns 1 coredns
 
@@ -234,7 +237,8 @@ REQUIREMENT_release := .[release]
 $(addprefix $(VENV)/.stamp-,run compile dev integration bench release): $(VENV)/.stamp-%: pyproject.toml requirements-dev.txt
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null || { \
 		echo "Quorate needs Python 3.15 or newer; '$(PYTHON)' is $$("$(PYTHON)" --version 2>&1 || true)." >&2; \
-		echo "Choose another interpreter:  make $(MAKECMDGOALS) PYTHON=/path/to/python3.15" >&2; \
+		echo "Install it as docs/getting-started/index.md describes, or choose another interpreter:" >&2; \
+		echo "    make $(MAKECMDGOALS) PYTHON=/path/to/python3.15" >&2; \
 		exit 1; }
 	@echo "Installing Quorate$(REQUIREMENT_$*:.%=%) into $(VENV) ..."
 	@"$(PYTHON)" scripts/install_venv.py $(VENV) '$(REQUIREMENT_$*)'

@@ -13,8 +13,7 @@
 #   opentofu 1.11            for tests/compat/consul/test_error_texts.py
 #   seaweedfs 4.18           an S3-compatible server, for tests/e2e/operations/test_scheduled_backups.py
 #   actionlint 1.7           with shellcheck, for tests/project/test_release.py
-#   python                   the newest release, for tests/project/installation/test_newest_python.py and
-#                            tests/e2e/test_django_tasks.py
+#   nodejs 26                with npm, for the programs in package.json, grpc-js and Pyodide
 #
 # `make peers` runs this script. Without micromamba it installs nothing, and the tests use the programs on the PATH or
 # skip themselves.
@@ -24,7 +23,7 @@ directory="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)/.venv/conda"
 install_package() {
   local package=$1 version=$2 program=$3
   local prefix="$directory/$package"
-  if [[ -x "$prefix/bin/$program" || "$("$program" --version 2>/dev/null || true)" == *" v$version."* ]]; then
+  if [[ -x "$prefix/bin/$program" || " $("$program" --version 2>/dev/null || true)" == *" v$version."* ]]; then
     return
   fi
   if ! command -v micromamba >/dev/null; then
@@ -57,7 +56,10 @@ install_package opentofu 1.11 tofu || status=$?
 install_package seaweedfs 4.18 weed || status=$?
 install_package actionlint 1.7 actionlint || status=$?
 install_package shellcheck 0 shellcheck || status=$?
-# This directory is one level deeper, so that the tests do not prefer its openssl to that of the system.
-directory="$directory/newest"
-install_package python 3 python || status=$?
+# Node.js comes with an openssl, which the tests must not prefer to that of the system. They see only these links.
+directory="$directory/private" install_package nodejs 26 node || status=$?
+if [[ -x "$directory/private/nodejs/bin/node" ]]; then
+  mkdir -p "$directory/nodejs/bin"
+  ln -sf ../../private/nodejs/bin/{node,npm,npx} "$directory/nodejs/bin"
+fi
 exit $status

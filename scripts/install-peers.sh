@@ -21,10 +21,9 @@
 #   haproxy                           finds its backends through the DNS interface
 #   nginx                             the reverse proxy of docs/operations/reverse-proxy.md
 #   systemd                           validates and runs the units in deploy/
-#   npm                               fetches grpc-js, a gRPC client, and the programs in package.json
 #   fish, zsh                         shells for which the command line's completion is tested
 #
-# For Kubernetes, Vault, Consul and its consumers, see scripts/install-from-conda.sh.
+# For Node.js, Kubernetes, Vault, Consul and its consumers, see scripts/install-from-conda.sh.
 #
 # This script is idempotent. Debian may start etcd as a system service on ports 2379 and 2380, which `quorate up`
 # needs. Free them with `systemctl disable --now etcd`. Debian may also start Prometheus on port 9090,
@@ -36,8 +35,6 @@ packages=(
   libcurator-recipes-java mariadb-server mmdebstrap nghttp2-client nginx openssl pgbouncer postgresql prometheus
   redis-server strace systemd zookeeper zsh
 )
-# Node.js is often installed from another source, whose package conflicts with Debian's.
-command -v npm >/dev/null || packages+=(npm)
 # Ubuntu has no headless shell, so the tests use the full browser there.
 if grep -qsx ID=debian /etc/os-release; then packages+=(chromium-headless-shell); fi
 # Arguments replace the list. `make wine` and `make deployment-programs` use that.

@@ -17,6 +17,7 @@ import sys
 from pathlib import Path
 
 LOCK_FILE = "requirements-dev.txt"
+VERSION_CHECK = "import sys; sys.exit(sys.version_info < (3, 15))"
 
 UV_VARIABLES = {
     "cert": "SSL_CERT_FILE",
@@ -68,13 +69,26 @@ def install(python: Path, requirement: str) -> int:
     return subprocess.call([*pip, *options, "--editable", requirement])
 
 
+def remove_if_unsupported(venv: Path) -> None:
+    """Remove an environment whose Python is too old or is gone. The programs of `make peers` stay."""
+    python = venv / "bin" / "python"
+    if not (venv / "pyvenv.cfg").exists() or (python.exists() and subprocess.call([python, "-c", VERSION_CHECK]) == 0):
+        return
+    print(f"Recreating {venv}, because its Python is too old or is gone.", file=sys.stderr)
+    for stamp in venv.glob(".stamp-*"):
+        stamp.unlink()
+    for name in ("bin", "include", "lib"):
+        shutil.rmtree(venv / name, ignore_errors=True)
+
+
 def main(venv: Path, requirement: str) -> int:
     venv.mkdir(exist_ok=True)
     with open(venv / ".install-lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # `make run` and `make test` may start at the same time.
+        remove_if_unsupported(venv)
         if not (venv / "bin" / "pip").exists() and subprocess.call([sys.executable, "-m", "venv", venv]):
             shutil.rmtree(venv / "bin", ignore_errors=True)  # The next attempt may use another interpreter.
-            sys.exit("Cannot create a virtual environment. On Debian and Ubuntu: apt-get install python3-venv")
+            sys.exit("Cannot create a virtual environment. See docs/getting-started/index.md for a complete Python.")
         return install(venv / "bin" / "python", requirement)
 
 

@@ -16,7 +16,7 @@ pytest_plugins = ["tests.support.durations", "tests.support.resume", "tests.supp
 
 YOUNG_GC_THRESHOLD = 25_000
 """The threshold that nodes use. With Python's default of 700, tests that allocate much spend their time collecting."""
-LONGEST_FILES = ("test_console.py", "test_incidents.py", "test_kazoo_suite.py", "test_newest_python.py")
+LONGEST_FILES = ("test_console.py", "test_incidents.py", "test_kazoo_suite.py")
 """Each of these occupies a worker for several minutes (see build/durations), so they start first."""
 
 # Each run tries different examples. `make soak` repeats all property tests with the larger profile.

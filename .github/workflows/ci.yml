@@ -1,4 +1,4 @@
-# Tests every supported Python version and builds the wheels. Each job runs commands that also work locally.
+# Runs the tests and builds the wheels. Each job runs commands that also work locally.
 name: CI
 
 on:
@@ -19,63 +19,49 @@ concurrency:
 
 jobs:
   test:
-    name: Test the interpreted source on Python ${{ matrix.python }}
+    name: Test the interpreted source
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       - run: make test PYTHON=python
 
   macos:
-    name: Test on macOS with Python ${{ matrix.python }}
+    name: Test on macOS
     runs-on: macos-15
     timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       - run: make test PYTHON=python
 
   wheels:
-    name: Wheels for Python ${{ matrix.python }}
+    name: Build a compiled wheel
     if: github.ref_type != 'tag'  # A release builds its own.
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       - run: make release-tools PYTHON=python
       - name: Build a compiled wheel, and start a node from it
-        run: .venv/bin/cibuildwheel --only "cp${VERSION/./}-manylinux_x86_64" --output-dir dist
-        env:
-          VERSION: ${{ matrix.python }}
+        run: .venv/bin/cibuildwheel --only cp315-manylinux_x86_64 --output-dir dist
       - uses: actions/upload-artifact@v6
         with:
-          name: dist-${{ matrix.python }}
+          name: ci-wheel
           path: dist/
           if-no-files-found: error
 
@@ -90,7 +76,10 @@ jobs:
           fetch-depth: 0  # Some tests run the client of an earlier commit.
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - uses: mamba-org/setup-micromamba@v2
       - name: Allow the user namespaces in which the documentation's examples run
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
@@ -121,7 +110,10 @@ jobs:
           fetch-depth: 0  # Some tests run the client of an earlier commit.
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - uses: mamba-org/setup-micromamba@v2
       - name: Allow the user namespaces in which the documentation's examples run
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0

@@ -28,7 +28,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - name: Read the address of the site, which needs GitHub Pages to be enabled
         run: gh api "repos/$GITHUB_REPOSITORY/pages" --jq '"SITE_URL=" + .html_url' >>"$GITHUB_ENV"
         env:
@@ -70,7 +70,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: actions/download-artifact@v6
         with:
           pattern: package
@@ -141,7 +141,11 @@ jobs:
           fetch-depth: 0  # This also fetches gh-pages.
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+          package-manager-cache: false
       - uses: actions/download-artifact@v6
         with:
           pattern: package

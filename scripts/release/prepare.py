@@ -32,7 +32,7 @@ RELEASE_COMMANDS: Final = {
     ),
     rf"(\bhelm (?:\\\n|[^`\n])*? ){CHART}(?![\w/])": r"\1{chart} --version {version}",
     r"(?m)^image: \{repository: registry\.example\.com/quorate,.*\n": "",
-    r"\$ make dist\n(\$ source .*)": r"$ python3 -m venv .venv\n\1\n$ pip install quorate-cluster=={version}",
+    r"\$ make dist\n(\$ source .*)": r"$ python3.15 -m venv .venv\n\1\n$ pip install quorate-cluster=={version}",
     r" --wheels dist\b": "",
     r"\$ docker build -t quorate .*": "$ docker pull {image}:{version}",
     r"(?m)(\bdocker run (?:.*\\\n)*.* )quorate$": r"\1{image}:{version}",

@@ -28,6 +28,7 @@ from tests.support.deployment.sandbox import open_sandbox
 from tests.support.deployment.systemd import Machine, boot_machines
 from tests.support.doc_pages import COMMAND
 from tests.support.e2e.cluster import eventually
+from tests.support.installation.root_file_system import PYTHON_PREFIX, install_python
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 
@@ -47,8 +48,7 @@ def from_guide(page: str, text: str) -> str:
     if language != "console":
         return block
     commands = re.findall(r"^\$ (.*)", block.replace("\\\n", ""), re.MULTILINE)
-    # The machines have the host's Debian packages, and compiling a wheel would take minutes.
-    return "\n".join(command.replace("-cp311-", "-py3-") for command in commands if "apt-get" not in command)
+    return "\n".join(commands).replace("-cp315-", "-py3-")  # Compiling a wheel would take minutes.
 
 
 class Deployment:
@@ -60,12 +60,14 @@ class Deployment:
         self.acknowledged.touch()
 
     def provide_packages(self) -> None:
-        """Give each machine a directory in place of PyPI, and the workstation the pure wheel of `make dist`."""
+        """Give each machine Python and a directory in place of PyPI, and the workstation the pure wheel."""
         dist = self.workstation.home / "dist"
-        pip = [sys.executable, "-m", "pip", "--python", "/usr/bin/python3"]
+        pip = [sys.executable, "-m", "pip"]
         subprocess.run([*pip, "wheel", "--quiet", "--wheel-dir", dist, f"{ROOT}[re2]"], check=True)
         shutil.copy(next(dist.glob("quorate_cluster-*")), self.workstation.home)
         for machine in self.machines:
+            install_python(machine.root)
+            machine.run(f"ln -s {PYTHON_PREFIX}/bin/python3.15 /usr/local/bin")
             unpublished = shutil.ignore_patterns("quorate*") if machine in self.nodes else None
             shutil.copytree(dist, machine.root / "var/index", ignore=unpublished)
             (machine.root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /var/index\n")
@@ -211,6 +213,11 @@ def test_new_host_installs_the_published_package_and_joins(deployment: Deploymen
     host.run("rm /home/ann/10.0.0.5/*.whl")
     assert "unpublished" in workstation.run(f"! {install} 2>&1")
     host.run(f"echo 'quorate-cluster[re2]=={__version__}' >/home/ann/10.0.0.5/requirements.txt")
+    host.run("mv /usr/local/bin/python3.15 /root")
+    assert "python3.15 is not on root's PATH" in workstation.run(f"! {install} 2>&1")
+    host.run(f"mv /root/python3.15 /usr/local/bin; chmod 700 {PYTHON_PREFIX}")
+    assert "not every user can run it" in workstation.run(f"! {install} 2>&1")
+    host.run(f"chmod 755 {PYTHON_PREFIX}")
     workstation.run(f"{install}; {install}")
     assert host.show("quorate", "ActiveState") == "inactive"
     printed = workstation.run("quorate member add 3 10.0.0.5:3181").partition("as FILE:\n\n")[2].partition("\n\n")[0]
@@ -291,7 +298,9 @@ def test_rolling_upgrade(deployment: Deployment) -> None:
         for number, node in enumerate(deployment.nodes):
             write_next_release(wheel, node.home)
             deployment.workstation.wait_until(f"quorate doctor --can-stop {number} {ENDPOINT}")
-            stop, *remaining = from_guide("upgrade", "pip install --upgrade").splitlines()
+            # The last node gets a new environment, as after a change of Python.
+            procedure = "venv /opt/quorate" if node is deployment.nodes[-1] else "pip install --upgrade"
+            stop, *remaining = from_guide("upgrade", procedure).splitlines()
             node.run(stop)
             assert node.show("quorate", "Result") == "success"
             assert not node.run("pgrep --uid quorate", check=False)

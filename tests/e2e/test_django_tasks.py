@@ -1,4 +1,4 @@
-"""Runs the project of docs/guides/django.md with Django 6, which needs a newer Python than the other tests use."""
+"""Runs the project of docs/guides/django.md, and a plain activity that uses Django's models."""
 
 from __future__ import annotations
 
@@ -13,33 +13,31 @@ import pytest
 import quorate
 from tests.support.deadlines import scaled
 from tests.support.doc_pages import Page
-from tests.support.installation.resolver import create_venv
 from tests.support.paths import DOCS, ROOT
-from tests.support.programs import NEWEST_PYTHON, require_program
+
+PLUGINS = ("--disable-plugin-autoload", "-p", "pytest_timeout", "-p", "quorate.pytest_plugin")
 
 
 @pytest.mark.timeout(0)  # Each of the inner tests has its own timeout.
 def test_django_project_passes_its_tests(tmp_path: Path) -> None:
-    packages = ("--editable", ".", "django~=6.1.0", "pytest", "pytest-timeout")
-    python = create_venv(tmp_path / "venv", require_program(NEWEST_PYTHON), *packages)
     project = shutil.copytree(ROOT / "tests" / "support" / "django_project", tmp_path / "project")
     page = Page(DOCS / "guides" / "django.md")
     for block in page.blocks:
         if block.file is not None:
             with (project / block.file).open("a") as file:
                 file.write(block.code)
-    # The compiled modules belong to another interpreter.
+    # The inner tests start their own servers, and are not part of this run of pytest.
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("QUORATE_", "PYTEST_"))}
     environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
-    # Otherwise, each process may compile Django again.
-    environment |= {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(tmp_path / "bytecode")}
     outputs = ""
     for command in (
         ["django", "migrate", "--run-syncdb"],
         ["django", "test", "shop"],
-        ["pytest", "--quiet", "--tb=short", "--timeout=120", "backend_checks.py"],
+        ["pytest", *PLUGINS, "--quiet", "--tb=short", "--timeout=120", "backend_checks.py"],
     ):
-        result = subprocess.run([python, "-m", *command], cwd=project, env=environment, capture_output=True, text=True)
+        result = subprocess.run(
+            [sys.executable, "-m", *command], cwd=project, env=environment, capture_output=True, text=True
+        )
         assert result.returncode == 0, result.stdout + result.stderr
         outputs += result.stderr
     assert "Ran 1 test" in outputs

@@ -34,7 +34,7 @@ EXTERNAL_API_PACKAGES = (
 
 def all_structs() -> Iterator[type[msgspec.Struct]]:
     for module in pkgutil.walk_packages(quorate.__path__, "quorate."):
-        if not module.name.endswith((".__main__", ".django.backend")):  # The latter needs a newer Python.
+        if not module.name.endswith(".__main__"):
             for value in vars(importlib.import_module(module.name)).values():
                 if type(value) is type(msgspec.Struct) and value.__module__ == module.name:
                     yield value

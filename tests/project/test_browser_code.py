@@ -15,7 +15,7 @@ pytestmark = pytest.mark.needs("node")
 
 
 def check(program: str, *arguments: str) -> None:
-    command = [require_program(ROOT / "node_modules" / ".bin" / program), *arguments]
+    command = [require_program("node"), require_program(ROOT / "node_modules" / ".bin" / program), *arguments]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
 

@@ -17,7 +17,6 @@ import pytest
 from tests.support.doc_pages import can_isolate
 from tests.support.paths import ROOT
 
-NEWEST_PYTHON: Final = ROOT / ".venv" / "conda" / "newest" / "python" / "bin" / "python"
 MISSING_PREFIX: Final = "not installed: "
 INSTALL_HINT: Final = (
     "`make peers` installs the programs that the tests need "

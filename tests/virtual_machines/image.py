@@ -13,13 +13,13 @@ import tomllib
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tests.support.installation.root_file_system import PYTHON_PREFIX, PYTHON_VERSION, install_python
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 
 CPU_NAMES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
-DEBIAN_PACKAGES: Final = "busybox-static,libeatmydata1,libstdc++6,python3"
-PYTHON_VERSION: Final = "3.11"
-"""The Python of Debian 12. The host compiles the bytecode with the same version, because the guest would be slow."""
+CONDA_PLATFORMS: Final = {"amd64": "linux-64", "arm64": "linux-aarch64"}
+DEBIAN_PACKAGES: Final = "busybox-static,libeatmydata1,libstdc++6"
 TEST_REQUIREMENTS: Final = ("hypothesis", "kazoo", "pytest")
 LOCK_FILE: Final = ROOT / "requirements-dev.txt"
 
@@ -32,19 +32,20 @@ class Image(NamedTuple):
 @functools.cache
 def build_image(architecture: str) -> Image:
     """Return an image with the current `src` and `tests` in /opt. The downloaded packages are kept between runs."""
-    python = require_program(f"python{PYTHON_VERSION}")
     root = ROOT / "build/virtual-machines" / architecture
     stamp, inputs = root / ".stamp", Path(__file__).read_bytes() + LOCK_FILE.read_bytes()
     if not stamp.exists() or stamp.read_bytes() != inputs:
         _unpack_debian(root, architecture)
+        install_python(root, f"--platform={CONDA_PLATFORMS[architecture]}")
         _unpack_wheels(root, architecture)
         stamp.write_bytes(inputs)
     for name in ("src", "tests"):
         shutil.rmtree(root / "opt" / name, ignore_errors=True)
         shutil.copytree(ROOT / name, root / "opt" / name, ignore=shutil.ignore_patterns("built"))
     shutil.copy(ROOT / "pyproject.toml", root / "opt")
-    sources = [f"usr/lib/python{PYTHON_VERSION}", "opt/packages", "opt/src", "opt/tests/support"]
-    subprocess.run([python, "-m", "compileall", "-q", "-j0", "-p/", *sources], cwd=root, check=True)
+    # The host compiles the bytecode, because the guest would be slow.
+    sources = [f"{PYTHON_PREFIX[1:]}/lib/python{PYTHON_VERSION}", "opt/packages", "opt/src", "opt/tests/support"]
+    subprocess.run([sys.executable, "-m", "compileall", "-q", "-j0", "-p/", *sources], cwd=root, check=True)
     [kernel] = root.glob("boot/vmlinuz-*")
     return Image(kernel, make_disk(root))
 

@@ -1,7 +1,7 @@
 #!/bin/busybox sh
 # Process 1 of a guest. It mounts the data disk, runs the test's script from there, and turns the machine off.
 set -e
-export PATH=/usr/bin:/bin HOME=/tmp PYTHONPATH=/opt/src:/opt/packages
+export PATH=/usr/bin:/bin:/opt/python/bin HOME=/tmp PYTHONPATH=/opt/src:/opt/packages
 busybox mount -t proc proc /proc  # The shell needs /proc to run the other commands of BusyBox.
 mount -t devtmpfs devtmpfs /dev
 mount -t sysfs sysfs /sys

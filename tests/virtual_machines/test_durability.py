@@ -41,7 +41,7 @@ FREQUENT_SNAPSHOTS = {f"QUORATE_STORAGE_{name.upper()}": size for name, size in 
 SCRIPT = """
 if [ "$MEMORY_LIMIT" ]; then
     # Cache the machine code outside the cgroup. Otherwise, the kernel evicts and rereads it for minutes before a kill.
-    cat /usr/bin/python3 /lib/*/lib[cm].so.6 $(find /opt/packages /usr/lib/python3.* -name '*.so') >/dev/null
+    cat /opt/python/bin/python3 /lib/*/lib[cm].so.6 $(find /opt/packages /opt/python/lib -name '*.so') >/dev/null
     cd /sys/fs/cgroup
     echo +memory >cgroup.subtree_control
     mkdir node

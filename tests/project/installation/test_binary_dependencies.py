@@ -20,11 +20,10 @@ def test_every_dependency_has_a_wheel(versions: str, platform: str, tmp_path: Pa
     """Check the versions that `make run` or `pip install` chooses. Neither prefers an older one for its wheels."""
     pins = tmp_path / "requirements.txt"
     constraints = ["--constraint=requirements-dev.txt"] if versions == "locked" else []
-    for python in ("3.11", "3.12", "3.13", "3.14"):
-        # A universal resolution would apply the upper bounds for one platform to all others.
-        target = (f"--python-platform={platform}", f"--python-version={python}")
-        pins.write_text(uv_pip("compile", "pyproject.toml", *constraints, *target))
-        assert "cryptography==" in uv_pip("compile", pins, "--only-binary=:all:", "--no-deps", "--offline", *target)
+    # A universal resolution would apply the upper bounds for one platform to all others.
+    target = (f"--python-platform={platform}", "--python-version=3.15")
+    pins.write_text(uv_pip("compile", "pyproject.toml", *constraints, *target))
+    assert "cryptography==" in uv_pip("compile", pins, "--only-binary=:all:", "--no-deps", "--offline", *target)
 
 
 @pytest.mark.parametrize("file", ["deploy/Containerfile", "docs/operations/deploy.md", "docs/operations/upgrade.md"])

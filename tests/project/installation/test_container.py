@@ -12,8 +12,8 @@ import quorate
 from quorate.net.port_reservation import PortReservation
 from tests.support.deadlines import scaled
 from tests.support.installation.container_builder import build_image
+from tests.support.installation.root_file_system import create_base_image
 from tests.support.paths import ROOT
-from tests.support.programs import require_program
 
 CONFIG_TEMPLATE = """
 cluster = "contained"
@@ -32,11 +32,10 @@ etcd = "127.0.0.1:{}"
 @pytest.mark.processes
 @pytest.mark.timeout(scaled(3000))
 def test_node_serves_requests_from_the_image(tmp_path: Path) -> None:
-    require_program("mmdebstrap")
     if os.geteuid() != 0:
         pytest.skip("needs root")
     base = tmp_path / "base"
-    subprocess.run(["mmdebstrap", "--variant=minbase", "bookworm", base], check=True)
+    create_base_image(base)
     image = build_image(ROOT / "deploy" / "Containerfile", ROOT, base, tmp_path)
     assert (image.root / "etc/ssl/certs/ca-certificates.crt").exists(), "outbound HTTPS requests need trusted CAs"
     ports = PortReservation()

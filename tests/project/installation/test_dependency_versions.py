@@ -112,8 +112,6 @@ def run_tests(python: Path, *tests: str) -> None:
 
 
 def install_oldest(directory: Path, extras: Iterable[str]) -> Path:
-    if sys.version_info >= (3, 12):
-        pytest.skip("the oldest versions have no wheels for newer Pythons")
     # The whole lock file would also upgrade the dependencies that these tools share with Quorate.
     tools = [line for line in (ROOT / LOCK_FILE).read_text().splitlines() if line.partition("==")[0] in TOOLS]
     options = ["--resolution", "lowest-direct", "--editable", f".[{','.join(extras)}]", *tools]
@@ -185,6 +183,6 @@ def test_smoke_check_passes_with_oldest_allowed_dependencies(python: Path) -> No
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("version", ["4.25.9", "5.29.6"])
+@pytest.mark.parametrize("version", ["5.29.6", "6.33.6"])
 def test_smoke_check_passes_with_protobuf_version(version: str, tmp_path: Path) -> None:
     run(create_venv(tmp_path, sys.executable, "--editable", ".", f"protobuf=={version}"), smoke_check.__file__)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import re
 import tomllib
 
-import pytest
 import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
@@ -22,16 +23,24 @@ def classifiers(prefix: str) -> list[str]:
     return [each.rpartition(" :: ")[2] for each in PROJECT["classifiers"] if each.startswith(prefix)]
 
 
-@pytest.mark.parametrize("job", ["test", "wheels"])
-def test_workflow_covers_every_claimed_python_version(job: str) -> None:
-    versions = JOBS[job]["strategy"]["matrix"]["python"]
-    assert classifiers("Programming Language :: Python :: 3.") == versions
-    assert PROJECT["requires-python"] == f">={versions[0]}"
+def action_inputs(name: str) -> set[str]:
+    """Return every value that a step of a workflow passes as the input `name`."""
+    workflows = [yaml.safe_load(file.read_text()) for file in ROOT.glob(".github/workflows/*.yml")]
+    steps = [step for workflow in workflows for job in workflow["jobs"].values() for step in job.get("steps", ())]
+    return {step["with"][name] for step in steps if name in step.get("with", ())}
 
 
-def test_release_compiles_for_every_claimed_python_version() -> None:
-    minors = ",".join(each.removeprefix("3.") for each in classifiers("Programming Language :: Python :: 3."))
-    assert SETTINGS["tool"]["cibuildwheel"]["build"].startswith(f"cp3{{{minors}}}-")
+def test_everything_is_built_and_tested_with_the_claimed_python_version() -> None:
+    [version] = classifiers("Programming Language :: Python :: 3.")
+    assert action_inputs("python-version") == {version}
+    assert PROJECT["requires-python"] == f">={version}"
+    assert SETTINGS["tool"]["cibuildwheel"]["build"].startswith(f"cp{version.replace('.', '')}-")
+    assert set(re.findall(r"FROM python:([\d.]+)", (ROOT / "deploy/Containerfile").read_text())) == {version}
+
+
+def test_workflows_use_the_required_version_of_node_js() -> None:
+    [version] = action_inputs("node-version")
+    assert json.loads((ROOT / "package.json").read_text())["engines"]["node"] == f">={version}"
 
 
 def test_workflow_covers_every_claimed_operating_system() -> None:

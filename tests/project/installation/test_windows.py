@@ -31,7 +31,7 @@ def recv(self, *arguments, original=socket.socket.recv):
 socket.socket.recv = recv
 """
 
-WINE_PYTHON_VERSION = "3.11"
+WINE_PYTHON_VERSION = "3.15"
 WINE_PACKAGES = ("bcrypt==4.0.1", "cryptography==42.0.0")
 """Newer versions need bcryptprimitives.dll, which Wine 8 lacks."""
 

@@ -36,8 +36,6 @@ def blocking_twin(path: str) -> Object:
 
 def test_type_checkers_and_the_interpreter_see_the_same_names() -> None:
     for path, item in exports().items():
-        if path == "quorate.django.TaskBackend":  # It needs Django 6, with which backend_checks.py imports it.
-            continue
         assert pkgutil.resolve_name(":".join(path.rsplit(".", 1))) is getattr(
             importlib.import_module(item.module.path), item.name
         ), path

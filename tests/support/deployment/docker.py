@@ -1,4 +1,4 @@
-"""Runs a Docker engine in a sandbox, with a base image from mmdebstrap instead of a registry."""
+"""Runs a Docker engine in a sandbox, with a base image that is built here instead of pulled from a registry."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import os
 import select
 import shutil
 import socket
-import subprocess
 import sys
 import threading
 from collections.abc import Iterator
@@ -19,10 +18,10 @@ from urllib.parse import urlsplit
 
 from tests.support.deployment.sandbox import Sandbox
 from tests.support.e2e.cluster import eventually
+from tests.support.installation.root_file_system import BASE_IMAGE, create_base_image
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 
-BASE_IMAGE: Final = "debian:bookworm-slim"
 BRIDGE_IP: Final = "172.17.0.1"
 PROXY_PORT: Final = 3128
 OPEN_FILE_LIMIT: Final = 4096
@@ -100,7 +99,7 @@ class Docker:
 
     def _import_base_image(self) -> None:
         root, proxy = self.sandbox.directory / "base", f"http://{BRIDGE_IP}:{PROXY_PORT}"
-        subprocess.run([require_program("mmdebstrap"), "--variant=minbase", "bookworm", root], check=True)
+        create_base_image(root)
         shutil.copy("/etc/ssl/certs/ca-certificates.crt", root / "etc/host-ca-certificates.crt")
         (root / "etc/pip.conf").write_text(f"[global]\nproxy = {proxy}\ncert = /etc/host-ca-certificates.crt\n")
         (root / "etc/apt/apt.conf.d/proxy").write_text(f'Acquire::http::Proxy "{proxy}";\n')

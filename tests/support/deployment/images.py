@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from tests.support.installation.container_builder import build_image
+from tests.support.installation.root_file_system import create_base_image
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 
@@ -91,7 +92,7 @@ def _changed_source(root_archive: Path) -> Iterator[tuple[str, bytes]]:
 def _build_containerfile(cache: Path) -> None:
     with tempfile.TemporaryDirectory() as directory:
         base = Path(directory, "base")
-        subprocess.run([require_program("mmdebstrap"), "--variant=minbase", "bookworm", base], check=True)
+        create_base_image(base)
         image = build_image(CONTAINERFILE, ROOT, base, Path(directory))
         subprocess.run(["tar", "--numeric-owner", "-C", image.root, "-cf", cache / "root.tar", "."], check=True)
     config = {

@@ -27,7 +27,9 @@ class Image:
 
     root: Path
     workdir: str = "/"
-    environment: dict[str, str] = field(default_factory=lambda: {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"})
+    environment: dict[str, str] = field(
+        default_factory=lambda: {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
+    )
     user: str = "root"
     entrypoint: list[str] = field(default_factory=list)
     command: list[str] = field(default_factory=list)
@@ -58,7 +60,7 @@ class Image:
 
 
 def build_image(file: Path, context: Path, base: Path, build_dir: Path) -> Image:
-    """Build the stages under `build_dir` and return the last one. Every FROM uses `base`, a root from mmdebstrap."""
+    """Build the stages under `build_dir` and return the last one. Every FROM uses the root file system `base`."""
     stages: dict[str, Image] = {}
     image = Image(base)
     for instruction, arguments in _parse_instructions(file):

@@ -30,11 +30,11 @@ install_file() {
 install_package() {
   set -- quorate_cluster-*.whl
   [ -f "$1" ] || [ -f requirements.txt ] || fail "this version is unpublished: copy its wheel to $PWD"
-  if ! python3 -c 'import ensurepip' 2>/dev/null; then
-    apt-get update --quiet
-    DEBIAN_FRONTEND=noninteractive apt-get install --quiet --yes python3-venv
-  fi
-  python3 -m venv /opt/quorate
+  python=$(command -v python3.15) || fail "python3.15 is not on root's PATH; see 'quorate docs getting-started/index'"
+  # The node is unprivileged, so it could not start a Python in a private home directory.
+  setpriv --reuid=65534 --regid=65534 --clear-groups env "$python" -I -c 'import ensurepip' ||
+    fail "$python lacks ensurepip, or not every user can run it; see 'quorate docs getting-started/index'"
+  "$python" -m venv /opt/quorate
   if [ -f "$1" ]; then
     # pip chooses the compiled wheel if it fits this host. Only the dependencies come from the package index.
     /opt/quorate/bin/pip download --quiet --no-index --no-deps --find-links . --dest "$chosen" quorate-cluster
