@@ -17,6 +17,7 @@ PROJECT = SETTINGS["project"]
 JOBS = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
 INTEL_MAC = {"sys_platform": "darwin", "platform_machine": "x86_64"}
 """The only platform that has its own versions of some dependencies."""
+LINUX = {"sys_platform": "linux", "platform_machine": "x86_64"}
 
 
 def classifiers(prefix: str) -> list[str]:
@@ -55,7 +56,8 @@ def test_lock_file_pins_an_allowed_version_of_every_dependency() -> None:
     for group in (PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()):
         for wanted in (Requirement(text) for text in group if not text.startswith(PROJECT["name"])):
             matching = [pin for pin in pins if pin.name == canonicalize_name(wanted.name)]
-            if wanted.marker is not None and wanted.marker.evaluate(INTEL_MAC):
-                matching = [pin for pin in matching if pin.marker is None or pin.marker.evaluate(INTEL_MAC)]
+            if wanted.marker is not None:
+                platforms = [each for each in (INTEL_MAC, LINUX) if wanted.marker.evaluate(each)]
+                matching = [pin for pin in matching if pin.marker is None or any(map(pin.marker.evaluate, platforms))]
             versions = [each.version for pin in matching for each in pin.specifier]
             assert versions and all(version in wanted.specifier for version in versions), f"{wanted}: run `make lock`"

@@ -51,7 +51,7 @@ def events() -> Iterator[list[tuple[str, Any]]]:
 
 def finished(result: Any) -> Any:
     with quorate.Client() as client, suppress(quorate.JobFailed):
-        client.queue(result.task.queue_name).job(result.id[:31].replace("-", "/", 1)).wait()
+        client.queue(result.task.queue_name).job(result.id[:31]).wait()
     result.refresh()
     return result
 

@@ -18,7 +18,7 @@ TCP_KEEPALIVE = 4
 """The number of `TCP_KEEPIDLE` on Linux."""
 MAX_OPEN_FILES = 10_240
 LINUX_ONLY = (
-    (os, "fdatasync posix_fallocate posix_fadvise pidfd_open sched_getaffinity eventfd memfd_create pipe2 waitid"),
+    (os, "fdatasync posix_fallocate posix_fadvise pidfd_open sched_getaffinity eventfd memfd_create pipe2"),
     (fcntl, "F_SETSIG F_SETLEASE"),
     (socket, "TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_QUICKACK TCP_CORK TCP_INFO"),
 )
@@ -66,7 +66,7 @@ if __name__ == "sitecustomize":
         for name in names.split():
             vars(module).pop(name, None)
     vars(fcntl).update(F_FULLFSYNC=F_FULLFSYNC, fcntl=control_file)
-    vars(os).update(killpg=killpg)
+    vars(os).update(killpg=killpg, process_cpu_count=os.cpu_count)  # As in `os` without `sched_getaffinity`.
     vars(resource).update(setrlimit=setrlimit)
     vars(socket).update(TCP_KEEPALIVE=TCP_KEEPALIVE)
     type.__setattr__(socket.socket, "setsockopt", setsockopt)

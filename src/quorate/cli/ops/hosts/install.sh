@@ -30,10 +30,10 @@ install_file() {
 install_package() {
   set -- quorate_cluster-*.whl
   [ -f "$1" ] || [ -f requirements.txt ] || fail "this version is unpublished: copy its wheel to $PWD"
-  python=$(command -v python3.15) || fail "python3.15 is not on root's PATH; see 'quorate docs getting-started/index'"
+  python=$(command -v python3.15) || fail "python3.15 is not on root's PATH; see 'quorate docs getting-started/index.md'"
   # The node is unprivileged, so it could not start a Python in a private home directory.
   setpriv --reuid=65534 --regid=65534 --clear-groups env "$python" -I -c 'import ensurepip' ||
-    fail "$python lacks ensurepip, or not every user can run it; see 'quorate docs getting-started/index'"
+    fail "$python lacks ensurepip, or not every user can run it; see 'quorate docs getting-started/index.md'"
   "$python" -m venv /opt/quorate
   if [ -f "$1" ]; then
     # pip chooses the compiled wheel if it fits this host. Only the dependencies come from the package index.
