@@ -7,7 +7,6 @@ neither an error nor a reset, unlike a killed process. Many sandboxes lack the k
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import fcntl
 import heapq
 import itertools
@@ -23,19 +22,12 @@ from pathlib import Path
 
 from harness.cluster import MissingSoftwareError
 
-CLONE_NEWNET = 0x40000000
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x1, 0x1000
 SUBNET = bytes([10, 0, 0])
 MTU_BYTES = 1500
 DROP = -1.0
 """The delay that stands for a link that delivers nothing."""
 CURRENT_NAMESPACE = "/proc/thread-self/ns/net"
-
-
-def _call_libc(function: str, *arguments: int) -> None:
-    # Python has `os.unshare` and `os.setns` only since 3.12.
-    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
-        raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
 
 
 class Host:
@@ -45,7 +37,7 @@ class Host:
         self.index = index
         self.ip = ".".join(map(str, (*SUBNET, index + 1)))
         self.zone = ""
-        _call_libc("unshare", CLONE_NEWNET)
+        os.unshare(os.CLONE_NEWNET)
         self._namespace_fd = os.open(CURRENT_NAMESPACE, os.O_RDONLY)
         self.device_fd = os.open("/dev/net/tun", os.O_RDWR)
         fcntl.ioctl(self.device_fd, TUNSETIFF, struct.pack("16sH22x", b"eth0", IFF_TUN | IFF_NO_PI))
@@ -54,7 +46,7 @@ class Host:
 
     def enter(self) -> None:
         """Move the calling thread to this host, with the sockets, threads and processes that it creates later."""
-        _call_libc("setns", self._namespace_fd, CLONE_NEWNET)
+        os.setns(self._namespace_fd, os.CLONE_NEWNET)
 
     @contextlib.contextmanager
     def running(self, command: Sequence[str], log_path: Path) -> Iterator[subprocess.Popen[bytes]]:

@@ -30,7 +30,7 @@ def is_same_syntax(left: object, right: object) -> bool:
     if isinstance(left, ast.AST):
         return all(is_same_syntax(getattr(left, name), getattr(right, name)) for name in left._fields)
     if isinstance(left, list) and isinstance(right, list):
-        return len(left) == len(right) and all(map(is_same_syntax, left, right))
+        return len(left) == len(right) and all(map(is_same_syntax, left, right, strict=True))
     return left == right
 
 

@@ -123,7 +123,7 @@ def is_same_value(left: Any, right: Any) -> bool:
         factories = getattr(left, "default_factory", None), getattr(right, "default_factory", None)
         return factories[0] is factories[1] and is_same_value([*left.items()], [*right.items()])
     if isinstance(left, list | tuple):
-        return len(left) == len(right) and all(map(is_same_value, left, right))
+        return len(left) == len(right) and all(map(is_same_value, left, right, strict=True))
     if dataclasses.is_dataclass(left) or isinstance(left, msgspec.Struct):
         return is_same_value(field_values(left), field_values(right))
     return bool(left == right)

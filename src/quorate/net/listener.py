@@ -193,7 +193,7 @@ def _accepts_whole_backlog(loop: asyncio.AbstractEventLoop) -> bool:
 
     Without free file descriptors, each of these calls logs a traceback and starts a retry timer, and the retries
     multiply until the loop does nothing else. Such a loop is therefore given a backlog of 1, and the socket gets the
-    real one afterwards. That allows one call, or two since a patch release of Python 3.13.
+    real one afterwards. That allows two calls.
     """
     return isinstance(loop, asyncio.SelectorEventLoop)
 

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
-from quorate.common.runtime.loop_thread import is_thread_refused_at_exit, start_daemon_thread
+from quorate.common.runtime.loop_thread import start_daemon_thread
 from quorate.net.failover import STAGGER_S
 
 T = TypeVar("T")
@@ -169,7 +169,7 @@ def start_lookup(host: str) -> Lookup:
     def run() -> None:
         result: Sequence[Any] | Exception
         try:
-            result = _getaddrinfo(host)
+            result = socket.getaddrinfo(host, 0, socket.AF_UNSPEC, socket.SOCK_STREAM)
         except Exception as error:
             result = error
         with contextlib.suppress(RuntimeError):  # The loop may have been closed.
@@ -178,21 +178,8 @@ def start_lookup(host: str) -> Lookup:
     try:
         start_daemon_thread("quorate-resolver", run)
     except RuntimeError as error:
-        if is_thread_refused_at_exit(error):
-            run()  # This blocks the event loop, but the client can reconnect.
-        else:
-            lookup.set_result(OSError(errno.ENOMEM, str(error)))
+        lookup.set_result(OSError(errno.ENOMEM, str(error)))
     return lookup
-
-
-def _getaddrinfo(host: str) -> Sequence[Any]:
-    try:
-        return socket.getaddrinfo(host, 0, socket.AF_UNSPEC, socket.SOCK_STREAM)
-    except RuntimeError as error:
-        if not is_thread_refused_at_exit(error):
-            raise
-        # gevent could not add a thread to its pool. The unpatched function blocks the other greenlets, but works.
-        return _socket.getaddrinfo(host, 0, socket.AF_UNSPEC, socket.SOCK_STREAM)
 
 
 def _is_simulated() -> bool:

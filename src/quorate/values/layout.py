@@ -301,7 +301,7 @@ class Comparison:
             return new.name != LITERAL or {*old.args} <= {*new.args}
         if old.name != new.name or len(old.args) != len(new.args):
             return False
-        return all([*map(self._is_readable, old.args, new.args)])
+        return all([*map(self._is_readable, old.args, new.args, strict=True)])
 
     def _are_constraints_met(self, old: Sequence[str], new: Sequence[str]) -> bool:
         """Return whether every value that meets the old constraints meets the new ones."""

@@ -97,7 +97,7 @@ def map_arguments(hint: Any, function: Callable[[Any], Any]) -> Any:
         inner = function(type_args[0])
         return hint if inner is type_args[0] else annotate(inner, [*type_args[1:]])
     mapped = [function(type_arg) for type_arg in type_args]
-    if all(map(operator.is_, mapped, type_args)):
+    if all(map(operator.is_, mapped, type_args, strict=True)):
         return hint
     return reduce(operator.or_, mapped) if origin in (Union, UnionType) else operator.getitem(origin, tuple(mapped))
 

@@ -125,7 +125,7 @@ def convert_integers(values: dict[str, Any], types: Mapping[str, DeclaredType]) 
         parts = declared.resolve(value).parts(value)
         if cls in (tuple, set, frozenset) or hasattr(cls, "_make"):
             items = [convert(part, part_type) for _, part, part_type in parts]
-            return value if all(map(operator.is_, items, value)) else getattr(cls, "_make", cls)(items)
+            return value if all(map(operator.is_, items, value, strict=True)) else getattr(cls, "_make", cls)(items)
         if (is_record(cls) or isinstance(value, list | dict)) and id(value) not in visited:
             visited[id(value)] = value
             set_field = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__

@@ -254,9 +254,9 @@ def encode_stored(value: Any) -> Any:
 def _unmask(plain: Any, dumped: Any) -> Any:
     """Replace the masks in parsed JSON with the secrets that `dumped` has at the same positions."""
     if isinstance(plain, dict) and isinstance(dumped, dict):
-        return dict(zip(plain, map(_unmask, plain.values(), dumped.values()), strict=False))
+        return dict(zip(plain, map(_unmask, plain.values(), dumped.values(), strict=False), strict=False))
     if isinstance(plain, list) and isinstance(dumped, list | tuple):
-        return [*map(_unmask, plain, dumped)]
+        return [*map(_unmask, plain, dumped, strict=False)]
     if plain == SECRET_MASK and derives_from(type(dumped), *SECRETS):
         return adapter(Any).dump_python(dumped.get_secret_value(), mode="json")
     return plain

@@ -93,9 +93,9 @@ def resolve_hints(target: Any, error_prefix: str, local_namespace: dict[str, Any
 
 
 def describe_hint(hint: Any) -> str:
-    """Return the `repr` of an annotation, with unions written as `A | B`, so that it is equal in every Python version.
+    """Return the `repr` of an annotation, with unions written as `A | B`, also inside other types.
 
-    Before Python 3.14, `Optional[A]` and `Literal[1] | None` are printed as `typing.Optional[...]`.
+    Nodes of different releases compare hashes of this text, so it must not change.
     """
     if get_origin(hint) in (Union, types.UnionType):
         return " | ".join(map(_describe_member, get_args(hint)))

@@ -1,4 +1,4 @@
-"""Tests for user code that relies on Python 3.14's deferred evaluation of annotations (PEP 649)."""
+"""Tests for user code that relies on the deferred evaluation of annotations (PEP 649)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,6 @@ import pytest
 
 from quorate.objects.model.loader import LoadError, UserCode, load
 from quorate.statemachine.commands import _MethodCodec
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are deferred since Python 3.14")
 
 FORWARD_REFERENCES = """
 from dataclasses import dataclass

@@ -57,7 +57,7 @@ def load_tree(commit: str, version: int, reports: list[str]) -> ZooKeeperStore:
 )
 def test_membership_without_a_directory_gets_one(protocol: str, expected: list[str]) -> None:
     store = load_members(SAMPLES["8b94893"]["cluster"], 3, protocol)
-    records = [*map(GroupRecord, range(3), ["cluster", "zookeeper", "etcd"], expected)]
+    records = [*map(GroupRecord, range(3), ["cluster", "zookeeper", "etcd"], expected, strict=True)]
     assert [*store.directory.groups.values()] == records
     assert (store.voters, store.directory.version, store.directory.next_group) == ([1], 1, 100)
 

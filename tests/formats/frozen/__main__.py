@@ -37,7 +37,9 @@ def take_snapshots(node: Node) -> list[int]:
     urllib.request.urlopen(
         urllib.request.Request(f"http://{node.config.listen.admin}/snapshot", b"{}", headers)
     ).close()
-    eventually(lambda: all(map(int.__ge__, group_indexes(node, "snapshot_index"), applied)), "the snapshots exist")
+    eventually(
+        lambda: all(map(int.__ge__, group_indexes(node, "snapshot_index"), applied, strict=True)), "the snapshots exist"
+    )
     return group_indexes(node, "snapshot_index")
 
 

@@ -149,7 +149,7 @@ def _recorded_fields(response: Any, recorded: Any) -> Any:
     if isinstance(response, dict) and isinstance(recorded, dict):
         return {key: _recorded_fields(response[key], recorded[key]) for key in response if key in recorded}
     if isinstance(response, list) and isinstance(recorded, list) and len(response) == len(recorded):
-        return [*map(_recorded_fields, response, recorded)]
+        return [*map(_recorded_fields, response, recorded, strict=True)]
     return response
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import gc
-import sys
 import threading
 from typing import Any
 
@@ -509,7 +508,6 @@ def test_closing_runner_cancels_remaining_tasks(build: LoopFactory) -> None:
     assert task.cancelled() and ended == ["tidied up"]
 
 
-@pytest.mark.skipif(sys.version_info[:3] == (3, 13, 0), reason="this release's `run_forever` breaks a running loop")
 @on_every_loop
 def test_running_loop_cannot_be_reentered_or_closed(build: LoopFactory) -> None:
     async def main() -> None:

@@ -4,7 +4,6 @@ Its arguments are a mode, and the addresses for etcd, objects and ZooKeeper. The
 
 - `plain`: one pair of clients connects in the main thread, and has to reconnect in each later step.
 - `late`: the clients are first imported in an exit handler.
-- `no-threads`: like `plain`, but `threading` refuses new threads after the main thread, as in Python 3.12.1.
 - `fork`: like `plain`, but the later steps run in a forked child.
 - `gevent`: like `plain`, but monkey-patched.
 """
@@ -69,12 +68,7 @@ def use_clients(step: str) -> None:
     from tests.support.client.visits import Visits
 
     asyncio.run(use_async_clients())
-    try:
-        (client := quorate.Client(ETCD)).get("key")
-        kept.append((client, quorate.Objects(OBJECTS)))
-    except RuntimeError as error:
-        assert "make the client's first request before the main thread ends" in str(error)
-        assert MODE == "no-threads" or sys.version_info[:2] == (3, 12)
+    kept.append((quorate.Client(ETCD), quorate.Objects(OBJECTS)))
     for client, objects in kept:
         client.get("key")
         objects.call(Visits.add, "a")
@@ -85,10 +79,6 @@ def use_clients(step: str) -> None:
 def outlive_main_thread() -> None:
     threading.main_thread().join()
     use_clients("thread")
-
-
-def refuse_thread(thread: threading.Thread) -> None:
-    raise RuntimeError("can't create new thread at interpreter shutdown")
 
 
 def main() -> None:
@@ -103,8 +93,6 @@ def main() -> None:
             sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
         connections.clear()
     threading.Thread(target=outlive_main_thread).start()
-    if MODE == "no-threads":
-        threading.Thread.start = refuse_thread  # type: ignore[method-assign, assignment]
 
 
 main()

@@ -84,7 +84,7 @@ def _without_additions(value: Any) -> Any:
 
 def _differs_in_changed_error(request: Request, consul: Outcome, quorate: Outcome) -> bool:
     texts = str(request), f"{consul.status} {consul.body}", f"{quorate.status} {quorate.body}"
-    return any(all(map(re.match, patterns, texts)) for patterns in _CHANGED_ERRORS)
+    return any(all(map(re.match, patterns, texts, strict=True)) for patterns in _CHANGED_ERRORS)
 
 
 def _differs_in_unchanged_keys(request: Request, consul: Outcome, quorate: Outcome) -> bool:

@@ -36,7 +36,7 @@ class _OpenClients:
 
     def __del__(self) -> None:
         # A handler that another one has registered never runs, but then the interpreter itself is the caller. Any other
-        # caller only discards the handlers, as `multiprocessing` does in a forked child since Python 3.13.
+        # caller only discards the handlers, as `multiprocessing` does in a forked child.
         if has_tested_stdlib() and (self._is_exiting or sys._getframe().f_back is None):
             self._close_all()
 

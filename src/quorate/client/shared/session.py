@@ -399,7 +399,7 @@ class SessionPool:
             # Retrieve the exception to avoid asyncio's warning, because all waiters may have been cancelled.
             task.add_done_callback(lambda finished_task: finished_task.cancelled() or finished_task.exception())
         if not task.done():
-            await asyncio.wait([task])  # In Python 3.14, `shield` would log a failure that follows a cancellation.
+            await asyncio.wait([task])  # `shield` would log a failure that follows a cancellation.
         return task.result()
 
     async def open(self, ttl_s: float) -> Session:

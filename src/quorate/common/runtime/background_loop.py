@@ -102,13 +102,12 @@ class _AsyncioState(NamedTuple):
 
     loop: asyncio.AbstractEventLoop | None
     task: asyncio.Task[Any] | None
-    """Only set since Python 3.14. Earlier versions keep the current task per loop."""
     generator_hooks: tuple[Any, ...]
 
     @classmethod
     def capture(cls) -> _AsyncioState:
         loop = asyncio._get_running_loop()
-        task = asyncio.current_task(loop) if loop is not None and sys.version_info >= (3, 14) else None
+        task = asyncio.current_task(loop) if loop is not None else None
         return cls(loop, task, sys.get_asyncgen_hooks())
 
     def restore(self) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -24,9 +23,8 @@ class LoopThread:
         self._pid = os.getpid()
         try:
             self._join = start_daemon_thread(name, self._run).join
-        except RuntimeError as error:
-            if is_thread_refused_at_exit(error):
-                self.loop.close()
+        except PythonFinalizationError:
+            self.loop.close()
             raise
 
     def _run(self) -> None:
@@ -98,27 +96,8 @@ def start_daemon_thread(name: str, target: Callable[[], None]) -> threading.Thre
     """Start a daemon thread.
 
     Raises:
-        RuntimeError: The system has no more threads, or the interpreter allows none because it is exiting.
+        RuntimeError: The system has no more threads, or the interpreter has already run its exit handlers.
     """
-    if sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start.
-        raise RuntimeError("cannot start a thread, because the interpreter has already run its exit handlers")
     thread = threading.Thread(target=target, name=name, daemon=True)
-    try:
-        thread.start()
-    except RuntimeError as error:
-        if not is_thread_refused_at_exit(error):
-            raise
-        raise RuntimeError(
-            "Python 3.12 cannot start a new thread at interpreter shutdown: make the client's first request before the "
-            "main thread ends, or use Python 3.13 or newer"
-        ) from error
+    thread.start()
     return thread
-
-
-def is_thread_refused_at_exit(error: RuntimeError) -> bool:
-    """Return whether `error` is Python 3.12's refusal to start a thread in an exit handler.
-
-    Before 3.12.3, it refuses as soon as the main thread has ended (python/cpython#113964). Running threads continue,
-    and both 3.11 and 3.13 allow new ones.
-    """
-    return "new thread at interpreter shutdown" in str(error)

@@ -1,4 +1,4 @@
-"""Creates TLS contexts that verify certificates in the same way on every Python version, and as Go programs do."""
+"""Creates TLS contexts that verify certificates as Go programs do."""
 
 from __future__ import annotations
 
@@ -12,18 +12,17 @@ from quorate.common.user_files import read_bytes
 def default_context(
     purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH, ca: str | os.PathLike[str] | None = None
 ) -> ssl.SSLContext:
-    """Return `ssl.create_default_context` with fixed values for the two flags that Python 3.13 turned on.
+    """Return `ssl.create_default_context` without the strict checks of certificates.
 
-    The strict RFC 5280 checks are off. They reject certificates that etcd, Consul and older Python versions accept,
-    such as a CA from a plain `openssl req -x509`. Upgrading Python would then disconnect a working cluster.
+    The strict RFC 5280 checks reject certificates that etcd and Consul accept, such as a CA from a plain
+    `openssl req -x509`.
 
-    Partial chains are on, so that an intermediate CA can be the trust anchor. Trusting its root instead would also
+    Partial chains stay on, so that an intermediate CA can be the trust anchor. Trusting its root instead would also
     admit the certificates of every other CA under that root.
     """
     check_pem_files(ca)
     context = ssl.create_default_context(purpose, cafile=ca)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 
 

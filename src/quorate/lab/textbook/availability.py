@@ -173,7 +173,7 @@ def unavailability(node_failure: Sequence[float], conditional_unavailability: Se
     weights = [1.0]
     for failure in node_failure:
         weights = [weight * failure for weight in weights] + [weight * (1 - failure) for weight in weights]
-    return min(1.0, math.fsum(map(operator.mul, weights, conditional_unavailability)))
+    return min(1.0, math.fsum(map(operator.mul, weights, conditional_unavailability, strict=True)))
 
 
 class DirectLinkModel:

@@ -5,8 +5,7 @@ A collection takes about 0.2 microseconds per object, and a node may hold millio
 1. The two young generations are collected automatically, and are kept small.
 2. The old generation is collected after objects were promoted to it, and every few seconds.  When that takes more than
    `FREEZE_AFTER_S`, the survivors are frozen (`gc.freeze`), and later collections skip them.  The pause therefore does
-   not depend on the size of the store, provided that the store keeps its large containers instead of replacing them,
-   and uses a `TrackedDict` for tuples.
+   not depend on the size of the store, provided that the store keeps its large containers instead of replacing them.
 3. Frozen objects are still freed by reference counting, but a cycle that dies after it was frozen needs a full
    collection.  That is the only pause that grows with the heap, so it becomes rarer as it gets longer.  A long one
    waits for the heap to grow, and the node first transfers its leadership, so that the cluster keeps serving.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import inspect
 import re
-import sys
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -170,11 +169,7 @@ def _refuse_in_object_code(function: F) -> F:
         return function(*args, **kwargs)
 
     if inspect.iscoroutinefunction(function):
-        if sys.version_info >= (3, 12):
-            inspect.markcoroutinefunction(call)
-        else:  # In Python 3.11, this flag affects introspection but not execution.
-            wrapper = cast(Any, call)
-            wrapper.__code__ = wrapper.__code__.replace(co_flags=wrapper.__code__.co_flags | inspect.CO_COROUTINE)
+        inspect.markcoroutinefunction(call)
     return cast(F, call)
 
 

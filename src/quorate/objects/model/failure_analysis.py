@@ -33,10 +33,10 @@ from quorate.objects.model.reflection import object_type_of, walk_types
 from quorate.objects.model.savepoint import SCALAR_TYPES, attribute_names, group_new_values, read_contents
 
 _READING_INSTRUCTIONS: Final = re.compile(
-    r"(LOAD_(FAST|CONST|SMALL_INT|GLOBAL|ATTR|METHOD|SUPER|ASSERTION|COMMON|DEREF|CLOSURE)|STORE_(FAST|DEREF)|BUILD_"
+    r"(LOAD_(FAST|CONST|SMALL_INT|GLOBAL|ATTR|SUPER|COMMON|DEREF|CLOSURE)|STORE_(FAST|DEREF)|BUILD_"
     r"|BINARY_|UNARY_|UNPACK_|FORMAT_|POP_|JUMP_|RETURN_|(COMPARE|CONTAINS|IS)_OP|(GET|FOR)_ITER|END_FOR|RAISE_VARARGS"
-    r"|CONVERT_VALUE|TO_BOOL|KW_NAMES|EXTENDED_ARG|NOT_TAKEN|LIST_(EXTEND|APPEND)|SET_(ADD|UPDATE|FUNCTION)|MAP_ADD"
-    r"|MAKE_(CELL|FUNCTION)|CALL|PRECALL|PUSH_NULL|RESUME|RERAISE|YIELD_VALUE|NOP|COPY|SWAP).*"
+    r"|CONVERT_VALUE|TO_BOOL|EXTENDED_ARG|NOT_TAKEN|LIST_(EXTEND|APPEND)|SET_(ADD|UPDATE|FUNCTION)|MAP_ADD"
+    r"|MAKE_(CELL|FUNCTION)|CALL|PUSH_NULL|RESUME|RERAISE|YIELD_VALUE|NOP|COPY|SWAP).*"
 )
 """A call is harmless in itself, because the function must first be loaded from a global or an attribute."""
 _READING_FUNCTIONS: Final = frozenset(
@@ -209,7 +209,7 @@ def _loaded_names(code: CodeType, end: int, is_constructor: bool = False) -> _Na
     """
     instructions = [*dis.get_instructions(code)]
     for instruction in instructions:  # A loop also runs the instructions that follow, and so may a handler.
-        if code.co_exceptiontable or (instruction.opcode in dis.hasjrel and instruction.argval <= end):
+        if code.co_exceptiontable or (instruction.opcode in dis.hasjump and instruction.argval <= end):
             end = max(end, instruction.offset)
     global_names: set[str] = set()
     attributes: set[str] = set()
@@ -224,7 +224,7 @@ def _loaded_names(code: CodeType, end: int, is_constructor: bool = False) -> _Na
             return None
         elif name == "LOAD_GLOBAL":
             global_names.add(argument)
-        elif name.startswith(("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER")):
+        elif name.startswith(("LOAD_ATTR", "LOAD_SUPER")):
             if not (is_constructor and argument == "__init__"):
                 attributes.add(argument)
         elif isinstance(argument, CodeType):  # a lambda or a comprehension

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import annotationlib
 import inspect
-import sys
 from collections.abc import Sequence
 from datetime import datetime
 from types import FunctionType, MethodType
@@ -273,12 +273,7 @@ def _replace_built_ins(cls: type[ObjectBase]) -> None:
 
 
 def _annotations(cls: type) -> dict[str, Any]:
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
-    else:
-        return inspect.get_annotations(cls)
+    return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
 
 
 class _InheritedMethod:
@@ -445,8 +440,7 @@ _COPIED_ATTRS: Final = (
     "__kwdefaults__",
     "__module__",
     "__qualname__",
-    # Python 3.14 evaluates annotations lazily. Reading them now would fail on forward references.
-    "__annotate__" if sys.version_info >= (3, 14) else "__annotations__",
+    "__annotate__",  # Reading `__annotations__` now would fail on forward references.
 )
 
 

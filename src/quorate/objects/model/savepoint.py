@@ -68,7 +68,7 @@ class Savepoint:
             current = read_contents(cls, values)
             if issubclass(cls, _CONTAINERS) and current[0] == contents[0]:
                 current[0] = contents[0]  # Equal lengths need not be identical.
-            if not all(map(_is_same, current, contents)):
+            if not all(map(_is_same, current, contents, strict=True)):
                 _restore_group(cls, values, contents)
         for store, entries, journal in self._stores:
             if store.entries != entries:
@@ -134,7 +134,7 @@ def attribute_names(cls: type) -> tuple[str, ...]:
 
 def _is_same(current: Collection[object], saved: Collection[object]) -> bool:
     """Compare by identity, because equal values such as 1 and True may be stored differently."""
-    return len(current) == len(saved) and all(map(is_, current, saved))
+    return len(current) == len(saved) and all(map(is_, current, saved, strict=True))
 
 
 def _restore_dict(mapping: dict[Any, Any], keys: list[Any], values: list[Any]) -> None:

@@ -264,7 +264,7 @@ class _ConnectingHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler
     """Opens connections with `_connect`. TLS still verifies the name in the URL."""
 
     def __init__(self, connect: Callable[..., socket.socket]) -> None:
-        # Since Python 3.12, `HTTPSHandler.__init__` loads the system's CAs for a context that would not be used.
+        # `HTTPSHandler.__init__` loads the system's CAs for a context that would not be used.
         urllib.request.AbstractHTTPHandler.__init__(self)
         self._connect = connect
 

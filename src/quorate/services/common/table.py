@@ -15,7 +15,6 @@ import msgspec
 
 from quorate.services.common.quota import shrink
 from quorate.services.common.sorted_keys import SortedKeys
-from quorate.services.common.tracked_dict import TrackedDict
 
 Row: TypeAlias = tuple[int, bytes]
 """The revision of the commit that wrote the row, and the row's data."""
@@ -50,7 +49,7 @@ class Table:
     )
 
     def __init__(self) -> None:
-        self._buckets: list[dict[bytes, Row]] = [TrackedDict() for _ in range(BUCKET_COUNT)]
+        self._buckets: list[dict[bytes, Row]] = [{} for _ in range(BUCKET_COUNT)]
         self._keys = SortedKeys()
         self._preimages: dict[bytes, Row | None] | None = None
         """The original versions of changed rows, while a snapshot is open. A value of None means that the row did not
@@ -161,7 +160,7 @@ class Table:
     def begin_snapshot(self) -> None:
         """Start saving pre-images, until `end_snapshot` is called."""
         assert self._preimages is None, "one snapshot at a time"
-        self._preimages = TrackedDict()
+        self._preimages = {}
         self._snapshot_cursor = b""
 
     def end_snapshot(self) -> dict[bytes, Row | None]:

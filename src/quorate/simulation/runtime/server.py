@@ -67,7 +67,7 @@ class SimulatedServer(asyncio.AbstractServer):
         self.close_clients()
 
     async def wait_closed(self) -> None:
-        """Return immediately without waiting for connections, like Python 3.11 and unlike 3.12."""
+        """Return immediately. Unlike asyncio's server, this one does not wait for its connections."""
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self.machine.loop

@@ -45,12 +45,12 @@ def assert_released(*locks: str) -> None:
     "mode",
     [
         "plain",
-        *(pytest.param(mode, marks=pytest.mark.integration) for mode in ("late", "no-threads", "fork", "gevent")),
+        *(pytest.param(mode, marks=pytest.mark.integration) for mode in ("late", "fork", "gevent")),
     ],
 )
 def test_clients_connect_by_name_after_the_main_thread(quorate_server: quorate.Server, mode: str) -> None:
-    if not interpreter.has_tested_stdlib() or (sys.version_info[:2] == (3, 12) and mode in ("late", "fork")):
-        pytest.skip("this Python closes the clients earlier, or cannot start their threads")
+    if not interpreter.has_tested_stdlib():
+        pytest.skip("this Python closes the clients earlier")
     command = [sys.executable, "-m", "tests.support.client.exiting_app", mode, *addresses_by_name(quorate_server)]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
     steps = ["exit"] if mode == "late" else ["main", "thread", "exit"]

@@ -108,7 +108,7 @@ async def add_in_loops(address: str, name: str, client_count: int, total: int) -
     async with AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(quorate.AsyncClient(address, timeout=TIMEOUT_S)) for _ in values]
         await asyncio.gather(*(client.counter(f"{name} session").add(0) for client in clients))
-        await asyncio.gather(*map(add, clients, values))
+        await asyncio.gather(*map(add, clients, values, strict=True))
     return values
 
 

@@ -49,7 +49,7 @@ def run_in_steps(cluster: ConsulCluster, coroutine: Coroutine[Any, Any, T]) -> T
         patch.setattr(scheduler, "_schedule", record)  # This runs at least once in each iteration that has jobs.
         result = cluster.run(0, coroutine)
     counts.append(table.read_bytes)
-    assert max(map(int.__sub__, counts[1:], counts)) < MAX_CALLBACK_BYTES
+    assert max(map(int.__sub__, counts[1:], counts, strict=False)) < MAX_CALLBACK_BYTES
     return result
 
 
@@ -118,7 +118,7 @@ def test_dns_lookup_yields_after_each_check(large_rows: ConsulCluster) -> None:
     service = large_rows.frontend(0).backend.component(DnsService)
     table, steps = large_rows.store(0).table, service.answer(query, True, service.settings, ALLOW_ALL)
     counts = [table.read_bytes, *(table.read_bytes for _ in steps)]
-    assert len(counts) > ROWS and max(map(int.__sub__, counts[1:], counts)) < 2 * len(PADDING)
+    assert len(counts) > ROWS and max(map(int.__sub__, counts[1:], counts, strict=False)) < 2 * len(PADDING)
 
 
 def test_node_checks_of_one_registration_visit_its_services_once(monkeypatch: pytest.MonkeyPatch) -> None:

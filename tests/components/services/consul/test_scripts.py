@@ -41,7 +41,6 @@ async def shell(script: str, **fields: Any) -> Outcome | None:
 def test_exit_code_and_output(script: str, status: str, output: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", "secret")
     monkeypatch.setenv("OTHER", "kept")
-    monkeypatch.delattr("os.waitid", raising=False)  # As on macOS before Python 3.13.
     assert run(uvloop.new_event_loop, shell(script, output_max_bytes=8)) == (status, output)
 
 

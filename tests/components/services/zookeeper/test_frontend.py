@@ -664,7 +664,6 @@ def test_client_that_does_not_read_is_paused_and_uses_bounded_memory() -> None:
             assert not stuck.is_reading
             assert (await other.call(2, Op.EXISTS, PathAndWatch(b"/big", False).encode()))[0] == 0
 
-    # Nodes use uvloop. In early releases of Python 3.12 and 3.13, asyncio's `writelines` never pauses (CVE-2024-12254).
     on_uvloop(work)
 
 

@@ -86,7 +86,7 @@ class Channel:
             raise NotSentError(Code.UNAVAILABLE, f"{self._authority} does not offer HTTP/2 over TLS")
         try:
             if not connection.started.done():
-                # In Python 3.14, `shield` would log the failure that `abort` causes after a cancellation.
+                # `shield` would log the failure that `abort` causes after a cancellation.
                 await asyncio.wait([connection.started])
             connection.started.result()
         except BaseException:

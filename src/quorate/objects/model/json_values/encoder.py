@@ -116,7 +116,7 @@ class JsonEncoder:
             return dict(zip(keys, items, strict=True))
         if isinstance(value, _ARRAY_TYPES) and not isinstance(value, enum.Enum):
             if issubclass(declared.cls, tuple):
-                items = [*map(self._to_plain, value, declared.item_types())]
+                items = [*map(self._to_plain, value, declared.item_types(), strict=False)]
             else:
                 items = self._column_to_plain([*value], next(iter(declared.item_types())))
             return sorted_items(items, msgspec.json.encode) if isinstance(value, set | frozenset) else items

@@ -66,7 +66,7 @@ async def _wait(process: subprocess.Popen[bytes], pipe: int, definition: CheckDe
     tail, total_bytes, exit_code = b"", 0, None
     while exit_code is None and loop.time() < deadline_s:
         await asyncio.sleep(POLL_INTERVAL_S)
-        exit_code = process.poll()  # `os.waitid` could avoid reaping it, but macOS lacks that before Python 3.13.
+        exit_code = process.poll()
         with suppress(BlockingIOError):
             data = os.read(pipe, READ_BYTES)
             tail, total_bytes = (tail + data)[-limit_bytes:], total_bytes + len(data)

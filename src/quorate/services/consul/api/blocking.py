@@ -35,7 +35,6 @@ from quorate.common.runtime.steps import Steps
 from quorate.consensus.api.replica import Leadership
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Row
-from quorate.services.common.tracked_dict import TrackedDict
 from quorate.services.consul.backend import READ_WORK, Backend, Component
 from quorate.services.consul.errors import NO_LEADER, ConsulError, ServerError, TooManyQueriesError
 from quorate.services.consul.store.state import READ_BYTES_PER_WORK, RowSource, State, prefix_end
@@ -76,7 +75,7 @@ class View:
         self._dependencies = tuple(scan.prefixes)
         self._prefixes = (*scan.prefixes, *scan.other_prefixes)
         self._table = state.table
-        self._preimages: dict[bytes, Row | None] = TrackedDict()
+        self._preimages: dict[bytes, Row | None] = {}
         self._changed_keys = SortedKeys()
         """The keys that the view has, and that the table may have lost."""
         self._has_changed = False

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -26,8 +25,6 @@ FREE_PORT_RETRIES: Final = 5
 TCP_TIMEOUT_S: Final = 10.0
 """The time in which a TCP client must send a complete query and read the response."""
 
-IP_PKTINFO: Final = 8 if sys.platform == "linux" else 26
-"""The second value is that of macOS. The `socket` module has this constant only since Python 3.12."""
 READ_BATCH: Final = 32
 _ANCILLARY_BYTES: Final = 128
 
@@ -65,7 +62,7 @@ class UdpSocket:
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # As asyncio does for TCP.
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
             elif address[0] == "0.0.0.0":
-                self._socket.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
+                self._socket.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
             with explain_bind_error("UDP", address):
                 self._socket.bind(address)
         except OSError:

@@ -2,8 +2,8 @@
 
 The index is sharded over 256 dicts, which keeps the pause for resizing one of them short even with a million keys.
 These dicts hold only the latest version of each key. Older versions are kept in lists in a second set of dicts, and
-only for keys that have any. Versions are not tracked by the garbage collector, so before Python 3.14 it does not
-track the first set of dicts either, however large they grow.
+only for keys that have any. The garbage collector does not track versions. It does track the dicts, which a node
+freezes (`quorate.node.host.gc_tuning`).
 
 Two sorted sets order the keys: one for live keys, and one for deleted keys that still have history. A range read at the
 current revision therefore never visits deleted keys.

@@ -69,7 +69,7 @@ class ChangeIndex:
         self._is_sorted = (
             self._is_sorted
             and (not self._keys or self._keys[-1] <= keys[0])
-            and all(map(le, keys, islice(keys, 1, None)))
+            and all(map(le, keys, islice(keys, 1, None), strict=False))
         )
         self._keys += keys
         self._versions += versions
@@ -325,4 +325,4 @@ def _deferred_part(versions: list[KeyVersion], prev_kvs: list[KeyVersion | None]
 
 
 def _encode_events(versions: Sequence[KeyVersion], prev_kvs: Sequence[KeyVersion | None]) -> bytes:
-    return b"".join(map(encode_event, versions, prev_kvs or repeat(None)))
+    return b"".join(map(encode_event, versions, prev_kvs or repeat(None), strict=False))

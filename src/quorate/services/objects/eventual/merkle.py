@@ -15,7 +15,6 @@ from typing import Final, TypeAlias
 from zlib import crc32
 
 from quorate.objects.protocol.eventual import fingerprint
-from quorate.services.common.tracked_dict import TrackedDict
 from quorate.services.objects.store.commands import object_slot
 
 KEY_HASH_BITS: Final = 30
@@ -68,7 +67,7 @@ class _Node:
         """Identifies the tree that may change this node in place."""
         self.hash = 0
         self.count = 0
-        self.rows: dict[bytes, Row] = TrackedDict()
+        self.rows: dict[bytes, Row] = {}
         self.children: list[_Node] = []
 
 

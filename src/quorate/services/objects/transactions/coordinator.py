@@ -198,7 +198,9 @@ class Coordinator:
             result = await confirm_local()
             await _gather([self._validate(shard, reads) for shard, reads in by_shard.items()])
             return result
-        results: list[Any] = await _gather([confirm_local(), *map(self._validate, by_shard, by_shard.values())])
+        results: list[Any] = await _gather(
+            [confirm_local(), *map(self._validate, by_shard, by_shard.values(), strict=True)]
+        )
         local_result: _T = results[0]
         return local_result
 

@@ -30,7 +30,6 @@ from quorate.objects.protocol.messages import (
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.common.table import Row
-from quorate.services.common.tracked_dict import TrackedDict
 
 ResponseHandler: TypeAlias = Callable[[BatchResult | ReadObject | TransactionResult | ActivityResult | None], None]
 """Receives the worker's messages for one work item, or None if the worker was restarted and the work is lost."""
@@ -79,7 +78,7 @@ class WorkerClient:
         self._local_work: dict[int, UserWork] = {}
         """The work in flight that goes to the `fallback` if it turns out to need newer code."""
         self._handlers: dict[int, ResponseHandler] = {}
-        self._cache_entries: dict[ObjectName, tuple[int, int, int]] = TrackedDict()
+        self._cache_entries: dict[ObjectName, tuple[int, int, int]] = {}
         """For each object: the last work id sent for it, then the revision and cache tag of the state that this work
         left in the worker's cache. The revision is 0 until that state is known to be the stored one.
         """

@@ -295,7 +295,7 @@ class WatchManager(Generic[W]):
 
 
 def _are_identical(groups: list[Collection[W]], others: list[Collection[W]]) -> bool:
-    return len(groups) == len(others) and all(map(is_, groups, others))
+    return len(groups) == len(others) and all(map(is_, groups, others, strict=True))
 
 
 def _distinct(groups: list[Collection[W]]) -> Iterable[W]:

@@ -23,7 +23,6 @@ MAX_EXPANSION_BYTES: Final = 16 << 10
 MAX_CACHED_ACL_BYTES: Final = 1024
 _MAX_CACHED_ACLS: Final = 4096
 _SCHEMES_WITH_ID: Final = (b"world", b"digest", b"ip", b"sasl", b"x509")
-# No possessive quantifiers: their results differ between releases of Python 3.11, so replicas would diverge.
 _KERBEROS_NAME: Final = re.compile(rb"[^@]*|[^/@]*(?:/[^/@]*)?@[^/@]*")
 _X500_ATTRIBUTE: Final = (
     rb" *(?:CN|C|L|ST?|OU?|T|IP|STREET|DC|DNQ(?:UALIFIER)?|SURNAME|GIVENNAME|INITIALS|GENERATION|EMAIL(?:ADDRESS)?|UID"

@@ -3,8 +3,8 @@
 Layout. Each znode has its own dict of children, because resizing one dict for the whole tree would stall the event
 loop. The stat is stored in its 68-byte wire encoding and the data as a Jute buffer, so a getData reply is the
 concatenation of the two. Each mutation repacks the stat, which is cheaper than the memory for eleven integers per
-znode. Znodes have no cycles and are not tracked by the garbage collector. Before Python 3.14, neither are dicts that
-contain only znodes, so a full collection does not traverse a million objects.
+znode. Znodes have no cycles and are not tracked by the garbage collector. It does track the dicts of children,
+which a node freezes (`quorate.node.host.gc_tuning`).
 
 Containers. Recipes create their parent znodes as containers, which the server deletes some time after their last child.
 A stat does not show that a znode is a container, so container paths are stored separately. The leader decides which
@@ -36,7 +36,6 @@ from typing import Final, TypeAlias
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import STAT, EventType
 from quorate.services.common.quota import shrink
-from quorate.services.common.tracked_dict import TrackedDict
 from quorate.services.zookeeper.store.acls import READ_ONLY_ACL
 from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, MIN_LONG_ACL_BYTES, WORK_PER_APPLY
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, SUPERUSER, Identities, Permission
@@ -376,7 +375,7 @@ class ZnodeTree:
     def start_overlay(self, zxid: int) -> None:
         """Start saving the first preimage of each znode that exists now, that is, whose czxid is at most `zxid`."""
         assert self.overlay is None and self.undo is None, "a snapshot must start between commands"
-        self.overlay = TrackedDict()
+        self.overlay = {}
         self._overlay_zxid = zxid.to_bytes(8, "big")
         self.is_recording = True
 

@@ -228,7 +228,7 @@ class ClusterObserver:
             request = write.request
             if request.outcome is not Outcome.DONE or self.last_wipe_s >= request.started_s:
                 continue
-            is_later = versions != write.versions and all(map(ge, versions, write.versions))
+            is_later = versions != write.versions and all(map(ge, versions, write.versions, strict=True))
             if not is_later or not write.incarnations <= incarnations or write.dot in replica.table.context_of(key):
                 continue
             view = replica.router.eventual.quorums.counted_view(object_slot(key))

@@ -87,7 +87,7 @@ async def _check_fairness(world: ClientWorld, server: str) -> None:
         for client in clients:
             with suppress(Refused, OutcomeUnknown):
                 await client.counter("contended").add()
-        await asyncio.gather(*map(contend, range(CONTENDERS), clients))
+        await asyncio.gather(*map(contend, range(CONTENDERS), clients, strict=True))
     if min(counts) < CONTENDED_ADDS // 4:
         world.fail("counter", f"the clients of a contended counter completed {counts} calls, expected similar numbers")
 

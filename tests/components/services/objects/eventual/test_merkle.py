@@ -20,7 +20,10 @@ from quorate.services.objects.eventual.merkle import MerkleTree, Span, position_
 def assert_matches(tree: MerkleTree, model: dict[bytes, bytes], span: Span) -> None:
     expected = {key: state for key, state in model.items() if span[0] <= position_of(key) < span[1]}
     assert {key: row[0] for key, row in tree.rows(span)} == expected
-    assert tree.summarize(span) == (reduce(xor, map(row_hash, expected, expected.values()), 0), len(expected))
+    assert tree.summarize(span) == (
+        reduce(xor, map(row_hash, expected, expected.values(), strict=True), 0),
+        len(expected),
+    )
 
 
 @pytest.mark.integration

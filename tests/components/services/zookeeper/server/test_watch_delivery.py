@@ -85,7 +85,7 @@ def test_many_persistent_watchers_get_the_events_of_one_batch_in_steps(monkeypat
             for watcher in watchers:
                 assert [await watcher.event() for _ in expected] == expected
             counts.append(node.frontend.counters.events)
-            assert max(map(int.__sub__, counts[1:], counts)) <= 2 * WORK_PER_APPLY
+            assert max(map(int.__sub__, counts[1:], counts, strict=False)) <= 2 * WORK_PER_APPLY
 
     on_simulated_loop(work)
 
