@@ -52,7 +52,7 @@ def find_undefined_names(sources: Mapping[str, str], directory: Path) -> list[st
     """Write the sources to an empty directory, and return Ruff's findings, each with the name of its source."""
     for name, source in sources.items():
         (directory / f"{name}.py").write_text(source, encoding="utf-8")
-    options = ["--isolated", "--no-cache", "--target-version=py311", "--select=F821,F823", "--output-format=json"]
+    options = ["--isolated", "--no-cache", "--target-version=py314", "--select=F821,F823", "--output-format=json"]
     output = subprocess.check_output([sys.executable, "-m", "ruff", "check", "--exit-zero", *options, directory])
     return [f"{Path(each['filename']).stem}: {each['message']}" for each in json.loads(output)]
 

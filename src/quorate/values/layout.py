@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import enum
 import json
+import re
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from quorate.values.models import DEFAULTED_MEMBER
 
@@ -28,6 +30,19 @@ _ARRAY_NAMES: Final = ("list", "tuple", "set", "deque", "sequence", "collection"
 _MAP_NAMES: Final = ("dict", "mapping", "counter")
 _LOWER_BOUNDS: Final = ("gt", "ge", "min_length", "str_min_length")
 _UPPER_BOUNDS: Final = ("lt", "le", "max_length", "str_max_length", "max_digits", "decimal_places")
+_ESCAPE: Final = re.compile(r"\\(?:\\|u([0-9a-f]{4})|U([0-9a-f]{8}))")
+
+
+def _unescape_printable(text: str) -> str:
+    """Rewrite the `repr` of a string as this Python prints it, if the `repr` is from an older version of Unicode."""
+
+    def unescape(match: re.Match[str]) -> str:
+        digits = match[1] or match[2]
+        return (
+            character if digits and (character := chr(min(int(digits, 16), sys.maxunicode))).isprintable() else match[0]
+        )
+
+    return _ESCAPE.sub(unescape, text)
 
 
 class Type(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -38,6 +53,13 @@ class Type(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     args: tuple[Type, ...] = ()
     constraints: tuple[str, ...] = ()
     """The restrictions on the values, such as `gt=0`. Those of a union are on its members."""
+
+    def __post_init__(self) -> None:
+        # `repr` escapes the characters that its Python does not know yet. The same code must still match a stored type.
+        if self.name == LITERAL:
+            force_setattr(self, "args", tuple(map(Type, sorted(_unescape_printable(arg.name) for arg in self.args))))
+        if self.constraints:
+            force_setattr(self, "constraints", tuple(map(_unescape_printable, self.constraints)))
 
     @property
     def members(self) -> tuple[Type, ...]:

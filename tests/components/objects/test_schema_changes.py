@@ -285,3 +285,20 @@ def test_default_from_the_import_does_not_give_each_node_its_own_schema(paramete
         def put(self, value: {parameter}) -> None: ...
     """
     assert load_source(source).schema.digest == load_source(source).schema.digest
+
+
+def test_schema_from_an_older_unicode_version_accepts_the_same_code() -> None:
+    """Python 3.11 has Unicode 14, so its `repr` escapes U+1FA77, the pink heart, which then sorts before `a`."""
+    source = r"""
+    from typing import Annotated
+    class Post(quorate.Object):
+        reaction: Literal["a", "\U0001fa77", "\\U0001fa78", "\u200b"] = "a"
+        def react(self, text: Annotated[str, msgspec.Meta(pattern="\U0001fa77")]) -> None: ...
+    """
+    schema = load_source(source).schema
+    stored = schema.to_json().replace("\U0001fa77", r"\\U0001fa77")
+    letter, heart = """["'a'",[],[]]""", r"""["'\\U0001fa77'",[],[]]"""
+    assert f"{letter},{heart}" in stored
+    old = parse_schema(stored.replace(f"{letter},{heart}", f"{heart},{letter}"))
+    assert not incompatible_changes([old], schema)
+    assert old == schema
