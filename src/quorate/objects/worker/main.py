@@ -153,7 +153,7 @@ def _request_kill_on_close(stop_fd: int) -> None:
     `PR_SET_PDEATHSIG` would kill only this process, and leave the programs that it has started running.
     """
     if sys.platform == "linux":
-        with suppress(OSError):
+        with suppress(OSError, AttributeError):
             fcntl.fcntl(stop_fd, fcntl.F_SETOWN, -os.getpgrp())
             fcntl.fcntl(stop_fd, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(stop_fd, fcntl.F_SETFL, os.O_ASYNC)
