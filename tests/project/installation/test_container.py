@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 import quorate
 from quorate.net.port_reservation import PortReservation
 from tests.support.deadlines import scaled
+from tests.support.e2e.cluster import eventually
 from tests.support.installation.container_builder import build_image
 from tests.support.installation.root_file_system import create_base_image
 from tests.support.paths import ROOT
@@ -26,6 +28,11 @@ services = ["etcd"]
 admin = "127.0.0.1:{}"
 etcd = "127.0.0.1:{}"
 """
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.mark.soak
@@ -44,6 +51,8 @@ def test_node_serves_requests_from_the_image(tmp_path: Path) -> None:
     (image.root / "etc/quorate/node.toml").write_text(CONFIG_TEMPLATE.format(peer, admin, etcd))
     node = subprocess.Popen(image.wrap_command([*image.entrypoint, *image.command]))
     try:
+        # A new client gives up early on an address that refuses connections.
+        eventually(lambda: is_listening(etcd), "the node accepts clients")
         with quorate.Client(f"127.0.0.1:{etcd}", timeout=scaled(60)) as client:
             client.put("greeting", "hello")
             assert client.get("greeting") is not None
