@@ -70,7 +70,7 @@ _SUBPACKAGES = MappingProxyType(
         **dict.fromkeys(COMMANDS, "ops"),
         **dict.fromkeys(SECTIONS["Use a cluster"], "kv"),
         **dict.fromkeys(LAB_COMMANDS, "lab"),
-        **dict.fromkeys(("up", "serve", "node", "agent", "schema", "worker"), "run"),
+        **dict.fromkeys(("up", "serve", "node", "agent", "schema"), "run"),
         "doctor": "doctor",
         "twophase": "kv",
         **dict.fromkeys(("object", "export", "import"), "objects"),

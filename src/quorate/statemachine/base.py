@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
 from collections.abc import Callable
 from typing import Any, Final, TypeVar, cast
 
 from quorate.errors import InvalidCommand
+from quorate.values.schema import wraps_with_hints
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -90,7 +90,7 @@ def command(method: F) -> F:
             "`async` or a generator"
         )
 
-    @functools.wraps(method)
+    @wraps_with_hints(method)
     def wrapper(machine: Any, *args: Any, **kwargs: Any) -> Any:
         if _IN_QUERY_ATTRIBUTE in vars(machine):
             raise InvalidCommand(

@@ -6,6 +6,7 @@ rejected because decoding would have to look up a name among all classes.
 
 from __future__ import annotations
 
+import annotationlib
 import collections
 import dataclasses
 import enum
@@ -14,7 +15,8 @@ import re
 import types
 import typing
 from collections import abc
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import update_wrapper
 from operator import methodcaller
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin
 
@@ -90,6 +92,17 @@ def resolve_hints(target: Any, error_prefix: str, local_namespace: dict[str, Any
             f"{error_prefix}: an annotation is not a type (a method named `list`, for example, hides the builtin): "
             f"{error}"
         ) from error
+
+
+def wraps_with_hints(function: Callable[..., Any]) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return `functools.wraps(function)`, which also keeps the annotations that code has set after the definition."""
+
+    def decorate(wrapper: Callable[..., Any]) -> Callable[..., Any]:
+        update_wrapper(wrapper, function)
+        wrapper.__annotate__ = lambda format: annotationlib.get_annotations(function, format=format)
+        return wrapper
+
+    return decorate
 
 
 def describe_hint(hint: Any) -> str:

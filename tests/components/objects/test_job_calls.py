@@ -86,7 +86,7 @@ def test_text_is_not_decoded_as_base64() -> None:
 
     def encode(annotation: Any, value: Any) -> bytes:
         function = FunctionType(upload.__code__, {})
-        function.__annotate__ = lambda format: {"data": annotation}
+        function.__annotations__ = {"data": annotation}
         return encode_job_call(quorate.activity(function), (value,), {})[1]
 
     text: Any = "c0ffee00"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
 import re
 import threading
@@ -22,6 +21,7 @@ from quorate.objects.model.base import (
     is_transaction,
 )
 from quorate.objects.protocol.messages import ActivityOptions
+from quorate.values.schema import wraps_with_hints
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -158,7 +158,7 @@ def activity(
 def _refuse_in_object_code(function: F) -> F:
     """Wrap an activity. The wrapper is never `async`, because a method cannot await it and would see no error."""
 
-    @functools.wraps(function)
+    @wraps_with_hints(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         if IN_OBJECT_CODE.get(IS_METHOD_WORKER.is_set()):
             name = function.__name__

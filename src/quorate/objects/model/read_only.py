@@ -24,6 +24,7 @@ from quorate.crdt.datatypes import CRDT
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import IN_OBJECT_CODE, OWNER_ATTR, ObjectBase
 from quorate.values.models import is_model
+from quorate.values.schema import wraps_with_hints
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 
@@ -106,7 +107,7 @@ def _refusing_changes(method: Callable[..., Any]) -> Callable[..., Any]:
     # A private method without a result may be a check that a property uses.
     declared = Any if method.__name__.startswith("_") else inspect.signature(method).return_annotation
 
-    @functools.wraps(method)
+    @wraps_with_hints(method)
     def run(instance: ObjectBase, /, *args: Any, **kwargs: Any) -> Any:
         duplicate = copy.deepcopy(instance)
         guard: _Guard = getattr(duplicate, _GUARD_ATTR)

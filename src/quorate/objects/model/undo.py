@@ -9,7 +9,6 @@ A call that has evidently only read before it failed needs neither, see `failure
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
 import traceback
 from collections.abc import Callable, Hashable
@@ -22,6 +21,7 @@ from quorate.objects.model.base import ObjectBase
 from quorate.objects.model.failure_analysis import has_only_read
 from quorate.objects.model.read_only import is_read_only
 from quorate.objects.model.savepoint import SCALAR_TYPES, Savepoint
+from quorate.values.schema import wraps_with_hints
 
 FIRST_CALLS: Final = frozenset(range(-16, 17))
 """The numbers of the calls and asyncio tasks that may be protected in a first run, which bounds the cost of that."""
@@ -108,7 +108,7 @@ def undoable(function: Any) -> Any:
     ):
         return function
     wrap = _wrap_coroutine if function.__code__.co_flags & inspect.CO_COROUTINE else _wrap
-    return functools.wraps(function)(wrap(function))
+    return wraps_with_hints(function)(wrap(function))
 
 
 def _wrap_coroutine(function: Callable[..., Any]) -> Callable[..., Any]:
