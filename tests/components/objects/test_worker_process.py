@@ -79,8 +79,13 @@ class Wild(quorate.Object):
         raise RuntimeError
 
     def keep(self) -> None:
-        while True:
-            KEPT.append(bytes(1 << 20))
+        try:
+            while True:
+                KEPT.append(bytes(1 << 20))
+        except MemoryError:
+            pass
+        while True:  # Leave too little for the modules that the first traceback imports.
+            KEPT.append(bytes(1 << 14))
 
     def complain(self) -> None:
         raise RuntimeError("x" * 100_000)

@@ -23,6 +23,7 @@ import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from decimal import getcontext, setcontext
@@ -135,6 +136,8 @@ MAX_CACHED_BYTES: Final = 8 << 20
 """The maximum total size of their encoded states. Many small dicts take fifty times as much memory once decoded."""
 MEMORY_PER_CACHED_BYTE: Final = 128
 """With this much of the worker's memory limit for each encoded byte, the cache uses less than half of the limit."""
+MEMORY_RESERVE_BYTES: Final = 4 << 20
+"""Freed to report a `MemoryError`, because formatting a traceback imports modules. Its pages are never touched."""
 
 _NO_CALLS: Final[frozenset[Hashable]] = frozenset()
 _BASE32_DIGITS: Final = "0123456789abcdefghjkmnpqrstvwxyz"
@@ -253,6 +256,7 @@ class UserCodeExecutor:
         """The position of the running method call."""
         self.had_memory_error = False
         """Whether user code has raised `MemoryError`. It may still hold the memory that it allocated."""
+        self._memory_reserve = bytes(MEMORY_RESERVE_BYTES)
 
     def handle(self, message: ToWorker) -> None:
         """Process a message from the node. Responses go to the `send` callback, either immediately or later."""
@@ -872,8 +876,13 @@ class UserCodeExecutor:
             self.had_memory_error = True
             # Free the frames' local variables, because logging needs memory.
             traceback.clear_frames(error.__traceback__)
+            self._memory_reserve = b""
         if not isinstance(error, ObjectError | NewerSchema | FieldReset):
             _log.error("%s failed%s", label, f" in {task}" if (task := TASK_LABEL.get()) else "", exc_info=error)
+        if not self._memory_reserve:
+            with suppress(MemoryError):  # Twice the size must fit, so that the response still has room.
+                bytes(2 * MEMORY_RESERVE_BYTES)
+                self._memory_reserve = bytes(MEMORY_RESERVE_BYTES)
 
     def _new_key(self, slot: int | None) -> str:
         """Generate an object key that starts with a timestamp, so that objects are listed in creation order."""

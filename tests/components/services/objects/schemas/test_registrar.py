@@ -50,7 +50,7 @@ def test_check_rejects_a_malformed_schema() -> None:
     cluster = Deployment()
     schema = json.loads(load(FIRST).catalogue.schema)
     schema["functions"]["stock/add"]["records"] = {}
-    for text in (json.dumps(schema), '{"unknown": ' + "[" * 100_000):
+    for text in (json.dumps(schema), '{"unknown": ' + "[" * 1_000_000):
         with pytest.raises(ValueError, match=r"fields of Stock\.add are missing|nested too deeply"):
             cluster.run(0, cluster.frontend(0).check_schema(text))
 
