@@ -28,6 +28,7 @@ PURE_PATTERN = re.compile(
 PURE_LIBRARIES = {
     "__future__",
     "abc",
+    "annotationlib",
     "array",
     "base64",
     "bisect",
