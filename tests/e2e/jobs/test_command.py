@@ -231,7 +231,7 @@ def test_backlog_drains_from_a_full_quota(
     address = str(cluster.nodes[0].config.listen["etcd"])
     with quorate.Client(address, timeout=WAIT_S) as client:
         queue = client.queue("default")
-        large = queue.submit(app.make_text, 200_000)
+        large = client.queue("large").submit(app.make_text, 200_000)
         submit_many(address, "default", app.fail, [(journal.path, f"{index}", 1) for index in range(200)])
         submit_many(address, "default", app.discard, [("",)] * 500)
         queue.submit(app.discard, "x" * 200_000)
@@ -239,10 +239,11 @@ def test_backlog_drains_from_a_full_quota(
             with pytest.raises(quorate.Refused):
                 for _ in range(100):
                     client.queue("unserved").submit(app.discard, "x" * size)
-        worker = start_worker(address, "-c", "1")
+        worker = start_worker(address, "-q", "large")
         with pytest.raises(quorate.ResultNotKept):
             large.result(WAIT_S)
         worker.wait_for_log("without its result")
+        start_worker(address, "-c", "1")
         wait_until_drained(client, "default")
         assert Counter(start.attempt for start in journal.events("start")) == {1: 200, 2: 200}
         assert queue.submit(app.add_tax, Decimal(5)).result(WAIT_S) == 6

@@ -23,6 +23,8 @@ from quorate.net.wire.etcd.etcd_pb2 import RequestOp, TxnRequest
 
 LOG: Final = get_logger("quorate.worker")
 MAX_MOVES: Final = 100
+RESULT_WAIT_S: Final = 5.0
+"""How long a result waits for room. Waiting forever would stop the worker, which is what frees a full quota."""
 
 
 class Move(NamedTuple):
@@ -79,10 +81,12 @@ class MoveWriter:
         """A full quota still admits small growth, so first try the move alone."""
         if await self._write([move]):
             return
-        if move.leases is not None:
-            LOG.warning("a job completes without its result, because the cluster's storage quota is full")
         with suppress(TimeoutError):
-            await asyncio.wait_for(self.is_urgent.wait(), move.delay_s)
+            await asyncio.wait_for(self.is_urgent.wait(), move.delay_s if move.leases is None else RESULT_WAIT_S)
+        if move.leases is not None:
+            if await self._write([move]):
+                return
+            LOG.warning("a job completes without its result, because the cluster's storage quota or disk is full")
         backoff = self._etcd.backoff()
         while not await self._write([Move(move.if_full, move.if_full)]):
             await backoff.sleep()

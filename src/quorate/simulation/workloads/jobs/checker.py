@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from quorate.client.jobs.function_job import CANCELLED, PREFETCHED, FunctionRecord, decode_record
+from quorate.client.worker.moves import RESULT_WAIT_S
 from quorate.objects.model.job_calls import job_options
 from quorate.services.etcd.store.store import EtcdStore
 from quorate.simulation.harness.workload import Workload
@@ -66,6 +67,7 @@ class JobChecker:
         self.killed_by: dict[Worker, str] = {}
         self.finished_count = 0
         self._simulation, self._coverage = workload.simulation, workload.coverage
+        self._has_full_disks = any(injection.fault == "full-disk" for injection in workload.plan.injections)
         self._sessions: dict[bytes, Worker] = {}
         self._revision = self._tick_count = 0
 
@@ -146,7 +148,11 @@ class JobChecker:
         has_stopped = run is None or not run.is_running or (is_lost and claim.worker.is_frozen)
         self.require(has_stopped, "job starts", job, f"became {state} while it was running")
         if state in ("succeeded", "deleted"):
-            is_done = run and run.ending == "returned" and (state == "succeeded") == bool(options.keep_result_s)
+            # A result may be dropped for lack of room, but only after a wait, or if its worker cannot wait.
+            has_waited = run is not None and self._simulation.now_s >= run.ended_s + RESULT_WAIT_S
+            may_drop = self._has_full_disks and (has_waited or claim.worker.is_shutting_down())
+            is_right = bool(options.keep_result_s) if state == "succeeded" else may_drop or not options.keep_result_s
+            is_done = run and run.ending == "returned" and is_right
             return self.require(is_done, "job lost", job, f"became {state} after {run}")
         if is_lost:
             self.require(claim.session not in self._sessions, "job states", job, "was taken from a live worker")
