@@ -25,41 +25,66 @@ from quorate.common.text import escape_controls
 
 SECTIONS = MappingProxyType(
     {
-        "Use a cluster": (
-            "get",
-            "put",
-            "delete",
-            "ls",
-            "watch",
-            "config",
-            "lock",
-            "unlock",
-            "elect",
-            "worker",
-            "queue",
-        ),
-        "Run a cluster": ("up", "serve", "node", "agent", "compile"),
-        "Administer a cluster": (
-            "status",
-            "doctor",
-            "console",
-            "member",
-            "leader",
-            "service",
-            "shard",
-            "schema",
-            "object",
-            "task",
-            "twophase",
-            "certs",
-            "auth",
-        ),
-        "Back up and recover": ("snapshot", "export", "import", "recover", "wal"),
-        "Learn": ("lab", "demo", "exercise", "docs"),
-        "Test": ("simulate", "check-history", "compare", "availability"),
+        "Use a cluster": {
+            "get": "Print the value of a key.",
+            "put": "Write a key.",
+            "delete": "Delete a key.",
+            "ls": "List keys.",
+            "watch": "Print changes to keys until interrupted.",
+            "config": "Show and set the values of a live configuration.",
+            "lock": "Run a command while holding the lock NAME.",
+            "unlock": "Release a lock that another client holds.",
+            "elect": "Run a command as the elected leader of NAME.",
+            "worker": "Run background jobs with the functions of Python modules.",
+            "queue": "Inspect job queues, and submit, retry or remove jobs.",
+        },
+        "Run a cluster": {
+            "up": "Run a durable cluster on this machine until Ctrl-C.",
+            "serve": "Serve the classes in FILE as replicated objects.",
+            "node": "Run one node in the foreground.",
+            "agent": "Run a Consul client agent on an application host.",
+            "compile": "Compile hot modules for about 50% more throughput.",
+        },
+        "Administer a cluster": {
+            "status": "Show the nodes and health of a running cluster.",
+            "doctor": "Check a cluster for problems, or whether a node can be stopped.",
+            "console": "Print a link to the cluster's web console.",
+            "member": "List and change the members of a running cluster.",
+            "leader": "List leaders, or transfer leadership to another node.",
+            "service": "List, enable and disable the services of a cluster.",
+            "shard": "List the shards of replicated objects, reshard, move replicas, and recover shards.",
+            "schema": "Check object code against the stored data, list schemas, and roll back.",
+            "object": "Show, correct or delete one object.",
+            "task": "Manage the tasks of objects, and resume outbound requests.",
+            "twophase": "Inspect and finish transactions across SQL databases.",
+            "certs": "Prepare hosts, and create and revoke certificates.",
+            "auth": "Limit each application to its own keys, locks and queues.",
+        },
+        "Back up and recover": {
+            "snapshot": "Save, inspect and restore backups.",
+            "export": "Export objects as JSON Lines.",
+            "import": "Import objects from the JSON Lines of an export.",
+            "recover": "Create a one-node cluster from a survivor after quorum loss.",
+            "wal": "Inspect a node's write-ahead log.",
+        },
+        "Learn": {
+            "lab": "Watch and break Paxos, Raft, ZAB and more in the browser.",
+            "demo": "Show one idea of distributed systems in a simulated run.",
+            "exercise": "Write a part of a protocol, and have it checked.",
+            "docs": "Print a page of the documentation, as Markdown.",
+        },
+        "Test": {
+            "simulate": "Test simulated clusters under faults and check every history.",
+            "check-history": "Check whether a history of operations is linearizable.",
+            "compare": "Benchmark Raft, Paxos and ZAB against each other.",
+            "availability": "Compute the exact availability of several quorum systems.",
+        },
     }
 )
-"""Maps each help heading to its commands, in display order."""
+"""Maps each help heading to its commands and their summaries, in display order.
+
+A summary repeats the first sentence of the command's help, because importing all commands would take half a second.
+"""
 COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
 LAB_COMMANDS = (*SECTIONS["Learn"], *SECTIONS["Test"])
 WINDOWS_COMMANDS = ("get", "put", "delete", "ls", "watch", "config", "unlock", "lab", "docs")
@@ -122,11 +147,8 @@ class LazyGroup(click.Group):
 
         Click cannot suggest a match itself, because the commands are not registered with the group.
         """
-        if (
-            not ctx.resilient_parsing
-            and (suggestions := get_close_matches(args[0], COMMANDS, 1))
-            and suggestions[0] != args[0]
-        ):
+        is_unknown = not ctx.resilient_parsing and args[0] not in COMMANDS
+        if is_unknown and (suggestions := get_close_matches(args[0], COMMANDS, 1)):
             ctx.fail(f"No such command '{args[0]}'. Did you mean '{suggestions[0]}'?")
         if not (IS_POSIX or ctx.resilient_parsing) and args[0] in COMMANDS and args[0] not in WINDOWS_COMMANDS:
             options = args[: args.index("--")] if "--" in args else args
@@ -157,10 +179,9 @@ class LazyGroup(click.Group):
             raise CliError(f"cannot use {error.filename}: {error.strerror}") from error
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for heading, names in SECTIONS.items():
+        for heading, summaries in SECTIONS.items():
             with formatter.section(heading):
-                commands = [(name, self.get_command(ctx, name)) for name in names]
-                formatter.write_dl([(name, command.get_short_help_str()) for name, command in commands if command])
+                formatter.write_dl([*summaries.items()])
 
 
 EPILOG = """\b

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 import quorate
-from quorate.__main__ import run
+from quorate.__main__ import CLIENT_COMMANDS, is_client_command, run
 from quorate.cli.main import COMMANDS, main
 
 SUBCOMMANDS = (
@@ -75,7 +75,7 @@ def test_ctrl_c_during_startup_prints_no_traceback(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(patch_target, interrupt)
-    monkeypatch.setattr(sys, "argv", ["quorate", "status"])
+    monkeypatch.setattr(sys, "argv", ["quorate", "doctor"])  # A client command would change this interpreter.
     with pytest.raises(SystemExit) as exit_info:
         run()
     assert exit_info.value.code == 130
@@ -93,6 +93,25 @@ def test_commands_import_only_what_they_need() -> None:
     )
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert result.stdout == "False\n[]\n"
+
+
+def test_only_commands_without_user_code_import_lazily() -> None:
+    assert {*COMMANDS} > CLIENT_COMMANDS
+    assert all(is_client_command(line.split()) for line in ("", "--version", "get key", "serve --help"))
+    assert not any(is_client_command(line.split()) for line in ("worker jobs", "serve app.py", "-- worker jobs"))
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("arguments", "unused"), [("--help", "quorate.cli.kv"), ("queue --help", "asyncio")])
+def test_help_imports_no_client(arguments: str, unused: str) -> None:
+    program = (
+        "import atexit, sys; from quorate.__main__ import run; "
+        "atexit.register(lambda: print(*sys.modules, file=sys.stderr)); run()"
+    )
+    command = [sys.executable, "-c", program, *arguments.split()]
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert "Examples:" in result.stdout or "Getting started:" in result.stdout
+    assert unused not in result.stderr.split()
 
 
 def test_package_runs_with_python_m() -> None:

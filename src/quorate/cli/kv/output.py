@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import sys
 from base64 import b64encode
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from quorate.common.text import escape_controls
 
 if TYPE_CHECKING:
     from quorate.client.shared.values import Entry
+
+_encode_json: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
+"""`json.dumps` would create an encoder for each line of a listing."""
 
 
 def write_value(data: bytes) -> None:
@@ -32,9 +35,11 @@ def write_line(text: str, *, flush: bool = False) -> None:
 
 def entry_to_dict(entry: Entry) -> dict[str, object]:
     """Convert an entry to a JSON object. Data that is not valid UTF-8 goes into `key_base64` or `value_base64`."""
-    data: dict[str, object] = {**text_or_base64("key", encode_key(entry.key)), **text_or_base64("value", entry.value)}
-    data |= {"revision": entry.revision, "create_revision": entry.create_revision, "version": entry.version}
-    return data | ({"lease": f"{entry.lease:x}"} if entry.lease else {})
+    data = text_or_base64("key", encode_key(entry.key)) | text_or_base64("value", entry.value)
+    data["revision"], data["create_revision"], data["version"] = entry.revision, entry.create_revision, entry.version
+    if entry.lease:
+        data["lease"] = f"{entry.lease:x}"
+    return data
 
 
 def encode_key(key: str) -> bytes:
@@ -51,7 +56,7 @@ def text_or_base64(name: str, data: bytes) -> dict[str, object]:
 
 
 def to_json(data: dict[str, object]) -> str:
-    return escape_controls(json.dumps(data, ensure_ascii=False))
+    return escape_controls(_encode_json(data))
 
 
 def escape_line(data: bytes) -> str:
