@@ -12,13 +12,20 @@ not its later ones.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from heapq import merge
+from operator import attrgetter
+from typing import Final
 
 from quorate.common.runtime.steps import TURN_WORK, Steps, batches, sort_keys
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
+
+HISTORY_BATCH_SIZE: Final = 2 * TURN_WORK
+CHANGES_PER_LOOKUP: Final = 8
+"""Skipping this many changes in the history takes as long as looking up one key at an old revision."""
 
 
 class ReadView:
@@ -84,22 +91,35 @@ class ReadView:
 
     def count(self, start: bytes, end: bytes | None) -> Steps[int]:
         """Count the keys of a range without listing them, by a scan or by undoing changes, whichever is shorter."""
-        count, first, hidden_count = 0, self._visible_changes, self.hidden_change_count()
-        if hidden_count > self.candidate_count(start, end):
+        count, hidden_count = 0, self.hidden_change_count()
+        if hidden_count > CHANGES_PER_LOOKUP * self.candidate_count(start, end):
             for versions in self.scan(start, end):
                 count += len(versions)
                 yield TURN_WORK
             return count
         count = self._keyspace.live_keys.count(start, end)
-        stop = first + hidden_count
-        for offset in range(first, stop, TURN_WORK):
-            batch = self._keyspace.history.read_slice(self._revision + 1, offset, min(offset + TURN_WORK, stop))
-            for change in batch:
-                # Version 0 deleted the key, and version 1 created it.
-                if change.version <= 1 and change.key >= start and (end is None or change.key < end):
-                    count += -1 if change.version else 1
-            yield len(batch) // 2
+        for changes, cost in self._hidden_creations_and_deletions(start, end, hidden_count):
+            count += sum([-1 if change.version else 1 for change in changes])
+            yield cost
         return count
+
+    def _hidden_creations_and_deletions(
+        self, start: bytes, end: bytes | None, hidden_count: int
+    ) -> Iterator[tuple[list[KeyVersion], int]]:
+        """Yield those of the first hidden changes that create or delete a key of a range, in batches with costs."""
+        revision, offset = self._revision + 1, self._visible_changes
+        while hidden_count > 0:
+            batch = self._keyspace.history.read_slice(revision, offset, offset + min(hidden_count, HISTORY_BATCH_SIZE))
+            hidden_count -= len(batch)
+            # The history finds a revision by bisection, but walks to an offset from it.
+            if batch[-1].mod_revision > revision:
+                revision, offset = batch[-1].mod_revision, 0
+            offset += len(batch) - bisect_left(batch, revision, key=attrgetter("mod_revision"))
+            # Version 0 deleted the key, and version 1 created it.
+            changes = [
+                each for each in batch if each.version <= 1 and start <= each.key and (end is None or each.key < end)
+            ]
+            yield changes, len(batch) // CHANGES_PER_LOOKUP + len(changes) // 2
 
     def range_keys(
         self, start: bytes, end: bytes | None, limit: int | None, is_descending: bool
@@ -109,38 +129,32 @@ class ReadView:
         The candidates include every key that exists in this view, or the first `limit` of them, and may include keys
         that do not. The count is None if it can only be determined by looking up each candidate.
         """
-        live_keys, deleted_keys, history = self._keyspace.live_keys, self._keyspace.deleted_keys, self._keyspace.history
+        live_keys, deleted_keys = self._keyspace.live_keys, self._keyspace.deleted_keys
         count = live_keys.count(start, end)
-        later_count = history.count_since(self._revision + 1) - self._visible_changes
+        later_count = self.hidden_change_count()
         if not later_count:
             return live_keys.snapshot_range(start, end, count if limit is None else limit, is_descending), count
         indexed_count = count + deleted_keys.count(start, end)
-        if later_count >= indexed_count:
+        if later_count >= CHANGES_PER_LOOKUP * indexed_count:
             current_keys = live_keys.snapshot_range(start, end, count, is_descending)
             return merge(
                 current_keys,
                 deleted_keys.snapshot_range(start, end, indexed_count - count, is_descending),
                 reverse=is_descending,
             ), None
-        # Capture the keys and the changes before the first yield, after which writes may run. At most `later_count`
-        # keys are new, so taking that many more than `limit` leaves enough keys that existed in this view.
+        # Capture the keys before the first yield, after which writes may run. At most `later_count` keys are new, so
+        # taking that many more than `limit` leaves enough keys that existed in this view.
         current_keys = live_keys.snapshot_range(
             start, end, count if limit is None else min(count, limit + later_count), is_descending
         )
-        later_changes = history.read_slice(
-            self._revision + 1, self._visible_changes, self._visible_changes + later_count
-        )
         existed_then: dict[bytes, bool] = {}
         exists_now: dict[bytes, bool] = {}
-        for batch in batches(later_changes, TURN_WORK):
-            for change in batch:
-                key = change.key
-                if key >= start and (end is None or key < end):
-                    # A put with version 1 created the key, so the key did not exist before it.
-                    existed_then.setdefault(key, change.version != 1)
-                    exists_now[key] = change.version != 0
-            if len(batch) == TURN_WORK:
-                yield TURN_WORK // 2
+        for changes, cost in self._hidden_creations_and_deletions(start, end, later_count):
+            for change in changes:
+                existed_then.setdefault(change.key, not change.version)
+                exists_now[change.key] = bool(change.version)
+            if later_count >= HISTORY_BATCH_SIZE:
+                yield cost
         created_count = sum(exists_now[key] and not existed for key, existed in existed_then.items())
         deleted_since = yield from sort_keys(
             (key for key, existed in existed_then.items() if existed and not exists_now[key]), SORT_CHUNK_COST
