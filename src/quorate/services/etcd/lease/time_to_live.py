@@ -7,6 +7,7 @@ the leader did not know the lease but the read finds it, the lease was granted i
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
@@ -17,7 +18,7 @@ from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
 from quorate.net.peer.requests import PendingRequest, PendingRequests
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
-from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field, varint_size
+from quorate.net.wire.etcd.fast_encode import integer_field, varint_size
 from quorate.services.api import Group
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.lease.ttl_messages import UNKNOWN, TtlResponse, encode_request
@@ -166,13 +167,13 @@ class TimeToLiveHandler:
 
 def _append_keys(keys: list[bytes], parts: ResponseParts) -> None:
     """Append the keys of a lease as parts that are encoded when the client reads them."""
-    start = part_bytes = 0
-    for end, key in enumerate(keys, 1):
-        part_bytes += 1 + varint_size(len(key)) + len(key)
-        if part_bytes >= CHUNK_BYTES or end == len(keys):
-            parts.append(DeferredPart(partial(_encode_keys, tuple(keys[start:end])), part_bytes, end - start))
-            start, part_bytes = end, 0
+    for part in batches(keys, max(CHUNK_BYTES // max(map(len, keys)), 1)):
+        key_sizes = [*map(len, part)]
+        part_bytes = sum(key_sizes) + sum(
+            [(1 + varint_size(size)) * count for size, count in Counter(key_sizes).items()]
+        )
+        parts.append(DeferredPart(partial(_encode_keys, tuple(part)), part_bytes, len(part)))
 
 
 def _encode_keys(keys: tuple[bytes, ...]) -> bytes:
-    return b"".join([bytes_field(5, key) for key in keys])
+    return pb.LeaseTimeToLiveResponse(keys=keys).SerializeToString()
