@@ -237,7 +237,8 @@ class KeyLister:
             return ScannedKeys({}, None, store.held_slots(), RequestResult(problem=problem))
         else:
             positions, last = store.indexes.scan(store.objects, query, start, end, limit)
-            found = {f"{query.type_name}\0".encode() + key_at(position): position for position in positions}
+            head = f"{query.type_name}\0".encode()
+            found = {head + key_at(position): position for position in positions}
             keys, resume_key = [*found], last if last is None or query.is_descending else last + b"\0"
         # An eventual scan may have passed the lock of a transaction that committed long ago.
         age_ms = None if store.locks and request.options.level is ConsistencyLevel.EVENTUAL else info.age_ms

@@ -72,11 +72,15 @@ class IndexTable:
         """
         head = query.type_name.encode() + b"\0"
 
-        def locate(candidate: bytes) -> bytes | None:
-            key = key_at(candidate)
-            row = objects.get(head + key)
-            assert row is not None
-            return query.position(key, decode_entries(encoded_entries(row[1])))
+        def locate(candidate: bytes, source: Condition | None) -> bytes | None:
+            """Return the position for an entry in the index of `source`, or for a row key, if its object matches."""
+            value, _, key = candidate.partition(b"\0")
+            entries = {} if source is None else {source.index_id: value}
+            if len(entries) < len(query.conditions):
+                row = objects.get(head + key)
+                assert row is not None
+                entries = decode_entries(encoded_entries(row[1]))
+            return query.position(key, entries)
 
         def count(condition: Condition) -> int:
             entries = self._index(query.type_name, condition.index_id)
@@ -86,13 +90,15 @@ class IndexTable:
         walked = query.order or next((condition for condition in by_count if condition.is_equality), None)
         # If another condition leaves few objects, sorting those is faster than searching for them in order.
         few: list[bytes] | None = None
+        source: Condition | None = None
         if by_count and by_count[0] != walked and count(by_count[0]) <= MAX_EXAMINED:
-            index = self._index(query.type_name, by_count[0].index_id)
-            few = [entry for low, high in by_count[0].ranges() for entry in index.take(low, high, MAX_EXAMINED)]
+            source = by_count[0]
+            index = self._index(query.type_name, source.index_id)
+            few = [entry for low, high in source.ranges() for entry in index.take(low, high, MAX_EXAMINED)]
         elif query.order is not None and query.key_prefix and objects.count(*query.key_range()) <= MAX_EXAMINED:
             few = objects.keys(*query.key_range(), MAX_EXAMINED)
         if few is not None:
-            found = [position for each in few if (position := locate(each)) and start <= position < end]
+            found = [position for each in few if (position := locate(each, source)) and start <= position < end]
             found.sort(reverse=query.is_descending)
             return found[:limit], found[limit - 1] if len(found) > limit else None
         if walked is None:
@@ -101,7 +107,7 @@ class IndexTable:
             candidates = self._walk(query, walked, start, end)
         found = []
         for examined, candidate in enumerate(candidates, 1):
-            if (position := locate(candidate)) is not None:
+            if (position := locate(candidate, walked)) is not None:
                 found.append(position)
             if (len(found) == limit or examined == MAX_EXAMINED) and examined < len(candidates):
                 return found, head + key_at(candidate) if query.order is None else candidate
