@@ -8,6 +8,7 @@ shard, and its client may have been told so.
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -67,8 +68,10 @@ class JsonCache:
     def __init__(self, max_entries: int, max_size_bytes: int) -> None:
         self._max_entries: Final = max_entries
         self._max_size_bytes: Final = max_size_bytes
-        self._entries: dict[ObjectName, tuple[int, CallResult]] = {}
-        """Maps each object to its revision and the result of reading its fields."""
+        self._entries: OrderedDict[ObjectName, tuple[int, CallResult]] = OrderedDict()
+        """Maps each object to its revision and the result of reading its fields. A plain dict would find its oldest
+        entry only by scanning past the removed ones.
+        """
         self._size_bytes = 0
 
     def get(self, target: ObjectName, revision: int) -> CallResult | None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
@@ -131,6 +132,24 @@ async def await_result(start: Callable[[Callable[[R], None]], None]) -> R:
 
     start(on_result)
     return await future
+
+
+async def await_results(starts: Sequence[Callable[[Callable[[R], None]], None]]) -> list[R]:
+    """Like `await_result` for several calls that run concurrently, at much less than the cost of a task for each."""
+    results: dict[int, R] = {}
+
+    def start_all(on_done: Callable[[None], None]) -> None:
+        def on_result(index: int, result: R) -> None:
+            results.setdefault(index, result)
+            if len(results) == len(starts):
+                on_done(None)
+
+        for index, start in enumerate(starts):
+            start(partial(on_result, index))
+
+    if starts:
+        await await_result(start_all)
+    return [results[index] for index in range(len(starts))]
 
 
 def replay_cached_result(

@@ -51,7 +51,7 @@ from quorate.objects.protocol.messages import (
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult, Replicas
-from quorate.services.objects.execution.result import await_result
+from quorate.services.objects.execution.result import await_results
 from quorate.services.objects.http.common import (
     MAX_CONCURRENT_LISTS,
     CallOptions,
@@ -214,15 +214,15 @@ class EventualRoutes:
         if page.problem is not None:
             return EventualResult(problem=page.problem)
 
-        def read(key: str) -> Awaitable[EventualResult]:
+        def read(key: str) -> Callable[[Callable[[EventualResult], None]], None]:
             required = contexts_of_slot(guarantees.required, key_slot(key))
             options = EventualOptions(guarantees.replicas, required, step_timeout_s(deadline_s))
-            return await_result(partial(executor.submit_call, ObjectName(query.type_name, key), READ_FIELDS, options))
+            return partial(executor.submit_call, ObjectName(query.type_name, key), READ_FIELDS, options)
 
         states: list[EventualResult] = []
         observed = page.observed
         while batch := query.next_batch(page.keys, states):
-            results = await asyncio.gather(*map(read, batch))
+            results = await await_results([*map(read, batch)])
             for state in results:
                 if state.problem is not None:
                     return state  # fail instead of returning an incomplete list

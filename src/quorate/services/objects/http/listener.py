@@ -87,7 +87,7 @@ from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import (
     ObjectReadOptions,
     RequestResult,
-    await_result,
+    await_results,
     forbidden_by_other_code,
     no_quorum_reason,
     shard_failure,
@@ -712,8 +712,8 @@ class HttpListener:
         states: list[RequestResult] = []
         while batch := query.next_batch(page.keys, states):
             read = partial(self._executor.submit_call, read_options=read_options, timeout_s=step_timeout_s(deadline_s))
-            results = await asyncio.gather(
-                *(await_result(partial(read, ObjectName(query.type_name, key), READ_FIELDS)) for key in batch)
+            results: list[RequestResult] = await await_results(
+                [partial(read, ObjectName(query.type_name, key), READ_FIELDS) for key in batch]
             )
             for state in results:
                 if state.problem is not None and state.problem.code != "not_found":

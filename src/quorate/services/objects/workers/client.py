@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final, Protocol, TypeAlias
@@ -78,7 +79,7 @@ class WorkerClient:
         self._local_work: dict[int, UserWork] = {}
         """The work in flight that goes to the `fallback` if it turns out to need newer code."""
         self._handlers: dict[int, ResponseHandler] = {}
-        self._cache_entries: dict[ObjectName, tuple[int, int, int]] = {}
+        self._cache_entries: OrderedDict[ObjectName, tuple[int, int, int]] = OrderedDict()
         """For each object: the last work id sent for it, then the revision and cache tag of the state that this work
         left in the worker's cache. The revision is 0 until that state is known to be the stored one.
         """
@@ -206,7 +207,7 @@ class WorkerClient:
         entry = self._cache_entries.pop(target, None)
         if entry is None:
             if len(self._cache_entries) >= MAX_CACHE_ENTRIES:
-                del self._cache_entries[next(iter(self._cache_entries))]
+                self._cache_entries.popitem(last=False)
         elif revision and entry[1] == revision:
             state, cache_tag = None, entry[2]
         self._cache_entries[target] = (work_id, 0, 0)
