@@ -270,8 +270,8 @@ MUTANTS: Final = (
         "A transaction reads its own writes: it returns the key's stored value instead",
         Change(
             _TRANSACTION,
-            "return self._writes[encoded_key] if encoded_key in self._writes else self._read_set[encoded_key]",
-            "return self._read_set[encoded_key]",
+            "return self._read_set.get(encoded_key, ABSENT) if entry is ABSENT else entry",
+            "return self._read_set.get(encoded_key, ABSENT)",
         ),
         check="transaction",
     ),

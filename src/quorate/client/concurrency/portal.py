@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import enum
 import os
 import sys
 import threading
@@ -26,6 +27,15 @@ CANCEL_TIMEOUT_S: Final = 5.0
 
 CALLING_THREAD: Final[contextvars.ContextVar[threading.Thread]] = contextvars.ContextVar("quorate_calling_thread")
 """In a coroutine that `Portal.run` has passed to the loop, the thread that waits for it."""
+
+
+class Absent(enum.Enum):
+    """The result of a lookup in this process's memory that has found nothing. See `Portal.run_if_absent`."""
+
+    ABSENT = enum.auto()
+
+
+ABSENT: Final = Absent.ABSENT
 
 
 class Guard(Protocol):
@@ -172,6 +182,17 @@ class Portal:
             error_type = OutcomeUnknown if is_write else ClientClosed
             raise caller.lost_error() or error_type("the client was closed during the call") from None
         raise call.error
+
+    def run_if_absent(self, look_up: Callable[[], R | Absent], fetch: Callable[[], Coroutine[Any, Any, R]]) -> R:
+        """Return data that is already in memory without a thread switch, or else `run` the coroutine of `fetch`.
+
+        `look_up` runs in the caller's thread, concurrently with the loop. A call that `run` would refuse skips it.
+        """
+        caller = self._callers.thread
+        is_refused = self._closed or not self.is_current_process or self.is_loop_thread
+        if is_refused or (caller.guards and caller.lost_error()) or (result := look_up()) is ABSENT:
+            return self.run(fetch())
+        return result
 
     def run_inline(self, coroutine: Coroutine[Any, Any, R], *, is_write: bool = False) -> R:
         """Like `run`, but in the caller's thread, where `coroutine` must block instead of suspending. Ignores guards.

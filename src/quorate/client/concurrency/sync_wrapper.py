@@ -19,7 +19,8 @@ from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, TypeVar
 
 from quorate.client.concurrency.finalizer import close_automatically
 from quorate.client.concurrency.lazy_results import LazyResults
-from quorate.client.concurrency.portal import Portal
+from quorate.client.concurrency.portal import Absent, Portal
+from quorate.client.concurrency.read_ahead import ReadAhead
 from quorate.client.concurrency.redirection import Redirection
 
 A = TypeVar("A")
@@ -95,6 +96,20 @@ def blocking(
     return wrapper
 
 
+def blocking_if_absent(
+    look_up: Callable[Concatenate[A, P], R | Absent], method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]
+) -> Callable[Concatenate[SyncWrapper[A], P], R]:
+    """Like `blocking`, for a method whose result `look_up` may find in memory. See `Portal.run_if_absent`."""
+
+    @functools.wraps(method)
+    def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self._current_portal.run_if_absent(
+            lambda: look_up(self._wrapped, *args, **kwargs), lambda: method(self._wrapped, *args, **kwargs)
+        )
+
+    return wrapper
+
+
 def blocking_page_iterator(
     method: Callable[Concatenate[A, P], AsyncIterator[Sequence[R]]],
 ) -> Callable[Concatenate[SyncWrapper[A], P], Iterator[R]]:
@@ -116,14 +131,16 @@ def blocking_page_iterator(
 def blocking_iterator(
     method: Callable[Concatenate[A, P], AsyncIterator[R]],
 ) -> Callable[Concatenate[SyncWrapper[A], P], Iterator[R]]:
-    """Return a method that iterates over the items that `method` yields, blocking once per item."""
+    """Return a method that iterates over the items that `method` yields. See `ReadAhead`."""
 
     @functools.wraps(method)
     def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
         portal = self._current_portal
-        items = method(self._wrapped, *args, **kwargs)
-        while (item := portal.run(_next_or_none(items))) is not None:
-            yield item
+        items = ReadAhead(method(self._wrapped, *args, **kwargs), portal)
+        try:
+            yield from items
+        finally:
+            portal.call_soon(items.stop_reading)
 
     return wrapper
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Protocol, Self
 
-from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, passthrough
+from quorate.client.concurrency.portal import ABSENT, Absent
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_if_absent, passthrough
 from quorate.client.kv.lease import LeaseLike
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import (
@@ -78,11 +79,15 @@ class AsyncKVTransaction:
             Unavailable: The cluster did not respond within the timeout.
         """
         encoded_key = encode_key(key)
-        if encoded_key not in self._writes and encoded_key not in self._read_set:
+        while (entry := self._look_up(encoded_key)) is ABSENT:  # Another task may write the key during the request.
             result = await self._context.etcd.read(self._context.etcd.range, RangeRequest(key=encoded_key))
             self._expect(encoded_key, Entry._from_key_value(result.kvs[0]) if result.kvs else None)
-        # Another task may have written the key during the request.
-        return self._writes[encoded_key] if encoded_key in self._writes else self._read_set[encoded_key]
+        return entry
+
+    def _look_up(self, key: Key) -> Entry | Absent | None:
+        """Return the key's state as this transaction has written or read it. Any thread may call this."""
+        entry = self._writes.get(encoded_key := encode_key(key), ABSENT)
+        return self._read_set.get(encoded_key, ABSENT) if entry is ABSENT else entry
 
     def _expect(self, key: bytes, entry: Entry | None) -> None:
         """Add a commit condition.  It never replaces an earlier one: if two disagree, the commit must fail."""
@@ -221,7 +226,7 @@ class KVTransaction(SyncWrapper[AsyncKVTransaction]):
 
     _survives_fork = False
 
-    get = blocking(AsyncKVTransaction.get)
+    get = blocking_if_absent(AsyncKVTransaction._look_up, AsyncKVTransaction.get)
     require = passthrough(AsyncKVTransaction.require)
     require_missing = passthrough(AsyncKVTransaction.require_missing)
     put = passthrough(AsyncKVTransaction.put)

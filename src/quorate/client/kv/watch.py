@@ -7,6 +7,8 @@ from collections import deque
 from contextlib import suppress
 from typing import Self
 
+from quorate.client.concurrency.portal import Portal
+from quorate.client.concurrency.read_ahead import ReadAhead
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientClosed, EtcdClientError
 from quorate.client.shared.context import ClientContext
@@ -141,10 +143,6 @@ class AsyncWatch:
             request = copying.replace(self._request, start_revision=read.header.revision + 1)
             self._watch = CheckedWatch(etcd, request, read.header, polls_progress=True)
 
-    async def _next_or_none(self) -> Change | None:
-        """Return the next change, or `None` if the watch is closed."""
-        return await anext(self, None)
-
 
 class Watch(SyncWrapper[AsyncWatch]):
     """A blocking iterator over the changes of a key or prefix, in revision order and without gaps.
@@ -164,7 +162,10 @@ class Watch(SyncWrapper[AsyncWatch]):
 
     close = blocking(AsyncWatch.close)
     _open = blocking(AsyncWatch.open)
-    _next = blocking(AsyncWatch._next_or_none)
+
+    def __init__(self, wrapped: AsyncWatch, portal: Portal) -> None:
+        super().__init__(wrapped, portal)
+        self._changes = ReadAhead(wrapped, portal)
 
     def __enter__(self) -> Self:
         self._open()
@@ -184,7 +185,4 @@ class Watch(SyncWrapper[AsyncWatch]):
             Unavailable: No server created the watch within the client's timeout.
             Refused: The server cancelled the watch, for example because permission was denied.
         """
-        change = self._next()
-        if change is None:
-            raise StopIteration
-        return change
+        return next(self._changes)

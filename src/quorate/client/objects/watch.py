@@ -9,13 +9,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import threading
 import weakref
+from collections import deque
 from collections.abc import Callable
 from typing import Final, Generic, Self, TypeVar
 
 import h11
 import msgspec
 
+from quorate.client.concurrency.portal import ABSENT, Absent
 from quorate.client.concurrency.sync_wrapper import SyncWrapper
 from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
 from quorate.client.objects.node_pool import REQUIRE_LEADER, NodePool, ObjectsNode
@@ -45,30 +48,35 @@ class EventReceiver:
         self._timeout_s = timeout_s
         self._pid = os.getpid()
         self._task: asyncio.Task[None] | None = None
-        self._unread: WatchEvent | None = None
+        self._unread: Final[deque[WatchEvent]] = deque(maxlen=1)
         self._has_news = asyncio.Event()
         self._error: Exception | None = None
         self._is_closed = False
         self._has_received_state = False
         """Whether the latest stream has delivered a state."""
 
-    async def next(self) -> WatchEvent | None:
-        """Return the latest unread event, or None after `close`. Raise the error that has ended the watch."""
-        while not self._is_closed:
-            self._nodes.check_usable()
-            if self._unread is not None:
-                event, self._unread = self._unread, None
-                return event
-            if self._error is not None:
-                raise self._error
-            if self._task is None:
-                self._task = self._nodes.spawn(self._run())
-                self._task.add_done_callback(lambda _: self._has_news.set())
-            elif self._task.done():
-                raise ClientClosed("the watch was cancelled, because its event loop has stopped")
-            self._has_news.clear()
-            await self._has_news.wait()
-        return None
+    def take(self) -> WatchEvent | None:
+        """Return the latest unread event, if any. One thread at a time may call this.
+
+        Raises:
+            StopAsyncIteration: The watch is closed.
+        """
+        if self._is_closed:
+            raise StopAsyncIteration
+        self._nodes.check_usable()
+        return self._unread.pop() if self._unread else None
+
+    async def wait(self) -> None:
+        """Wait for the next event or for the end of the watch. Raise the error that has ended it."""
+        if self._error is not None:
+            raise self._error
+        if self._task is None:
+            self._task = self._nodes.spawn(self._run())
+            self._task.add_done_callback(lambda _: self._has_news.set())
+        elif self._task.done():
+            raise ClientClosed("the watch was cancelled, because its event loop has stopped")
+        self._has_news.clear()
+        await self._has_news.wait()
 
     def close(self) -> None:
         """End the watch. Any thread may call this, including the garbage collector's."""
@@ -126,7 +134,8 @@ class EventReceiver:
                 if event.kind == PROBLEM:
                     problem = msgspec.json.decode(event.data, type=ProblemBody)
                 else:
-                    self._unread, self._has_received_state = event, True
+                    self._unread.append(event)
+                    self._has_received_state = True
                     self._has_news.set()
 
         headers = {"host": node.name, "accept": EVENT_STREAM, **REQUIRE_LEADER, **self._nodes.auth_headers}
@@ -155,6 +164,7 @@ class AsyncObjectWatch(Generic[T]):
         self._receiver = receiver
         self._decode = decode
         self._revision: int | None = None
+        self._lock = threading.RLock()  # The callers of an `ObjectWatch` take events in their own threads.
         # The traceback of the receiver's error refers to this watch, so a strong reference would keep both forever.
         finalizer = weakref.finalize(self, _close_if_alive, weakref.ref(receiver))
         finalizer.atexit = False  # An exit handler may still use the watch.
@@ -163,14 +173,20 @@ class AsyncObjectWatch(Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        while (event := await self._receiver.next()) is not None:
+        while (state := self._take()) is ABSENT:
+            await self._receiver.wait()
+        return state
+
+    def _take(self) -> T | Absent:
+        with self._lock:
+            if (event := self._receiver.take()) is None:
+                return ABSENT
             previous, self._revision = self._revision, event.revision
-            if event.kind == MISSING:
-                if previous:
-                    raise error_from_problem(msgspec.json.decode(event.data, type=ProblemBody))
-            elif event.revision != previous:  # Each new connection begins with the current state.
-                return self._decode(event.data, event.revision or 0, event.class_version)
-        raise StopAsyncIteration
+        if event.kind == MISSING and previous:
+            raise error_from_problem(msgspec.json.decode(event.data, type=ProblemBody))
+        if event.kind == MISSING or event.revision == previous:  # Each new connection begins with the current state.
+            return ABSENT
+        return self._decode(event.data, event.revision or 0, event.class_version)
 
     async def __aenter__(self) -> Self:
         return self
@@ -196,7 +212,7 @@ class ObjectWatch(SyncWrapper[AsyncObjectWatch[T]]):
 
     def __next__(self) -> T:
         try:
-            return self._current_portal.run(self._wrapped.__anext__())
+            return self._current_portal.run_if_absent(self._wrapped._take, self._wrapped.__anext__)
         except StopAsyncIteration:
             raise StopIteration from None
 

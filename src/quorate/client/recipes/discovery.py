@@ -25,7 +25,14 @@ from typing import Any, Final, Self
 
 from quorate._stored_names import stored_as
 from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
-from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_iterator, passthrough
+from quorate.client.concurrency.portal import ABSENT, Absent
+from quorate.client.concurrency.sync_wrapper import (
+    SyncWrapper,
+    blocking,
+    blocking_if_absent,
+    blocking_iterator,
+    passthrough,
+)
 from quorate.client.concurrency.task_group import require_sync_callback
 from quorate.client.recipes.lock_base import RELEASE_TIMEOUT_S
 from quorate.client.recipes.wait_queue import Claim, recipe_prefix
@@ -323,18 +330,20 @@ class AsyncService:
             NotAcquired: The service still had no instance after the timeout.
             Unavailable: The cluster did not respond.
         """
-        instances = self._cached_instances
-        if not instances:
-            try:
-                keys = await wait_for_prefix(
-                    self._context.etcd,
-                    self._prefix,
-                    lambda keys: bool(self._parse_instances(keys)),
-                    to_seconds(timeout),
-                )
-            except TimeoutError:
-                raise NotAcquired(f"service {self._name!r} has no instance") from None
-            instances = self._parse_instances(keys)
+        if (instance := self._pick_cached(timeout)) is not ABSENT:
+            return instance
+        try:
+            keys = await wait_for_prefix(
+                self._context.etcd, self._prefix, lambda keys: bool(self._parse_instances(keys)), to_seconds(timeout)
+            )
+        except TimeoutError:
+            raise NotAcquired(f"service {self._name!r} has no instance") from None
+        return self._pick_from(self._parse_instances(keys))
+
+    def _pick_cached(self, timeout: Duration = 0) -> Instance | Absent:
+        return self._pick_from(instances) if (instances := self._cached_instances) else ABSENT
+
+    def _pick_from(self, instances: list[Instance]) -> Instance:
         return _copy_instance(instances[self._context.random.randrange(0, len(instances))])
 
     async def changes(self) -> AsyncGenerator[list[Instance]]:
@@ -387,7 +396,7 @@ class Service(SyncWrapper[AsyncService]):
     open = blocking(AsyncService.open)
     close = blocking(AsyncService.close)
     on_change = passthrough(AsyncService.on_change)
-    pick = blocking(AsyncService.pick)
+    pick = blocking_if_absent(AsyncService._pick_cached, AsyncService.pick)
     changes = blocking_iterator(AsyncService.changes)
     _fetch_instances = blocking(AsyncService.instances)
 
