@@ -58,6 +58,7 @@ help:
 	@echo "make format       format the code and apply ruff's fixes"
 	@echo "make lock         update requirements-dev.txt after a change of dependencies (ARGS=--upgrade for newer versions)"
 	@echo "make bench        compare with etcd, ZooKeeper, Consul and others, and update the benchmark page; needs make peers"
+	@echo "make survey       time each feature through each interface, and update the survey page; needs make peers"
 	@echo "make docs         build the documentation site into site/; make docs-serve previews it; both need Node.js 26"
 	@echo "make docs-images  regenerate the images in docs/images; needs make peers"
 	@echo "make dist         build an sdist, a pure wheel, and a compiled wheel for this Python and system, in dist/"
@@ -193,6 +194,11 @@ format: $(VENV)/.stamp-dev
 bench: $(VENV)/.stamp-bench
 	$(BIN)/quorate compile
 	$(BIN)/python -m scripts.benchmarks $(ARGS)
+
+.PHONY: survey
+survey: $(VENV)/.stamp-bench
+	$(BIN)/quorate compile
+	$(BIN)/python bench/survey.py $(or $(ARGS),--record)
 
 .PHONY: docs
 docs: $(VENV)/.stamp-dev

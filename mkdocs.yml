@@ -237,6 +237,7 @@ nav:
       - reference/consul-agent.md
       - reference/consul-checks.md
       - reference/benchmarks.md
+      - reference/survey.md
       - reference/twophase-benchmarks.md
       - reference/measurements.md
       - reference/glossary.md

@@ -13,6 +13,7 @@ from typing import Any
 from harness.cluster import (
     ADMIN_PORT_OFFSET,
     BENCH_DIR,
+    DNS_PORT_OFFSET,
     PEER_PORT_OFFSET,
     PROXY_PORT_OFFSET,
     BenchmarkError,
@@ -68,7 +69,7 @@ class ConsulCluster:
         self._program = consul_program()
         self._directory = directory
         self._reservation = PortReservation()
-        base_port = self._reservation.take_block(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
+        base_port = self._reservation.take_block(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET, DNS_PORT_OFFSET))
         self._ports = [base_port + i for i in range(nodes)]
         self.endpoints = [f"127.0.0.1:{port}" for port in self._ports]
         self.processes: list[subprocess.Popen[bytes]] = []
@@ -100,7 +101,7 @@ class ConsulCluster:
             "bootstrap_expect": len(self._ports),
             "retry_join": [f"127.0.0.1:{self._ports[0] + ADMIN_PORT_OFFSET}"],
             "retry_interval": "1s",
-            "ports": {**ports, "serf_wan": -1, "dns": -1},
+            "ports": {**ports, "serf_wan": -1, "dns": port + DNS_PORT_OFFSET},
             "limits": {"http_max_conns_per_client": MAX_CONNECTIONS},
             "performance": {"raft_multiplier": 1},
             "disable_update_check": True,

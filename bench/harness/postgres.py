@@ -27,12 +27,13 @@ class PostgresCluster:
     `url` and `port` are the primary's.
     """
 
-    def __init__(self, directory: Path, standbys: int = 1) -> None:
+    def __init__(self, directory: Path, standbys: int = 1, settings: str = "") -> None:
         if not BIN_DIRS:
             raise MissingSoftwareError(
                 "PostgreSQL is not installed (Debian: apt install postgresql; scripts/install-peers.sh)"
             )
         self._bin_dir = BIN_DIRS[-1]
+        self._settings = SETTINGS + settings
         self._directory = directory / "postgres"
         self._reservation = PortReservation()
         self.port = self._reservation.take_block(1 + standbys)
@@ -50,7 +51,7 @@ class PostgresCluster:
         primary = self._directory / "primary"
         self._run("initdb", "--username=bench", "--auth=trust", "--encoding=UTF8", "--no-locale", "--pgdata", primary)
         with (primary / "postgresql.conf").open("a") as settings:
-            settings.write(SETTINGS)
+            settings.write(self._settings)
         try:
             self._start("primary", self.port)
             for port, name in enumerate(self._standbys, self.port + 1):

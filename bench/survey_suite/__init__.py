@@ -1,0 +1,1 @@
+"""The rows of `survey.py`, in one module for each interface. Start with `measurement`."""
