@@ -183,7 +183,9 @@ class Portal:
             raise caller.lost_error() or error_type("the client was closed during the call") from None
         raise call.error
 
-    def run_if_absent(self, look_up: Callable[[], R | Absent], fetch: Callable[[], Coroutine[Any, Any, R]]) -> R:
+    def run_if_absent(
+        self, look_up: Callable[[], R | Absent], fetch: Callable[[], Coroutine[Any, Any, R]], *, is_write: bool = False
+    ) -> R:
         """Return data that is already in memory without a thread switch, or else `run` the coroutine of `fetch`.
 
         `look_up` runs in the caller's thread, concurrently with the loop. A call that `run` would refuse skips it.
@@ -191,7 +193,7 @@ class Portal:
         caller = self._callers.thread
         is_refused = self._closed or not self.is_current_process or self.is_loop_thread
         if is_refused or (caller.guards and caller.lost_error()) or (result := look_up()) is ABSENT:
-            return self.run(fetch())
+            return self.run(fetch(), is_write=is_write)
         return result
 
     def run_inline(self, coroutine: Coroutine[Any, Any, R], *, is_write: bool = False) -> R:

@@ -97,14 +97,18 @@ def blocking(
 
 
 def blocking_if_absent(
-    look_up: Callable[Concatenate[A, P], R | Absent], method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]
+    look_up: Callable[Concatenate[A, P], R | Absent],
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]],
+    *,
+    is_write: bool = False,
 ) -> Callable[Concatenate[SyncWrapper[A], P], R]:
     """Like `blocking`, for a method whose result `look_up` may find in memory. See `Portal.run_if_absent`."""
 
     @functools.wraps(method)
     def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._current_portal.run_if_absent(
-            lambda: look_up(self._wrapped, *args, **kwargs), lambda: method(self._wrapped, *args, **kwargs)
+        portal, wrapped = self._current_portal, self._wrapped
+        return portal.run_if_absent(
+            lambda: look_up(wrapped, *args, **kwargs), lambda: method(wrapped, *args, **kwargs), is_write=is_write
         )
 
     return wrapper

@@ -20,6 +20,7 @@ from quorate.client.concurrency import read_ahead
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.read_ahead import ReadAhead
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking_iterator
+from quorate.client.recipes import rate_limiter
 from quorate.errors import ClientClosed, LockLost
 from tests.support.client.recipe_helpers import TIMEOUT_S
 
@@ -87,7 +88,7 @@ def test_batch_is_bounded(portal: Portal, monkeypatch: pytest.MonkeyPatch) -> No
 def test_threads_share_the_items(portal: Portal) -> None:
     items = ReadAhead(Script([step for number in range(2000) for step in (number, "pause")]), portal)
     with ThreadPoolExecutor(4) as pool:
-        shares = list(pool.map(list, [items] * 4))
+        shares = list(pool.map(lambda _: [*items], range(4)))
     assert all(share == sorted(share) for share in shares)
     assert sorted(itertools.chain(*shares)) == [*range(2000)]
 
@@ -140,8 +141,11 @@ def test_cached_results_need_no_thread_switch(address: str, monkeypatch: pytest.
         transaction = client.transaction()
         assert transaction.get("cached/missing") is None
         transaction.put("cached/written", "value")
+        assert client.limiter("cached", limit=1, per=600).hit()
         with monkeypatch.context() as patch:
             patch.setattr(client._portal, "run", None)
+            patch.setattr(rate_limiter, "CACHE_TTL_S", TIMEOUT_S)
+            assert not client.limiter("cached", limit=1, per=600).hit()
             assert service.pick().address == "a:1"
             assert transaction.get("cached/missing") is None
             assert (entry := transaction.get("cached/written")) is not None and entry.text == "value"
