@@ -45,7 +45,7 @@ from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.recipes.wait_queue import recipe_key, recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.json_values import MAX_DEPTH, copy_containers, decode_json
-from quorate.client.shared.prefix_cache import watch_prefix
+from quorate.client.shared.prefix_cache import WatchedKeys, watch_prefix
 from quorate.client.shared.values import decode_key, prefix_range_end, to_json_value
 from quorate.common.text import get_logger
 from quorate.errors import QuorateError
@@ -160,11 +160,15 @@ class _ConfigWatcher:
                 self._notify()
             await asyncio.sleep(RETRY_DELAY_S)
 
-    def _load(self, keys: Mapping[bytes, KeyValue]) -> None:
-        previous, stored = self.stored or {}, {}
-        for key, item in keys.items():
+    def _load(self, keys: WatchedKeys) -> None:
+        previous = self.stored or {}
+        stored = {} if keys.changed is None else {**previous}
+        for key in keys if keys.changed is None else keys.changed:
             name = decode_key(key.removeprefix(self._prefix))
-            if (setting := previous.get(name)) is None or (setting.item is not item and setting.item != item):
+            if (item := keys.get(key)) is None:
+                stored.pop(name, None)
+                continue
+            if (setting := previous.get(name)) is None or setting.item != item:
                 setting = _decode_setting(item)
                 if setting.error is not None:
                     LOG.warning("ignoring %s because it is not valid JSON: %s", decode_key(key), setting.error)

@@ -18,6 +18,7 @@ Each instance is one key with the JSON value `{"address": ..., ...}`, which any 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -39,7 +40,7 @@ from quorate.client.recipes.wait_queue import Claim, recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.json_values import copy_containers, decode_json
-from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
+from quorate.client.shared.prefix_cache import Keys, WatchedKeys, wait_for_prefix, watch_prefix
 from quorate.client.shared.values import decode_key, encode_value, prefix_range_end
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.text import get_logger
@@ -273,7 +274,7 @@ class AsyncService:
             Unavailable: The cluster did not respond within the timeout.
         """
         if self._watch_task is None:
-            changes = self.changes()
+            changes = self._watch_instances()
             self._cached_instances = await anext(changes)
             self._watch_task = self._context.tasks.spawn(self._follow(changes))
 
@@ -332,10 +333,12 @@ class AsyncService:
         """
         if (instance := self._pick_cached(timeout)) is not ABSENT:
             return instance
+
+        def has_instance(keys: Keys) -> bool:
+            return any(self._parse_instance(key, item.value) for key, item in keys.items())
+
         try:
-            keys = await wait_for_prefix(
-                self._context.etcd, self._prefix, lambda keys: bool(self._parse_instances(keys)), to_seconds(timeout)
-            )
+            keys = await wait_for_prefix(self._context.etcd, self._prefix, has_instance, to_seconds(timeout))
         except TimeoutError:
             raise NotAcquired(f"service {self._name!r} has no instance") from None
         return self._pick_from(self._parse_instances(keys))
@@ -355,28 +358,51 @@ class AsyncService:
         Raises:
             Unavailable: The cluster did not respond to the initial read.
         """
-        previous: str | None = None
+        async with aclosing(self._watch_instances()) as states:
+            async for instances in states:
+                yield _copy_instances(instances)
+
+    async def _watch_instances(self) -> AsyncGenerator[list[Instance]]:
+        """Like `changes`, but the lists share their unchanged instances, which the caller must not modify."""
         async with aclosing(watch_prefix(self._context.etcd, self._prefix)) as states:
+            instances = self._parse_instances(await anext(states))
+            yield instances
             async for keys in states:
-                instances = self._parse_instances(keys)
-                # The caller may change the list, and `==` would not tell 1 from `True`.
-                if (current := repr(instances)) != previous:
-                    previous = current
+                previous, instances = instances, self._updated(instances, keys)
+                # A comparison with `==` would not tell 1 from `True`.
+                if len(previous) != len(instances) or any(
+                    old is not new and repr(old) != repr(new) for old, new in zip(previous, instances, strict=True)
+                ):
                     yield instances
+
+    def _updated(self, instances: list[Instance], keys: WatchedKeys) -> list[Instance]:
+        """Return the instances in `keys`, given those of the previous state. Only the changed keys are decoded."""
+        if keys.changed is None:
+            return self._parse_instances(keys)
+        instances = instances.copy()
+        for key in keys.changed:
+            index = bisect_left(instances, key, key=self._key_of)
+            is_listed = index < len(instances) and self._key_of(instances[index]) == key
+            instance = self._parse_instance(key, keys[key].value) if key in keys else None
+            instances[index : index + is_listed] = [] if instance is None else [instance]
+        return instances
+
+    def _key_of(self, instance: Instance) -> bytes:
+        return self._prefix + instance.id.encode("utf-8", "surrogateescape")
 
     def _parse_instances(self, keys: Keys) -> list[Instance]:
         """Return the instances in the order of their IDs, skipping keys whose value is not a valid registration."""
-        instances = []
-        for key in sorted(keys):
-            try:
-                details = decode_json(keys[key].value)
-            except ValueError:
-                details = None
-            if isinstance(details, dict) and isinstance(address := details.pop("address", None), str):
-                instances.append(Instance(decode_key(key.removeprefix(self._prefix)), address, details))
-            else:
-                LOG.warning("%s: expected JSON with an address, not %.80r", decode_key(key), keys[key].value)
-        return instances
+        return [instance for key in sorted(keys) if (instance := self._parse_instance(key, keys[key].value))]
+
+    def _parse_instance(self, key: bytes, value: bytes) -> Instance | None:
+        try:
+            details = decode_json(value)
+        except ValueError:
+            details = None
+        if isinstance(details, dict) and isinstance(address := details.pop("address", None), str):
+            return Instance(decode_key(key.removeprefix(self._prefix)), address, details)
+        LOG.warning("%s: expected JSON with an address, not %.80r", decode_key(key), value)
+        return None
 
 
 class Service(SyncWrapper[AsyncService]):

@@ -21,7 +21,14 @@ from quorate.net.wire.etcd.etcd_pb2 import Event, KeyValue, RangeRequest, WatchC
 Keys: TypeAlias = Mapping[bytes, KeyValue]
 
 
-async def watch_prefix(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys]:
+class WatchedKeys(dict[bytes, KeyValue]):
+    """The state that `watch_prefix` yields, which tells a consumer what to update in a structure derived from it."""
+
+    changed: list[bytes] | None = None
+    """The keys that were written or deleted since the previous state, or `None` if all keys were read anew."""
+
+
+async def watch_prefix(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[WatchedKeys]:
     """Yield the keys under `prefix`, initially and after each revision that changes them.
 
     The yielded mapping is updated in place, and always reflects a single revision. No revision is skipped after a lost
@@ -34,7 +41,7 @@ async def watch_prefix(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys]:
     read_all = RangeRequest(key=prefix, range_end=end)
     snapshot = await etcd.read(etcd.range, read_all)
     while True:
-        keys = {item.key: item for item in snapshot.kvs}
+        keys = WatchedKeys({item.key: item for item in snapshot.kvs})
         revision, connections = snapshot.header.revision, etcd.connections
         yield keys
         request = WatchCreateRequest(key=prefix, range_end=end, start_revision=revision + 1, progress_notify=True)
@@ -45,7 +52,9 @@ async def watch_prefix(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys]:
                 if is_resumed and await _has_diverged(etcd, copying.replace(read_all, revision=revision), keys):
                     break
                 for _, events in groupby(response.events, key=lambda event: event.kv.mod_revision):
+                    keys.changed = []
                     for event in events:
+                        keys.changed.append(event.kv.key)
                         if event.type == Event.DELETE:
                             keys.pop(event.kv.key, None)
                         else:
@@ -101,7 +110,7 @@ async def wait_for_prefix(
                         if predicate(keys):
                             return keys
         snapshot = await etcd.read(etcd.range, RangeRequest(key=prefix, range_end=prefix_range_end(prefix)))
-    keys = {item.key: item for item in snapshot.kvs}
-    if not predicate(keys):
+    current = {item.key: item for item in snapshot.kvs}
+    if not predicate(current):
         raise TimeoutError
-    return keys
+    return current
