@@ -13,15 +13,20 @@ import socket
 import ssl
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from quorate.common.runtime.loop_thread import call_soon_if_open
 from quorate.net.http1.client import MAX_RESPONSE_BYTES, READ_BYTES, BaseConnection, HttpClient
 from quorate.net.resolver import open_first_socket, resolve
 
 R = TypeVar("R")
+FRESH_S: Final = 0.001
+"""A connection that has received a response this recently counts as open. Its end could as well be in transit, and each
+system call lets another thread take the GIL, which costs more than the call.
+"""
 
 
 class InlineHttpClient(HttpClient):
@@ -96,13 +101,15 @@ class _SocketConnection(BaseConnection):
         self._input.register(self._fd, select.POLLIN)
         self._unsent: bytes | memoryview = b""
         self._waiter: asyncio.Future[None] | None = None
+        self._fresh_until_s = 0.0
         self._has_just_woken = False
         self._has_reader = False
         """Whether the loop watches the socket. It does so between requests too, which saves two system calls."""
 
     @property
     def is_closed(self) -> bool:
-        return bool(self._input.poll(0))  # An idle connection receives nothing except its end.
+        # An idle connection receives nothing except its end.
+        return time.monotonic() >= self._fresh_until_s and bool(self._input.poll(0))
 
     def close(self) -> None:
         if self._has_reader:
@@ -123,7 +130,9 @@ class _SocketConnection(BaseConnection):
                 count = len(self._unsent)  # The server may have explained why it closed the connection.
             self._unsent = memoryview(self._unsent)[count:] if count < len(self._unsent) else b""
         await self._wait(select.POLLIN)
-        return await self.perform(select.POLLIN, self._socket.recv, READ_BYTES)
+        data: bytes = await self.perform(select.POLLIN, self._socket.recv, READ_BYTES)
+        self._fresh_until_s = time.monotonic() + FRESH_S
+        return data
 
     async def perform(self, event: int, operation: Callable[..., R], *args: Any) -> R:
         """Repeat a socket operation until it does not block. Without TLS, it needs the poll event `event`."""
