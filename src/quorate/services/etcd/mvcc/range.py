@@ -4,7 +4,8 @@
 if the limit truncated the result. When sorting by a target other than the key, ties stay in key order.
 
 Versions are looked up, sorted if necessary, and encoded in short steps (see `costs`). With a limit, only the top
-entries of each sorted batch are kept, and the batches are merged only as far as the limit.
+entries of each sorted batch are kept, and the batches are merged only as far as the limit. A read of the newest keys,
+or with a minimum revision, takes its candidates from the end of the history if it can.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ MAX_SMALL_RANGE_KEYS: Final = 50
 MAX_SMALL_RANGE_BYTES: Final = 64 << 10
 LISTED_KEYS_PER_COST_UNIT: Final = 10_000
 """Capturing this many keys of a range, before any is looked up, costs one unit."""
+MIN_RECENT_CHANGES: Final = 64
+"""The number of changes in which a read of the newest keys looks first."""
 _SORT_KEYS: Final[Mapping[int, Callable[[KeyVersion], Any]]] = MappingProxyType(
     {
         pb.RangeRequest.VERSION: attrgetter("version"),
@@ -327,9 +330,15 @@ def select_versions(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[lis
     is_by_key, has_filter = request.sort_target not in _SORT_KEYS, has_revision_filter(request)
     lookup_limit = needed_key_count(request)
     is_descending = is_by_key and order == pb.RangeRequest.DESCEND
-    keys, known_count = yield from view.range_keys(
-        request.key, parse_range_end(request.range_end), lookup_limit, is_descending
-    )
+    start, end = request.key, parse_range_end(request.range_end)
+    keys: Iterable[bytes]
+    known_count: int | None
+    recent = (yield from _recent_candidates(view, request)) if lookup_limit is None else None
+    if recent is None:
+        keys, known_count = yield from view.range_keys(start, end, lookup_limit, is_descending)
+    else:
+        keys = recent[::-1] if is_descending else recent
+        known_count = yield from view.count(start, end)
     if known_count is not None and (lookup_limit == 0 or not known_count):
         return [], known_count, False
     collector = _RangeCollector() if is_by_key and not has_filter else _SortingRangeCollector(request)
@@ -351,6 +360,34 @@ def select_versions(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[lis
         count = known_count
     more = 0 < limit < (collector.count if has_filter else count)
     return selected[:limit] if more else selected, count, more and not request.count_only
+
+
+def _recent_candidates(view: ReadView, request: pb.RangeRequest) -> Steps[list[bytes] | None]:
+    """Return sorted keys from the end of the history that determine the response, or None if it needs all keys.
+
+    They do if every other key fails a minimum revision, or is older than the first keys in descending revision order.
+    """
+    min_revision = max(request.min_mod_revision, request.min_create_revision)
+    is_by_revision = request.sort_target in (pb.RangeRequest.MOD, pb.RangeRequest.CREATE)
+    wants_newest = is_by_revision and request.sort_order == pb.RangeRequest.DESCEND and request.limit > 0
+    if min_revision <= 0 and not wants_newest:
+        return None
+    start, end, matches = request.key, parse_range_end(request.range_end), _revision_filter(request)
+    change_count, key_count = MIN_RECENT_CHANGES, view.candidate_count(start, end)
+    # Together, the attempts read fewer changes than the range has keys.
+    while 2 * change_count <= key_count:
+        keys, revision = yield from view.recent_keys(start, end, change_count)
+        if revision <= max(min_revision, 0):
+            return keys
+        if wants_newest and len(keys) > request.limit:
+            sort_key, newer_count = _SORT_KEYS[request.sort_target], 0
+            for batch in batches(keys, TURN_WORK):
+                newer_count += sum([matches(each) and sort_key(each) >= revision for each in view.get_many(batch)])
+                yield len(batch)
+            if newer_count > request.limit:
+                return keys
+        change_count *= 4
+    return None
 
 
 class _RangeCollector:

@@ -121,6 +121,19 @@ class ReadView:
             ]
             yield changes, len(batch) // CHANGES_PER_LOOKUP + len(changes) // 2
 
+    def recent_keys(self, start: bytes, end: bytes | None, change_count: int) -> Steps[tuple[list[bytes], int]]:
+        """Return the sorted keys of a range among the store's last changes, and a revision.
+
+        The keys include every one that was changed at or after that revision, and may include absent ones.
+        """
+        changes = self._keyspace.history.last(change_count)
+        keys: set[bytes] = set()
+        for batch in batches(changes, HISTORY_BATCH_SIZE):
+            keys.update([each.key for each in batch if start <= each.key and (end is None or each.key < end)])
+            yield len(batch) // CHANGES_PER_LOOKUP
+        revision = changes[-1].mod_revision + 1 if len(changes) == change_count else 0
+        return (yield from sort_keys(keys, SORT_CHUNK_COST)), revision
+
     def range_keys(
         self, start: bytes, end: bytes | None, limit: int | None, is_descending: bool
     ) -> Steps[tuple[Iterable[bytes], int | None]]:

@@ -87,6 +87,15 @@ class RevisionLog:
             chunk_index += 1
         return versions
 
+    def last(self, count: int) -> list[KeyVersion]:
+        """Return the last `count` versions, or all if there are fewer, newest first."""
+        versions: list[KeyVersion] = []
+        for chunk in reversed(self.chunks):
+            if len(versions) == count:
+                break
+            versions += chunk[: len(versions) - count - 1 : -1]
+        return versions
+
     def remove(self, version: KeyVersion) -> None:
         """Remove `version`, which must be in the log."""
         chunk_index, offset = self.locate(version.mod_revision)
