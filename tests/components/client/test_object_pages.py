@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import pytest
 
@@ -12,6 +13,8 @@ import quorate
 from quorate import crdt
 from quorate.client.objects.client import PAGE_SIZE
 from quorate.client.objects.export import export_pages
+from quorate.objects.protocol.indexes import Query
+from quorate.objects.protocol.messages import Problem
 from quorate.services.objects.routing import listing
 from tests.support.deadlines import scaled
 
@@ -78,7 +81,21 @@ def test_cursor_of_a_large_page_continues_after_its_last_object(shop: quorate.Ob
 def test_count_adds_up_all_responses(shop: quorate.Objects, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listing, "MAX_PAGE_SIZE", 40)
     monkeypatch.setattr(listing, "MAX_COUNT_SCANS", 1)
+    monkeypatch.setattr(listing, "is_countable", lambda query: False)
     assert (shop.count(Ticket), shop.count(Ticket, where={"is_even": True})) == (len(KEYS), len(EVEN))
+
+
+def test_count_of_one_range_examines_one_object(shop: quorate.Objects) -> None:
+    with patch.object(Query, "position", autospec=True, side_effect=Query.position) as position:
+        assert (shop.count(Ticket), shop.count(Ticket, where={"is_even": True})) == (len(KEYS), len(EVEN))
+        assert shop.count(Ticket, prefix="01") == 10
+    assert position.call_count == 3
+
+
+def test_count_of_one_range_has_the_checks_of_a_scan(shop: quorate.Objects) -> None:
+    refusal = Problem("invalid", "BadRequest", "the scan was refused")
+    with patch.object(listing, "_check_indexes", return_value=refusal), pytest.raises(quorate.QuorateError):
+        shop.count(Ticket)
 
 
 def test_filter_applies_to_all_pages_of_tasks(shop: quorate.Objects) -> None:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from quorate.objects.protocol.indexes import Condition, Query, with_entries
 from quorate.services.common.table import Table
 from quorate.services.objects.store import indexes
-from quorate.services.objects.store.indexes import IndexTable
+from quorate.services.objects.store.indexes import IndexTable, is_countable
 
 VALUES = st.sampled_from([b"n", b"v1", b"v2", b"v3"])
 OBJECTS = st.dictionaries(st.text("ab", min_size=1, max_size=3), st.fixed_dictionaries({"x": VALUES, "y": VALUES}))
@@ -50,6 +50,7 @@ def test_scans_find_every_match_in_order(
             found += positions
     expected = filter(None, [query.position(key.encode(), entries) for key, entries in objects.items()])
     assert found == sorted(expected, reverse=query.is_descending)
+    assert not is_countable(query) or index_table.count(rows, query) == len(found)
 
 
 def test_scan_with_one_condition_reads_no_row() -> None:

@@ -28,7 +28,7 @@ from quorate.objects.protocol.messages import TIMED_OUT, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.api import ConsistencyLevel
-from quorate.services.common.shard_map import ShardId, SlotRange
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId, SlotRange
 from quorate.services.objects.execution.lock_waits import next_release
 from quorate.services.objects.execution.result import (
     KeyPage,
@@ -44,6 +44,7 @@ from quorate.services.objects.routing.messages import ScanKeys, ScannedKeys, Sca
 from quorate.services.objects.routing.reads import read_timeout
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
 from quorate.services.objects.store.commands import object_slot
+from quorate.services.objects.store.indexes import is_countable
 from quorate.services.objects.store.store import ObjectsStore
 
 MAX_PAGE_SIZE: Final = 1_000
@@ -113,12 +114,14 @@ class KeyLister:
     async def count(
         self, query: Query, after: bytes, options: ObjectReadOptions, timeout_s: float
     ) -> tuple[int, bytes, RequestResult]:
-        """Count a bounded number of the matches that follow a position, without reading states. Raises `ScanFailed`.
+        """Count matches that follow a position, with bounded work and without reading states. Raises `ScanFailed`.
 
         Return the count, the position after which to continue or empty bytes at the end, and the consistency.
         """
         clock_s = asyncio.get_running_loop().time
         start_s, count = clock_s(), 0
+        if not after and is_countable(query) and (total := await self._count_locally(query, options, timeout_s)):
+            return total[0], b"", total[1]
         results: list[RequestResult] = []
         for _ in range(MAX_COUNT_SCANS):
             request = ScanKeys(*query.range_after(after), MAX_PAGE_SIZE, options, query)
@@ -129,6 +132,24 @@ class KeyLister:
             if not after or clock_s() > start_s + timeout_s * SEARCH_TIME_FRACTION:
                 break
         return count, after, weakest_consistency(results)
+
+    async def _count_locally(
+        self, query: Query, options: ObjectReadOptions, timeout_s: float
+    ) -> tuple[int, RequestResult] | None:
+        """Take a count from the sizes of a local replica's indexes. Return None if the count needs scans instead.
+
+        Only scans can omit the rows of other shards' slots, try another replica, and report an error.
+        """
+        local = self._locator.readable_replica(FIRST_SHARD)
+        if local is None or not local.store.ownership.owns_all:
+            return None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s * SEARCH_TIME_FRACTION):
+                # This scan waits for the consistency level and for transactions, and checks the rules and indexes.
+                scanned = await self._serve(local, ScanKeys(*query.range_after(b""), 1, options, query))
+            if scanned is not None and scanned.result.problem is None and local.store.ownership.owns_all:
+                return local.store.indexes.count(local.store.objects, query), scanned.result
+        return None
 
     async def _scan_after(self, earlier: Sequence[RequestResult], request: ScanKeys, deadline_s: float) -> ScannedKeys:
         """Run the next scan of a client's request, given the results of its earlier scans.

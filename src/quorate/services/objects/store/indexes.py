@@ -7,6 +7,7 @@ restore, recovery or slot move can leave it wrongly marked as ready.
 
 from __future__ import annotations
 
+from functools import partial
 from heapq import merge
 from itertools import islice
 from typing import Final
@@ -19,6 +20,11 @@ ENTRY_OVERHEAD_BYTES: Final = 56
 """The memory that an entry uses in addition to its value and key."""
 MAX_EXAMINED: Final = 1_000
 """The number of objects that one scan may test against the conditions."""
+
+
+def is_countable(query: Query) -> bool:
+    """Return whether the matches of a query are whole ranges of one index, or of the row keys."""
+    return len(query.conditions) + bool(query.key_prefix) <= 1
 
 
 class IndexTable:
@@ -63,6 +69,16 @@ class IndexTable:
         name = type_name.encode()
         return objects.count(name + b"\0", name + b"\1") - len(self._index(type_name, index_id))
 
+    def count(self, objects: Table, query: Query) -> int:
+        """Return the number of matches of a query that `is_countable`, without visiting them."""
+        if query.conditions:
+            return self._count_entries(query.type_name, query.conditions[0])
+        return objects.count(*query.key_range())
+
+    def _count_entries(self, type_name: str, condition: Condition) -> int:
+        entries = self._index(type_name, condition.index_id)
+        return sum([entries.count(low, high) for low, high in condition.ranges()])
+
     def scan(
         self, objects: Table, query: Query, start: bytes, end: bytes, limit: int
     ) -> tuple[list[bytes], bytes | None]:
@@ -82,10 +98,7 @@ class IndexTable:
                 entries = decode_entries(encoded_entries(row[1]))
             return query.position(key, entries)
 
-        def count(condition: Condition) -> int:
-            entries = self._index(query.type_name, condition.index_id)
-            return sum([entries.count(low, high) for low, high in condition.ranges()])
-
+        count = partial(self._count_entries, query.type_name)
         by_count = sorted(query.conditions, key=count)
         walked = query.order or next((condition for condition in by_count if condition.is_equality), None)
         # If another condition leaves few objects, sorting those is faster than searching for them in order.
