@@ -63,7 +63,7 @@ from quorate.net.http1.messages import (
     json_response,
 )
 from quorate.net.http1.rebinding import HostPolicy
-from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.net.http1.server import HttpOptions, HttpServer, error_response
 from quorate.net.http1.strict_input import read_query
 from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
@@ -112,6 +112,7 @@ from quorate.services.objects.http.common import (
 )
 from quorate.services.objects.http.cors import CorsPolicy, is_preflight
 from quorate.services.objects.http.eventual import EventualHost, EventualRoutes, reject_replica_count
+from quorate.services.objects.http.gathering import RequestGatherer
 from quorate.services.objects.http.large_tokens import LargeTokenGate
 from quorate.services.objects.http.list_query import ListQuery
 from quorate.services.objects.http.tasks import TASKS_PATH, TaskRoutes
@@ -220,6 +221,7 @@ class HttpListener:
         self._tasks = TaskRoutes(executor.task_manager)
         self._watches = WatchRoutes(executor.watches, config, self._find_read_refusal)
         self._batches = BatchRoute(self._find_operation)
+        self._gatherer = RequestGatherer()
         self._authenticate = authenticate
         self._config = config
         self._hosts = HostPolicy(
@@ -263,6 +265,7 @@ class HttpListener:
     async def stop(self) -> None:
         self._watches.stop()
         await self._server.stop(DRAIN_TIMEOUT_S)
+        self._gatherer.stop()
         self._batches.stop()
         self._large_tokens.stop()
 
@@ -541,9 +544,11 @@ class HttpListener:
         pending.resolve(response)
 
     async def _await_response(
-        self, pending: Awaitable[RequestResult], token: RequestToken, slot: int | None
+        self, request: Request, run: Callable[[], Awaitable[RequestResult]], token: RequestToken, slot: int | None
     ) -> Response:
-        return self._respond(await pending, token, slot)
+        if (turn := self._gatherer.add((request.client_host, request.client_port))) is not None:
+            await turn
+        return self._respond(await run(), token, slot)
 
     # --- requests ----------------------------------------------------------------------------
 
@@ -578,7 +583,7 @@ class HttpListener:
             if target.type_name in catalogue.eventual:
                 return self._eventual.call(target, READ_FIELDS, options)
             read_options = _parse_read_options(target.type_name, options)
-            return self._submit_call(target, READ_FIELDS, False, read_options, options.timeout_s, options.token)
+            return self._submit_call(request, target, READ_FIELDS, read_options, options)
         if len(parts) == 1:
             _parse_target(catalogue := self._require_catalogue(found, parts[0]), [*parts, "-"])
             self._check_allowed(catalogue, parts[0], "list")
@@ -611,7 +616,7 @@ class HttpListener:
             if options.consistency is not None:
                 _check_write_consistency(parts[0], options.consistency)
             call = Call(parts[2], request.body or b"{}", options.request_id, "", caller, 0, trace, False, "", versions)
-            return self._submit_call(target, call, options.is_retry, None, options.timeout_s, options.token)
+            return self._submit_call(request, target, call, None, options)
         if len(parts) == 1:
             if parts[0] not in (available := self._require_catalogue(found, parts[0]).transactions):
                 raise RequestError(
@@ -619,7 +624,8 @@ class HttpListener:
                 )
             if options.consistency is not None:
                 _check_write_consistency(parts[0], options.consistency)
-            pending = self._executor.run(
+            run = partial(
+                self._executor.run,
                 parts[0],
                 request.body or b"{}",
                 request_id=options.request_id,
@@ -629,25 +635,33 @@ class HttpListener:
                 trace=trace,
                 versions=versions,
             )
-            return self._await_response(pending, options.token, self._slot_of(request, parts))
+            return self._await_response(request, run, options.token, self._slot_of(request, parts))
         raise RequestError("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")
 
     def _submit_call(
         self,
+        request: Request,
         target: ObjectName,
         call: ReplicaOperation,
-        is_retry: bool,
         read_options: ObjectReadOptions | None,
-        timeout_s: float,
-        token: RequestToken,
+        options: CallOptions,
     ) -> DeferredResponse:
-        pending = DeferredResponse()
-        on_result = partial(
-            self._complete_response, pending, token, None if self._locator.is_all_local else key_slot(target.key)
-        )
-        self._executor.submit_call(
-            target, call, on_result, is_retry=is_retry, read_options=read_options, timeout_s=timeout_s
-        )
+        pending, slot = DeferredResponse(), None if self._locator.is_all_local else key_slot(target.key)
+        on_result, is_retry = partial(self._complete_response, pending, options.token, slot), options.is_retry
+
+        def submit(_turn: object = None) -> None:
+            try:
+                self._executor.submit_call(
+                    target, call, on_result, is_retry=is_retry, read_options=read_options, timeout_s=options.timeout_s
+                )
+            except Exception as error:
+                pending.resolve(error_response(request, error))
+
+        needs_round = read_options is None or read_options.level is ConsistencyLevel.STRONG
+        if needs_round and (turn := self._gatherer.add((request.client_host, request.client_port))) is not None:
+            turn.add_done_callback(submit)
+        else:
+            submit()
         return pending
 
     def _delete(self, request: Request, found: Catalogue | None, token: RequestToken | None) -> HandlerResult:
@@ -664,14 +678,15 @@ class HttpListener:
             return self._eventual.delete(target, options)
         if options.consistency is not None:
             _check_write_consistency(target.type_name, options.consistency)
-        pending = self._executor.delete(
+        delete = partial(
+            self._executor.delete,
             target,
             request_id=options.request_id,
             is_retry=options.is_retry,
             timeout_s=options.timeout_s,
             caller=self._principal_of(request).name,
         )
-        return self._await_response(pending, options.token, self._slot_of(request, parts))
+        return self._await_response(request, delete, options.token, self._slot_of(request, parts))
 
     async def _list(self, query: ListQuery, read_options: ObjectReadOptions, options: CallOptions) -> Response:
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s

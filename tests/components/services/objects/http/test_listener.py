@@ -15,6 +15,7 @@ import pytest
 import quorate
 from quorate.objects.protocol.request_id import make_request_id
 from quorate.services.objects.execution.read_gate import ReadGate
+from quorate.services.objects.http.gathering import RequestGatherer
 from tests.support.deadlines import scaled
 from tests.support.objects.http_api import Empty, Jar, RawHttpClient
 
@@ -243,6 +244,24 @@ def test_listing_respects_the_request_timeout(
     start_s = time.monotonic()
     status, problem, _ = raw_client.request("GET", "/jar", quorate_timeout="0.1")
     assert (status, problem["code"]) == (503, "unavailable") and time.monotonic() - start_s < 5
+
+
+def test_only_requests_that_need_consensus_are_gathered(
+    client: quorate.Objects, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    turns: list[asyncio.Future[None]] = []
+
+    def hold(_gatherer: RequestGatherer, _caller: object) -> asyncio.Future[None]:
+        loop = asyncio.get_running_loop()
+        turns.append(loop.create_future())
+        loop.call_later(0.001, turns[-1].set_result, None)
+        return turns[-1]
+
+    monkeypatch.setattr(RequestGatherer, "add", hold)
+    assert client.call(Jar.put, "gathered", 3) == 3
+    assert client.run(pour, "gathered", "gathered too", 1) == {"gathered": 2, "gathered too": 1}
+    assert client.get(Jar, "gathered").cookies == client.get(Jar, "gathered", consistency="eventual").cookies == 2
+    assert [turn.done() for turn in turns] == [True] * 3
 
 
 def test_web_page_and_openapi_document_are_served(raw_client: RawHttpClient) -> None:
