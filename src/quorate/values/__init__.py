@@ -5,6 +5,7 @@ Start with `codec`, which encodes the state of a class and the arguments of a ca
 - `schema` builds a `TypeCodec` from an annotation.
 - `type_codecs` has the codecs for scalars, containers and unions.
 - `struct_codecs` has the codecs for dataclasses, `msgspec.Struct` and pydantic models.
+- `columns` lets the codecs and checks handle all values of one annotation together.
 - `models` recognizes pydantic's types.
 - `object_codecs` adds sets, JSON values and the datetimes of `zoned_times`, which only objects may store.
 - `declared_types` pairs the parts of a value with their annotations, and `constraints` checks them.

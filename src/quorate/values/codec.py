@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, Final, TypeVar, get_origin
 
@@ -17,6 +19,7 @@ from quorate.values.type_codecs import (
     DecodedObjects,
     NotInLayout,
     Plain,
+    SeenObjects,
     SerializationError,
     TypeCodec,
     back_reference,
@@ -61,22 +64,25 @@ class ArgumentsCodec:
 
     def encode(self, values: Sequence[Any]) -> bytes:
         """Encode one value for each parameter. Raises `SerializationError`."""
+        return _pack(_encode_in_columns(partial(self._encode_values, values), None)[0])
+
+    def _encode_values(self, values: Sequence[Any], seen: SeenObjects) -> list[Plain]:
         plain_values: list[Plain] = []
         try:
             for codec, value in zip(self._codecs, values, strict=True):
-                plain_values.append(codec.encode(value, None))
+                plain_values.append(codec.encode(value, seen))
         except SerializationError as error:
             raise error.prepend_path(self._names[len(plain_values)]) from None
         except RecursionError as error:
             raise SerializationError("the value is nested too deeply") from error
-        return _pack(plain_values)
+        return plain_values
 
     def decode(self, data: bytes | msgspec.Raw) -> list[Any]:
         """Decode the arguments, of which there may be fewer if an older signature encoded them.
 
         Raises `SerializationError`.
         """
-        return _unpack(self._decode_values, data, [])
+        return _decode_in_columns(self._decode_values, bytes(data))
 
     def _decode_values(self, plain_values: Plain, decoded: DecodedObjects) -> list[Any]:
         if len(plain_values) > len(self._codecs):
@@ -112,15 +118,15 @@ class AttributesCodec:
 
     def encode(self, values: Mapping[str, Any]) -> bytes:
         """Encode the attributes. Equal values produce equal bytes. Raises `SerializationError`."""
-        return _pack(self._to_plain(values, {}))
+        return _pack(_encode_in_columns(partial(self._to_plain, values), {})[0])
 
     def encode_for_migration(self, values: Mapping[str, Any]) -> tuple[bytes, list[int]]:
         """Return the same bytes as `encode`, and the `shared_positions` that `PlainState` needs.
 
         Raises `SerializationError`.
         """
-        seen: dict[int, int] = {}
-        data = _pack(self._to_plain(values, seen))
+        plain, seen = _encode_in_columns(partial(self._to_plain, values), {})
+        data = _pack(plain)
         if ENCODED_REFERENCE_MARKER not in data:
             return data, []
         added = {} if self._additions is None else self._additions.fields
@@ -142,7 +148,7 @@ class AttributesCodec:
 
         Raises `SerializationError`.
         """
-        return dict(_unpack(lambda plain, decoded: [*self._fields.decode(plain, decoded)], data, []))
+        return _decode_in_columns(lambda plain, decoded: dict(self._fields.decode(plain, decoded)), data)
 
     def encode_and_verify(self, values: Mapping[str, Any]) -> tuple[bytes, Iterator[int]]:
         """Return the same bytes as `encode`, and an iterator that verifies them in short steps.
@@ -150,11 +156,11 @@ class AttributesCodec:
         Each step decodes and re-encodes some of the data, and yields the number of bytes verified so far. The iterator
         raises `SerializationError` if the round trip produces different bytes.
         """
-        plain = self._to_plain(values, {})
+        plain, _ = _encode_in_columns(partial(self._to_plain, values), {})
         data = _pack(plain)
         return data, self._verify_round_trip(plain, data)
 
-    def _to_plain(self, values: Mapping[str, Any], seen: dict[int, int]) -> dict[str, Plain]:
+    def _to_plain(self, values: Mapping[str, Any], seen: Any) -> dict[str, Plain]:
         omitted_ids = None if self._additions is None else self._additions.omitted_ids
         if omitted_ids:
             omitted_ids.clear()
@@ -162,7 +168,7 @@ class AttributesCodec:
             plain = self._fields.encode(values, seen)
         except RecursionError as error:
             raise SerializationError("the value is nested too deeply") from error
-        if omitted_ids and len({*omitted_ids} - seen.keys()) < len(omitted_ids):
+        if omitted_ids and len({*omitted_ids}.difference(seen)) < len(omitted_ids):
             raise NotInLayout  # an added field shares its list or dict with another field
         return plain
 
@@ -196,6 +202,29 @@ class AttributesCodec:
                     seen.clear()
                 verified_bytes += len(expected)
                 yield verified_bytes
+
+
+def _encode_in_columns(encode: Callable[[SeenObjects], T], fallback: SeenObjects) -> tuple[T, Any]:
+    """Return the result of `encode`, and the `SeenObjects` that it has filled.
+
+    Columns know neither the numbers of shared objects nor the path of an error. These cases take a second pass in the
+    order of the values, with `fallback`.
+    """
+    try:
+        return encode(seen := set[int]()), seen
+    except SerializationError:
+        pass
+    return encode(fallback), fallback
+
+
+def _decode_in_columns(decode: Callable[[Plain, DecodedObjects], T], data: bytes) -> T:
+    """Like `_unpack`. References and errors take a pass in the order of the values, as in `_encode_in_columns`."""
+    if ENCODED_REFERENCE_MARKER not in data:
+        try:
+            return _unpack(decode, data, deque(maxlen=0))
+        except SerializationError:
+            pass
+    return _unpack(decode, data, [])
 
 
 def _unpack(decode: Callable[[Plain, DecodedObjects], T], data: bytes | msgspec.Raw, decoded: DecodedObjects) -> T:

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import enum
 import operator
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial, reduce, wraps
+from types import NoneType
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -61,8 +63,24 @@ class Constraints:
                 del previous[position]
 
     def _violations(self, values: Mapping[str, Any]) -> list[Violation]:
-        present = [name for name in self.fields if name in values]
+        present = [
+            name for name, each in self.fields.items() if name in values and not self._passes(values[name], each)
+        ]
         return [found for name in present for found in self._find(values[name], self.fields[name], name, ())]
+
+    def _passes(self, value: Any, declared: DeclaredType) -> bool:
+        """Return whether all parts of a value pass their checks, so that `_find` need not locate each of them."""
+        for column, cls, part_type in declared.walk_columns(value, lambda each: self._checks_of(each) is not None):
+            if cls is None or cls is NoneType:
+                continue
+            if part_type.is_union and issubclass(cls, str | int) and part_type.member_for(column[0]) is UNDECLARED:
+                return False  # The member depends on the value.
+            try:
+                for check in self._checks_of(part_type):
+                    deque(map(check, {*column} if cls in (int, str) else column), maxlen=0)
+            except Exception:  # A check may not expect a default, which `_find` skips.
+                return False
+        return True
 
     def _find(self, value: Any, declared: DeclaredType, path: str, parents: tuple[int, ...]) -> Iterator[Violation]:
         if value is None or id(value) in parents or (checks := self._checks_of(declared)) is None:

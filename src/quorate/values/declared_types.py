@@ -6,10 +6,11 @@ import dataclasses
 import enum
 import typing
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from decimal import Decimal
 from functools import cached_property, lru_cache
-from itertools import chain, count, repeat
+from itertools import chain, compress, count, repeat
+from operator import is_
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NotRequired, Required, TypeVar, Union, get_args, get_origin
 
@@ -27,6 +28,7 @@ from quorate.values.models import (
     stored_type,
 )
 from quorate.values.schema import TEXT_TYPES, field_hints
+from quorate.values.type_codecs import object_id
 
 SECRETS: Final = ("Secret", "SecretStr", "SecretBytes")
 SECRET_MASK: Final = "**********"
@@ -166,9 +168,14 @@ class DeclaredType:
         """Whether bytes are UTF-8 text in JSON, which is pydantic's default. Elsewhere they are base64."""
         return bool(self.owner or is_pydantic_class(self.cls)) and self.config.get("val_json_bytes") != "base64"
 
+    @cached_property
+    def has_fixed_items(self) -> bool:
+        """Whether this is a tuple that declares a type for each position."""
+        return issubclass(self.cls, tuple) and ... not in get_args(self.hint)
+
     def item_types(self) -> Iterable[DeclaredType]:
         """Return an endless sequence with the type of each item of a list, set or tuple."""
-        if issubclass(self.cls, tuple) and ... not in get_args(self.hint):
+        if self.has_fixed_items:
             return chain(self.fields.values() or self.args, repeat(UNDECLARED))
         return repeat(self.args[0] if self.args else UNDECLARED)
 
@@ -187,9 +194,50 @@ class DeclaredType:
             return [(name, getattr(value, name), field) for name, field in fields.items() if hasattr(value, name)]
         if isinstance(value, Mapping):
             return [(key, item, self.value_type(key)) for key, item in value.items()]
-        if isinstance(value, Collection) and not isinstance(value, str | bytes | bytearray | memoryview | enum.Enum):
-            return zip(count(), value, self.item_types())
-        return ()
+        return zip(count(), value, self.item_types()) if is_container(cls) else ()
+
+    def walk_columns(
+        self, value: Any, is_wanted: Callable[[DeclaredType], Any] = bool
+    ) -> Iterator[tuple[list[Any], Any, DeclaredType]]:
+        """Yield a value and its parts at every depth as columns (see `columns`), with their class and their type.
+
+        A column with several classes has the class None, and is followed by a column for each of them. The values of a
+        union are yielded again for its member. The parts of a type that is not wanted are skipped.
+        """
+        stack: list[tuple[list[Any], DeclaredType]] = [([value], self)]
+        visited: dict[tuple[type, DeclaredType], set[int]] = {}
+        while stack:
+            column, declared = stack.pop()
+            if not column or not is_wanted(declared):
+                continue
+            if len(classes := {*map(type, column)}) > 1:
+                yield column, None, declared
+                types = [*map(type, column)]
+                stack += [([*compress(column, map(is_, types, repeat(cls)))], declared) for cls in dict.fromkeys(types)]
+                continue
+            yield column, (cls := classes.pop()), declared
+            if declared.is_union:
+                stack.append((column, declared.member_for(column[0])))
+            elif is_record(cls) or is_container(cls):
+                if (ids := visited.get((cls, declared))) is not None:  # The value may contain itself.
+                    column = [*{object_id(each): each for each in column if object_id(each) not in ids}.values()]
+                    ids.update(map(object_id, column))
+                visited.setdefault((cls, declared), set())
+                stack += declared._part_columns(column, cls)
+
+    def _part_columns(self, column: list[Any], cls: Any) -> list[tuple[list[Any], DeclaredType]]:
+        if is_record(cls):
+            fields = self.fields_for(cls).items()
+            return [([*map(getattr, column, repeat(name), repeat(None), strict=False)], each) for name, each in fields]
+        keys = [([*chain.from_iterable(column)], self.key_type)] if issubclass(cls, Mapping) else []
+        if self.fields or self.has_fixed_items:
+            parts: dict[DeclaredType, list[Any]] = {}
+            for _, part, part_type in chain.from_iterable(map(self.parts, column)):
+                parts.setdefault(part_type, []).append(part)
+            return [*keys, *[(items, part_type) for part_type, items in parts.items()]]
+        if keys:
+            return [*keys, ([*chain.from_iterable(map(cls.values, column))], self.value_type(None))]
+        return [([*chain.from_iterable(column)], next(iter(self.item_types())))]
 
     def is_subclass_instance(self, value: Any) -> bool:
         """Return whether a value belongs to a subclass of the declared record, which JSON would not tell."""
@@ -233,6 +281,11 @@ def is_record(cls: Any) -> bool:
 
 
 @lru_cache(maxsize=4096)
+def is_container(cls: Any) -> bool:
+    return issubclass(cls, Collection) and not issubclass(cls, str | bytes | bytearray | memoryview | enum.Enum)
+
+
+@lru_cache(maxsize=4096)
 def is_wrapper(cls: Any) -> bool:
     """Return whether a class is one of pydantic's secrets or URLs, which wrap a string or bytes."""
     return derives_from(cls, *SECRETS, "AnyUrl")
@@ -257,9 +310,8 @@ def is_pydantic_class(cls: Any) -> bool:
 def has_non_finite_decimal(value: Any) -> bool:
     if isinstance(value, Decimal):
         return not value.is_finite()
-    return not isinstance(value, str | int | float) and any(
-        has_non_finite_decimal(key) or has_non_finite_decimal(part) for key, part, _ in UNDECLARED.parts(value)
-    )
+    columns = [column for column, cls, _ in UNDECLARED.walk_columns(value) if cls and issubclass(cls, Decimal)]
+    return not all(map(Decimal.is_finite, chain.from_iterable(columns)))
 
 
 def has_subclasses(cls: type) -> bool:

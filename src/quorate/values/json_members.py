@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import cached_property
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
 
+from quorate.values.declared_types import DeclaredType, json_names
 from quorate.values.zoned_times import parse_zoned
 
 _RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.TypedDictType)
@@ -45,19 +47,50 @@ class MemberChecker:
     def __init__(self, struct_type: type[msgspec.Struct]) -> None:
         """The struct itself must have `forbid_unknown_fields`."""
         self._struct_type = struct_type
+        self._declared = DeclaredType(struct_type)
 
     def check(self, data: bytes) -> None:
         """Raise `msgspec.ValidationError` for a repeated or unknown member. msgspec must have accepted `data`."""
         if data.count(b":") > 1 or (self._fields_with_records and data):
             document = reject_repeated_members(data)
             for field in self._fields_with_records:
-                _reject_unknown(document.get(field.encode_name), field.type, f"$.{field.encode_name}")
+                value, path = document.get(field.encode_name), f"$.{field.encode_name}"
+                if may_have_unknown([value], self._declared.fields[field.name]):
+                    _reject_unknown(value, field.type, path)
 
     @cached_property
     def _fields_with_records(self) -> list[inspect.Field]:
         info = inspect.type_info(self._struct_type)
         assert isinstance(info, inspect.StructType)
         return [field for field in info.fields if _has_records(field.type)]
+
+
+def may_have_unknown(column: list[Any], declared: DeclaredType) -> bool:
+    """Return False only if no object in a column of parsed JSON has a member that its record lacks.
+
+    A search that reports the place of such a member visits each value in Python, so it asks this function first.
+    """
+    dicts = [value for value in column if type(value) is dict]
+    lists = [value for value in column if type(value) is list]
+    parts: list[tuple[list[Any], DeclaredType]] = []
+    for member in declared.members if dicts or lists else ():
+        if lists and list in member.json_types:
+            if member.is_record:
+                return True
+            parts += [([*chain.from_iterable(lists)], each) for each in member.fields.values() or member.args]
+        if not dicts or dict not in member.json_types or member.cls is Any:
+            continue
+        if member.fields and not member.is_root_model:
+            keys = json_names(member.cls)
+            if set().union(*dicts).difference(keys.values(), member.tags):
+                return True
+            nested = [(keys[name], each) for name, each in member.fields.items() if each.json_types & {dict, list}]
+            parts += [([value.get(key) for value in dicts], each) for key, each in nested]
+        elif issubclass(member.cls, Mapping) and member.args:
+            parts.append(([*chain.from_iterable(map(dict.values, dicts))], member.value_type(None)))
+        else:
+            return True
+    return any(may_have_unknown(*part) for part in parts)
 
 
 def parse_extended(data: bytes, info: inspect.Type) -> Any:

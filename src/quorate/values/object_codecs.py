@@ -9,9 +9,10 @@ from __future__ import annotations
 import operator
 import sys
 from collections import abc
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from decimal import Decimal
+from itertools import chain, compress
 from typing import Any, Final, get_args, get_origin
 
 import msgspec
@@ -109,6 +110,9 @@ class FiniteDecimalCodec(TextCodec):
             raise SerializationError("a Decimal must not be infinite or NaN: use None")
         return super()._encode(value, seen)
 
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        return (TextCodec if all(map(Decimal.is_finite, values)) else TypeCodec)._encode_column(self, values, seen)
+
 
 def convert_integers(values: dict[str, Any], types: Mapping[str, DeclaredType]) -> bool:
     """Replace each `int` that stands for a declared `Decimal` in place, and return whether there was one."""
@@ -148,12 +152,8 @@ def check_fits_float(value: int) -> None:
 class FloatCodec(ScalarCodec):
     """Refuses an integer that clients would round, or could not read at all."""
 
-    def encode_many(
-        self, values: Collection[Any], seen: SeenObjects, labels: Iterable[Any] | None = None
-    ) -> Collection[Plain]:
-        if int in map(type, values):  # `ScalarCodec` would skip `_encode`.
-            return TypeCodec.encode_many(self, values, seen, labels)
-        return super().encode_many(values, seen, labels)
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        return TypeCodec._encode_column(self, values, seen) if type(values[0]) is int else values
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
         if type(value) is int:
@@ -180,17 +180,24 @@ class SetCodec(TypeCodec):
         return value
 
 
-def check_json_value(value: Any, depth: int = 0) -> None:
-    """Raise `SerializationError` unless a value consists of the types that parsing JSON returns, or of subclasses."""
-    if isinstance(value, list | dict):
-        if depth >= MAX_JSON_DEPTH:
+def check_json_values(values: list[Any]) -> None:
+    """Raise `SerializationError` unless values consist of the types that parsing JSON returns, or of subclasses."""
+    for depth in range(MAX_JSON_DEPTH + 1):
+        classes = [cls for cls in dict.fromkeys(map(type, values)) if not issubclass(cls, _JSON_SCALARS)]
+        if not classes:
+            return
+        if cls := next((cls for cls in classes if not issubclass(cls, list | dict)), None):
+            raise SerializationError(f"Expected a JSON value, got `{cls.__qualname__}`: declare its type")
+        if depth == MAX_JSON_DEPTH:
             raise SerializationError(f"a JSON value may be nested at most {MAX_JSON_DEPTH} levels deep")
-        if isinstance(value, dict) and not all(isinstance(key, str) for key in value):
+        # A value may contain itself, and must not double the length of each next column.
+        containers = {id(each): each for each in compress(values, map(classes.__contains__, map(type, values)))}
+        dicts = [each for each in containers.values() if isinstance(each, dict)]
+        if not all(issubclass(cls, str) for cls in {*map(type, chain.from_iterable(dicts))}):
             raise SerializationError("the keys in a JSON value must be strings")
-        for item in value.values() if isinstance(value, dict) else value:
-            check_json_value(item, depth + 1)
-    elif not isinstance(value, _JSON_SCALARS):
-        raise SerializationError(f"Expected a JSON value, got `{type(value).__qualname__}`: declare its type")
+        values = [
+            *chain.from_iterable(each.values() if isinstance(each, dict) else each for each in containers.values())
+        ]
 
 
 class JsonValueCodec(UnionCodec):
@@ -207,8 +214,13 @@ class JsonValueCodec(UnionCodec):
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
         if self._is_outermost:
-            check_json_value(value)
+            check_json_values([value])
         return super()._encode(value, seen)
+
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        if self._is_outermost:
+            check_json_values(values)
+        return super()._encode_column(values, seen)
 
     def __str__(self) -> str:
         return "JsonValue"

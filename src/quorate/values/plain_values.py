@@ -50,7 +50,7 @@ _Markers: TypeAlias = tuple[tuple[Any, ...], ...]
 
 
 def shared_positions(
-    values: Sequence[Any], mutable_ids: Mapping[int, int], omitted: Mapping[Any, Collection[str]]
+    values: Sequence[Any], mutable_ids: Collection[int], omitted: Mapping[Any, Collection[str]]
 ) -> list[int]:
     """Return, for each `same` marker in order, the position of its target among all encoded containers.
 

@@ -7,10 +7,10 @@ do not come here: they have been validated once, so their models are converted f
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import datetime
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
 
@@ -77,13 +77,15 @@ def adapter(hint: Any) -> Any:
 
 def needs_pydantic(hint: Any) -> bool:
     """Return whether only pydantic can validate the outermost layer of an annotation."""
+    if isinstance(hint, Delegated):
+        return True
     origin, type_args = get_origin(hint), get_args(hint)
     if origin is Annotated:
         return any(is_from_pydantic(type(item)) for item in type_args[1:])
     if origin in (Union, UnionType):
         # msgspec cannot choose between a custom type and any other type.
         return len({*type_args} - {NoneType}) > 1 and any(map(needs_pydantic, type_args))
-    return isinstance(hint, Delegated) or (isinstance(hint, type) and is_pydantic_class(hint))
+    return isinstance(hint, type) and is_pydantic_class(hint)
 
 
 def json_type(hint: Any) -> Any:
@@ -98,13 +100,18 @@ def json_type(hint: Any) -> Any:
 
 
 def _validate(
-    hint: Any, plain: Any, *, is_json: bool = True, extra: str | None = None, by_name: bool | None = None
+    hint: Any,
+    plain: Any,
+    encode: Callable[[Any], Any] | None = json.dumps,
+    *,
+    extra: str | None = None,
+    by_name: bool | None = None,
 ) -> Any:
     import pydantic
 
     try:
-        if is_json:  # Unlike `validate_python`, this lets strict models have dates.
-            return adapter(hint).validate_json(json.dumps(plain), extra=extra, by_name=by_name)
+        if encode is not None:  # Unlike `validate_python`, this lets strict models have dates.
+            return adapter(hint).validate_json(encode(plain), extra=extra, by_name=by_name)
         return adapter(hint).validate_python(plain, extra=extra)
     except pydantic.ValidationError as error:
         raise InvalidFields(
@@ -131,7 +138,8 @@ def decode_argument(hint: Any, plain: Any, is_task: bool) -> Any:
     declared, sets_extra = _inspect_argument(hint)
     argument = _Argument(sets_extra)
     prepared = argument.prepare(plain, declared, "")
-    value = _validate(hint, prepared, is_json=not argument.has_zones, extra=None if sets_extra else "forbid")
+    encode = None if argument.has_zones else msgspec.json.encode
+    value = _validate(hint, prepared, encode, extra=None if sets_extra else "forbid")
     if argument.has_defaulted:
         _unset_defaulted(value, plain, is_task)
     return value
@@ -146,6 +154,23 @@ def _inspect_argument(hint: Any) -> tuple[DeclaredType, bool]:
 @cache
 def _accepts_extra(cls: Any) -> bool:
     return config_of(cls).get("extra") in ("ignore", "allow")
+
+
+@lru_cache(maxsize=4096)
+def _needs_preparation(declared: DeclaredType) -> bool:
+    return any(
+        part.cls is datetime
+        or derives_from(part.cls, *SECRETS)
+        or part.is_record
+        or part.is_typed_dict
+        or (part.is_union and dict in part.json_types)
+        for part in declared.walk()
+    )
+
+
+@lru_cache(maxsize=4096)
+def _names_by_key(cls: Any) -> dict[str, str]:
+    return {key: name for name, key in json_names(cls).items()}
 
 
 class _Argument:
@@ -185,8 +210,7 @@ class _Argument:
         return plain
 
     def _prepare_record(self, plain: dict[str, Any], declared: DeclaredType, path: str) -> dict[str, Any]:
-        cls, prepared = declared.cls, {}
-        names = {key: name for name, key in json_names(cls).items()}
+        cls, names, prepared = declared.cls, _names_by_key(declared.cls), {}
         for key, item in plain.items():
             name = names.get(key)
             if name is None:
@@ -200,7 +224,8 @@ class _Argument:
                     name = key
                 elif (is_name or self._checks_unknown) and not _accepts_extra(cls):
                     raise InvalidFields([(f"{path}.{key[:100]}", "Extra inputs are not permitted")])
-            prepared[key] = item if name is None else self.prepare(item, declared.fields[name], f"{path}.{key}")
+            is_prepared = name is None or not _needs_preparation(field := declared.fields[name])
+            prepared[key] = item if is_prepared else self.prepare(item, field, f"{path}.{key}")
         return prepared
 
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from quorate.values.declared_types import UNDECLARED, DeclaredType, is_pydantic_class, is_record, json_names
+from quorate.values.json_members import may_have_unknown
 from quorate.values.models import is_model, is_root_model
 
 
@@ -122,8 +123,8 @@ def check_members(
     Raises:
         ValueError: A record lacks a field and has an unknown member, which is the sign of a rename.
     """
-    dropped = []
-    for record in stored_records(value, plain, DeclaredType(hint)):
+    dropped, declared = [], DeclaredType(hint)
+    for record in stored_records(value, plain, declared) if may_have_unknown([plain], declared) else ():
         cls = record.cls
         known = {*record.keys.values(), *getattr(cls, "model_computed_fields", ())}
         if issubclass(cls, msgspec.Struct):

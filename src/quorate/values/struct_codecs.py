@@ -7,8 +7,8 @@ import inspect
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
-from itertools import repeat
-from operator import attrgetter, itemgetter
+from itertools import repeat, starmap
+from operator import attrgetter, itemgetter, setitem
 from typing import Any, Final
 
 import msgspec
@@ -23,7 +23,7 @@ from quorate.values.type_codecs import (
     SerializationError,
     TypeCodec,
     back_reference,
-    register_if_all_new,
+    register_new,
 )
 
 _fields_set_of: Final = attrgetter("__pydantic_fields_set__")
@@ -34,6 +34,7 @@ class AddedField:
 
     def __init__(self, codec: TypeCodec, default: Any = dataclasses.MISSING) -> None:
         self._codec = codec
+        self.is_immutable = codec.is_immutable
         self._encoded = None if default is dataclasses.MISSING else msgspec.msgpack.encode(codec.encode(default, None))
         self._length = len(default) if isinstance(default, list | dict) else None
 
@@ -92,13 +93,6 @@ class FieldCodecs:
         self._stored = {key: item for key, item in self._codecs.items() if item[0] not in self.omitted}
         self.stored_names = tuple(self._stored)
 
-    def omit_added(self, rows: Collection[dict[str, Any]]) -> None:
-        """Remove the added fields, which must be immutable, from all rows. Raises `NotInLayout`."""
-        for name, added in self.omitted.items():
-            values = [row.pop(name) for row in rows]
-            for value in dict(zip(map(id, values), values, strict=True)).values():
-                added.check_default(value, self._omitted_ids)
-
     def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:
         """Implement `TypeCodec.keep_unknown_fields` for two dicts, or for two lists of fields."""
         if type(plain) is not dict:
@@ -114,13 +108,28 @@ class FieldCodecs:
             return {key: item for key, item in plain.items() if key in self._codecs}
         return plain[: len(self._codecs)]
 
-    def columns(self, rows: Collection[Mapping[str, Any]]) -> Iterator[tuple[str, TypeCodec, list[Any]]]:
-        """Yield each field's encoded name, its codec and its values in all `rows`.
+    def encode_columns(self, columns: Mapping[str, list[Any]], seen: SeenObjects) -> list[Plain]:
+        """Like `encode`, for the values that each field has in many records."""
+        for name, added in self.omitted.items():
+            values = columns[name]
+            for value in dict(zip(map(id, values), values, strict=True)).values() if added.is_immutable else values:
+                added.check_default(value, self._omitted_ids)
+        encoded = [codec.encode_many(columns[name], seen) for name, codec in self._stored.values()]
+        return [*starmap(self._row_type, zip(*encoded, strict=True))]
 
-        Converting by column is much faster.
-        """
-        for encoded_name, (_, codec) in self._stored.items():
-            yield encoded_name, codec, [*map(itemgetter(encoded_name), rows)]
+    @cached_property
+    def _row_type(self) -> type[msgspec.Struct]:
+        """A Struct that is encoded like a dict of the stored fields, and is several times as fast to create."""
+        names = {f"field{position}": name for position, name in enumerate(self.stored_names)}
+        return msgspec.defstruct("Row", [*names], rename=names, gc=False)
+
+    def decode_columns(self, rows: list[Plain], decoded: DecodedObjects) -> Iterator[tuple[str, Iterable[Any]]]:
+        """Like `decode`, for many records that have exactly the `stored_names`."""
+        for encoded_name, (name, codec) in self._stored.items():
+            yield name, codec.decode_many([*map(itemgetter(encoded_name), rows)], decoded)
+        for name, added in self.omitted.items():
+            names = repeat(name, len(rows))
+            yield name, repeat(added.new_default(name)) if added.is_immutable else map(added.new_default, names)
 
     def encode(self, values: Mapping[str, Any], seen: SeenObjects) -> dict[str, Plain]:
         """Encode all fields in declaration order. Raises `SerializationError` or `NotInLayout`."""
@@ -183,10 +192,11 @@ class RecordCodec(TypeCodec):
 
     def __init__(self, record_type: type, build_codec: Callable[[type], TypeCodec], ignores_unknown: bool) -> None:
         self._ignores_unknown = ignores_unknown
-        self._is_added = False
+        self._is_added = self._has_columns = False
         self._record_type = record_type
         self._new_instance = blank_factory(record_type)
         self._set_field = field_setter(record_type)
+        self._has_dict = any("__dict__" in vars(base) for base in record_type.__mro__)
         self._is_array_like = False
         self._tag: tuple[str, Any] | None = None
         if issubclass(record_type, msgspec.Struct):
@@ -195,23 +205,13 @@ class RecordCodec(TypeCodec):
             if config.tag is not None:
                 self._tag = (config.tag_field or "", config.tag)
             has_value_semantics = config.frozen and config.eq
-            self._to_dicts: Callable[[Iterable[Any]], Iterable[dict[str, Any]]] | None = partial(
-                map, msgspec.structs.asdict
-            )
-            """Copies the attributes of many records for the column-wise fast path. `None` if each record must be
-            encoded individually.
-            """
-            if self._is_array_like or self._tag or _has_dict(record_type):
-                self._to_dicts = None
         elif is_model(record_type):
             if config_of(record_type).get("extra") == "allow":
                 raise TypeError(f'{record_type.__name__} has extra="allow", and undeclared fields would be lost')
             has_value_semantics = False
-            self._to_dicts = _copy_attributes
         else:
             frozen = record_type.__dataclass_params__.frozen  # type: ignore[attr-defined]
             has_value_semantics = frozen and record_type.__hash__ is not object.__hash__
-            self._to_dicts = _copy_attributes if _has_dict(record_type) else None
         self.has_value_semantics = has_value_semantics
         """Whether equal instances are interchangeable, so that sharing does not need to be preserved."""
         self.lost_unset_count = 0
@@ -240,12 +240,8 @@ class RecordCodec(TypeCodec):
         if self._defaults and is_model(self._record_type):
             self._decoded_fields_set = codecs.keys() - self._fields.omitted.keys()
         self._is_added = additions is not None and annotation in additions.classes
-        if (
-            self._is_added
-            or not all(codec.is_immutable for codec in codecs.values())
-            or [*encoded_names.values()] != [*codecs]
-        ):
-            self._to_dicts = None
+        self._has_columns = bool(self._fields.stored_names and not (self._is_added or self._is_array_like or self._tag))
+        self.has_immutable_parts = all(codec.is_immutable for codec in codecs.values())
 
     def accepts(self, plain: Plain) -> bool:
         if not super().accepts(plain) or self._tag is None:
@@ -260,42 +256,39 @@ class RecordCodec(TypeCodec):
             return [plain[0], *self._fields.keep_unknown_fields(plain[1:], previous[1:])]
         return self._fields.keep_unknown_fields(plain, previous)
 
-    def encode_many(
-        self, values: Collection[Any], seen: SeenObjects, labels: Iterable[Any] | None = None
-    ) -> Collection[Plain]:
-        if self._to_dicts is None or {*map(type, values)} != {self._record_type}:
-            return super().encode_many(values, seen, labels)
-        plain_values = [*self._to_dicts(values)]
-        if {*map(tuple, plain_values)} != {self._field_names} or not (
-            self.has_value_semantics or register_if_all_new(values, seen)
-        ):
-            return super().encode_many(values, seen, labels)
-        if (decoded := self._decoded_fields_set) is not None:
-            self.lost_unset_count += any(map(decoded.__ne__, map(_fields_set_of, values)))
-        self._fields.omit_added(plain_values)
-        try:
-            for name, codec, column in self._fields.columns(plain_values):
-                encoded_column = codec.encode_many(column, seen)
-                if encoded_column is not column:
-                    _exhaust(map(dict.__setitem__, plain_values, repeat(name), encoded_column))
-        except SerializationError:
-            return super().encode_many(values, {}, labels)  # encode again to report the error's path
-        return plain_values
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        if not self._has_columns or (columns := self._read_columns(values)) is None:
+            return super()._encode_column(values, seen)
+        if not self.has_value_semantics:
+            register_new(values, seen)
+        self._count_lost_unset(values)
+        return self._fields.encode_columns(columns, seen)
 
-    def decode_many(self, plain_values: Collection[Plain], decoded: DecodedObjects) -> Collection[Any]:
+    def _read_columns(self, values: list[Any]) -> dict[str, list[Any]] | None:
+        """Return the values of each field, or None if a record has other attributes than its fields."""
+        rows, getter = ([*map(vars, values)], itemgetter) if self._has_dict else (values, attrgetter)
+        if self._has_dict and {*map(len, rows)} != {len(self._field_names)}:
+            return None
+        try:
+            return {name: [*map(getter(name), rows)] for name in self._field_names}
+        except KeyError, AttributeError:
+            return None
+
+    def _count_lost_unset(self, values: Iterable[Any]) -> None:
+        if self._decoded_fields_set is not None:
+            self.lost_unset_count += any(map(self._decoded_fields_set.__ne__, map(_fields_set_of, values)))
+
+    def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
         if (
-            self._to_dicts is None
-            or {*map(type, plain_values)} != {dict}
+            not self._has_columns
+            or type(plain_values[0]) is not dict
             or {*map(tuple, plain_values)} != {self._fields.stored_names}
         ):
-            return super().decode_many(plain_values, decoded)
+            return super()._decode_column(plain_values, decoded)
         instances = [self._new_instance() for _ in plain_values]
         if not self.has_value_semantics:
-            decoded += instances
-        for name, codec, column in self._fields.columns(plain_values):
-            _exhaust(map(self._set_field, instances, repeat(name), codec.decode_many(column, decoded)))
-        for name, added in self._fields.omitted.items():
-            _exhaust(map(self._set_field, instances, repeat(name), repeat(added.new_default(name))))
+            decoded.extend(instances)
+        set_fields(instances, self._fields.decode_columns(plain_values, decoded))
         return instances
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
@@ -304,8 +297,7 @@ class RecordCodec(TypeCodec):
         reference = None if self.has_value_semantics else back_reference(value, seen)
         if reference is not None:
             return reference
-        if self._decoded_fields_set is not None:
-            self.lost_unset_count += self._decoded_fields_set != _fields_set_of(value)
+        self._count_lost_unset((value,))
         values = getattr(value, "__dict__", {})
         if (*values,) != self._field_names:
             undeclared = values.keys() - {*self._field_names}
@@ -344,16 +336,13 @@ class RecordCodec(TypeCodec):
         return instance
 
 
-def _exhaust(calls: Iterable[None]) -> None:
-    deque(calls, maxlen=0)
-
-
-def _has_dict(record_type: type) -> bool:
-    return any("__dict__" in vars(base) for base in record_type.__mro__)
-
-
-def _copy_attributes(values: Iterable[Any]) -> Iterable[dict[str, Any]]:
-    return (vars(value).copy() for value in values)
+def set_fields(records: list[Any], columns: Iterable[tuple[str, Iterable[Any]]]) -> None:
+    """Assign the named columns to the fields of records of one class, as `field_setter` would."""
+    cls = type(records[0])
+    assign: Any
+    targets, assign = ([*map(vars, records)], setitem) if is_model(cls) else (records, field_setter(cls))
+    for name, column in columns:
+        deque(map(assign, targets, repeat(name), column, strict=False), maxlen=0)
 
 
 def field_setter(cls: Any) -> Callable[[Any, str, Any], None]:

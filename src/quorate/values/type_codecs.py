@@ -2,31 +2,43 @@
 
 Each `TypeCodec` handles one type annotation, and delegates to the codecs of its item types. The package docstring
 describes the markers that represent everything MessagePack lacks.
+
+A container passes its items to their codec as a column (see `columns`). That visits the mutable objects in another
+order than the one that numbers them, so a state with shared objects has columns only for its innermost values.
 """
 
 from __future__ import annotations
 
 import enum
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from datetime import datetime
-from itertools import count, islice
+from datetime import UTC, datetime, time
+from functools import partial
+from itertools import count, islice, repeat
+from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
 import msgspec
 from msgspec.msgpack import Ext
 
 from quorate._stored_names import stored_as, stored_name
+from quorate.values.columns import map_distinct, map_groups, map_items
 from quorate.values.models import derives_from
 
 Plain: TypeAlias = Any
 """A value that MessagePack can represent, including a marker."""
 
-SeenObjects: TypeAlias = dict[int, int] | None
-"""Maps the `id` of each mutable object encoded so far to its number. `None` disables the tracking of shared objects."""
+SeenObjects: TypeAlias = dict[int, int] | set[int] | None
+"""Maps the `id` of each mutable object encoded so far to its number. `None` disables the tracking of shared objects.
 
-DecodedObjects: TypeAlias = list[Any]
-"""The mutable objects decoded so far, indexed by their number."""
+A set allows columns at every depth. Encoding then raises `SerializationError` if an object is shared.
+"""
+
+DecodedObjects: TypeAlias = list[Any] | deque[Any]
+"""The mutable objects decoded so far, indexed by their number. Data without references needs only an empty deque."""
+
+MIN_COLUMN_LENGTH: Final = 4
+"""Fewer values are converted faster one by one."""
 
 MARKER_EXT_TYPE: Final = 1
 """The MessagePack extension type of markers."""
@@ -76,22 +88,21 @@ def encode_marker(marker: str, *args: Plain) -> Ext:
 
 def back_reference(value: object, seen: SeenObjects) -> Ext | None:
     """Return a reference marker if `value` was already encoded. Otherwise, assign it a number and return `None`."""
-    if seen is None:
+    if not isinstance(seen, dict):
+        register_new([value], seen)
         return None
     next_number = len(seen)
     number = seen.setdefault(object_id(value), next_number)
     return None if number == next_number else encode_marker(REFERENCE_MARKER, number)
 
 
-def register_if_all_new(values: Collection[object], seen: SeenObjects) -> bool:
-    """If all `values` are distinct objects that were not encoded before, number them and return `True`."""
-    if seen is None:
-        return True
-    numbers = dict(zip(map(object_id, values), count(len(seen)), strict=False))
-    if len(numbers) < len(values) or not numbers.keys().isdisjoint(seen):
-        return False
-    seen.update(numbers)
-    return True
+def register_new(values: Collection[object], seen: SeenObjects) -> None:
+    """Number some mutable objects. Raises `SerializationError` if one of them is repeated, or was encoded before."""
+    if seen is not None:
+        size, ids = len(seen), map(object_id, values)
+        seen.update(ids if isinstance(seen, set) else zip(ids, count(size), strict=False))  # type: ignore[arg-type]
+        if len(seen) < size + len(values):
+            raise SerializationError("an object is shared")
 
 
 FACTORY_FALLBACK_PREFIX: Final = "?"
@@ -131,6 +142,9 @@ class TypeCodec:
 
     is_immutable = False
     """Whether the values are deeply immutable, in which case none of them is numbered for references."""
+
+    has_immutable_parts = False
+    """Whether a value of the declared class contains no numbered object, so that a column keeps the numbering."""
 
     def __init__(
         self, classes: Sequence[type], plain_types: Collection[type], build_codec: Callable[[type], TypeCodec]
@@ -176,10 +190,20 @@ class TypeCodec:
     def encode_many(
         self, values: Collection[Any], seen: SeenObjects, labels: Iterable[Any] | None = None
     ) -> Collection[Plain]:
-        """Encode each value. An override may return `values` itself if none of them needs conversion.
+        """Encode each value. The result may be `values` itself if none of them needs conversion.
 
         `labels` identifies the values in error paths, and defaults to their indexes.
         """
+        if len(values) >= MIN_COLUMN_LENGTH and (
+            type(seen) is set or self.is_immutable or (self.has_immutable_parts and self._are_distinct(values, seen))
+        ):
+            try:
+                plain_column = map_groups(column := [*values], type, partial(self._encode_class, seen=seen))
+                return values if plain_column is column else plain_column
+            except SerializationError:
+                if type(seen) is set:
+                    raise
+                seen = None  # The loop finds the path of the error.
         plain_values: list[Plain] = []
         try:
             for value in values:
@@ -190,7 +214,38 @@ class TypeCodec:
         return plain_values
 
     def decode_many(self, plain_values: Collection[Plain], decoded: DecodedObjects) -> Collection[Any]:
-        """Decode each value. An override may return `plain_values` itself if none of them needs conversion."""
+        """Decode each value. The result may be `plain_values` itself if none of them needs conversion."""
+        if len(plain_values) >= MIN_COLUMN_LENGTH and (
+            type(decoded) is deque
+            or self.is_immutable
+            or (self.has_immutable_parts and {*map(type, plain_values)} == {dict})
+        ):
+            try:
+                values = map_groups(column := [*plain_values], type, partial(self._decode_column, decoded=decoded))
+                return plain_values if values is column else values
+            except SerializationError:
+                if type(decoded) is deque:
+                    raise
+        return [self.decode(plain, decoded) for plain in plain_values]
+
+    def _are_distinct(self, values: Collection[Any], seen: dict[int, int] | set[int] | None) -> bool:
+        """Return whether all values have the declared class, and none of them would become a reference."""
+        ids = {*map(object_id, values)}
+        return {*map(type, values)} == {*self.classes} and (
+            seen is None or (len(ids) == len(values) and not any(map(seen.__contains__, ids)))
+        )
+
+    def _encode_class(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        if type(values[0]) in self.classes:
+            return self._encode_column(values, seen)
+        return [self.encode(value, seen) for value in values]
+
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        """Return the result of `_encode` for each value. All of them have the same class."""
+        return [self._encode(value, seen) for value in values]
+
+    def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
+        """Return the result of `decode` for each plain value. All of them have the same class."""
         return [self.decode(plain, decoded) for plain in plain_values]
 
     def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:
@@ -288,22 +343,14 @@ class ScalarCodec(TypeCodec):
         super().__init__(classes, classes, build_codec)
         self.markers = frozenset({"int"} if int in classes else ())
 
-    def encode_many(
-        self, values: Collection[Any], seen: SeenObjects, labels: Iterable[Any] | None = None
-    ) -> Collection[Plain]:
-        value_types = {*map(type, values)}
-        if value_types <= self._plain_types and (
-            int not in value_types or (value_types <= {int, bool} and min(values) >= MIN_INT and max(values) <= MAX_INT)
-        ):
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        if type(values[0]) is not int or (min(values) >= MIN_INT and max(values) <= MAX_INT):
             return values
-        return super().encode_many(values, seen, labels)
+        return super()._encode_column(values, seen)
 
-    def decode_many(self, plain_values: Collection[Plain], decoded: DecodedObjects) -> Collection[Any]:
-        return (
-            plain_values
-            if {*map(type, plain_values)} <= self._plain_types
-            else super().decode_many(plain_values, decoded)
-        )
+    def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
+        is_exact = type(plain_values[0]) in self._plain_types
+        return plain_values if is_exact else super()._decode_column(plain_values, decoded)
 
     def decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         if type(plain) in self._plain_types:
@@ -335,10 +382,20 @@ def literal_value(value: Any) -> Any:
     return value.value if isinstance(value, enum.Enum) and value == value.value else value
 
 
-class LiteralCodec(TypeCodec):
-    """Encodes a `Literal[...]` type, allowing only the listed values."""
+class ConstantCodec(TypeCodec):
+    """The base class of the codecs whose types have few values, each of which is converted once per column."""
 
     is_immutable = True
+
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        return map_distinct(values, partial(self._encode, seen=seen))
+
+    def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
+        return map_distinct(plain_values, partial(self.decode, decoded=decoded))
+
+
+class LiteralCodec(ConstantCodec):
+    """Encodes a `Literal[...]` type, allowing only the listed values."""
 
     def __init__(self, values: Sequence[Any], build_codec: Callable[[type], TypeCodec]) -> None:
         self._values = [*map(literal_value, values)]
@@ -384,6 +441,21 @@ class TextCodec(TypeCodec):
                 )
         return text
 
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        if self._value_type in (datetime, time) and not all(
+            not fold and (zone is UTC or zone is None) for zone, fold in map(attrgetter("tzinfo", "fold"), values)
+        ):
+            return super()._encode_column(values, seen)
+        return msgspec.to_builtins(values)  # type: ignore[no-any-return]
+
+    def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
+        if type(plain_values[0]) is str:
+            try:
+                return msgspec.convert(plain_values, list[self._value_type])  # type: ignore[name-defined]
+            except msgspec.ValidationError:
+                pass  # `decode` describes the error, or knows a named zone.
+        return super()._decode_column(plain_values, decoded)
+
     def decode_marked(self, marker: str, args: Sequence[Plain], decoded: DecodedObjects) -> Any:
         if marker == "fold":
             return self._decode(args[0], decoded).replace(fold=1)
@@ -417,10 +489,8 @@ class WrapperCodec(TypeCodec):
         return self.classes[0](plain)
 
 
-class EnumCodec(TypeCodec):
+class EnumCodec(ConstantCodec):
     """Encodes an enum member by value if the values are all strings or all integers, and otherwise by name."""
-
-    is_immutable = True
 
     def __init__(
         self, value_type: type[enum.Enum], build_codec: Callable[[type], TypeCodec], added: Sequence[Any] = ()
@@ -445,6 +515,11 @@ class EnumCodec(TypeCodec):
         if issubclass(self._value_type, enum.Flag):
             return self._value_type(plain)
         raise SerializationError(f"`{self}` has no member {plain!r}")
+
+
+def _column_converter(method: Callable[..., Any], objects: Any) -> Callable[[list[Any]], list[Any]]:
+    """Bind the `SeenObjects` of `encode_many` or the `DecodedObjects` of `decode_many`."""
+    return lambda column: method(column, objects)
 
 
 class ContainerCodec(TypeCodec):
@@ -475,6 +550,15 @@ class ListCodec(ContainerCodec):
     def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         decoded.append(plain)
         return self.decode_items(plain, decoded)
+
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        register_new(values, seen)
+        return [*map(list, map_items(values, _column_converter(self._item_codec.encode_many, seen)))]
+
+    def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
+        if type(plain_values[0]) is not list:
+            return super()._decode_column(plain_values, decoded)
+        return [*map_items(plain_values, _column_converter(self._item_codec.decode_many, decoded))]
 
     def encode_items(self, value: Any, seen: SeenObjects) -> Plain:
         plain_values = self._item_codec.encode_many(value, seen)
@@ -507,6 +591,21 @@ class FixedTupleCodec(TypeCodec):
         self._check_length(plain)
         items = [codec.decode(item, decoded) for codec, item in zip(self._item_codecs, plain, strict=True)]
         return tuple.__new__(self._value_type, items)
+
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        return self._convert_items(values, TypeCodec.encode_many, seen)
+
+    def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
+        if not self.accepts(plain_values[0]):
+            return super()._decode_column(plain_values, decoded)
+        rows = self._convert_items(plain_values, TypeCodec.decode_many, decoded)
+        return [*map(tuple.__new__, repeat(self._value_type), rows, strict=False)]
+
+    def _convert_items(self, rows: list[Any], convert: Callable[..., Any], objects: Any) -> list[tuple[Any, ...]]:
+        for row in dict(zip(map(len, rows), rows, strict=True)).values():
+            self._check_length(row)
+        columns = map(convert, self._item_codecs, zip(*rows, strict=True), repeat(objects), strict=False)
+        return [*zip(*columns, strict=True)] or [()] * len(rows)
 
     def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:
         if not self.accepts(plain) or not self.accepts(previous) or len(plain) != len(previous):
@@ -541,6 +640,15 @@ def sorted_items(items: Collection[Plain], encode: Callable[[Plain], Any]) -> li
     return sorted(items) if types == {str} or types <= {int, float} else sorted(items, key=encode)
 
 
+def _encode_pairs(keys: Collection[Plain], items: Collection[Plain]) -> Plain:
+    """Return a dict, or a `pairs` marker if the encoded keys cannot be dict keys."""
+    try:
+        plain = dict(zip(keys, items, strict=True))
+    except TypeError:  # a marker or a record is not hashable
+        plain = {}
+    return plain if len(plain) == len(keys) else encode_marker("pairs", [*keys], [*items])
+
+
 class DictCodec(ContainerCodec):
     """Encodes a `dict`, `defaultdict`, `Counter` or `OrderedDict`, preserving the order of its items."""
 
@@ -570,17 +678,27 @@ class DictCodec(ContainerCodec):
         return encode_marker("defaultdict", self._factory_name(value.default_factory), self.encode_items(value, seen))
 
     def encode_items(self, value: Any, seen: SeenObjects) -> Plain:
-        # The result is a dict, or a `pairs` marker if the encoded keys cannot be dict keys.
         keys = self._key_codec.encode_many(value, seen, value)
         dict_values = value.values()
         items = self._item_codec.encode_many(dict_values, seen, value)
         if keys is value and items is dict_values and type(value) is dict:
             return value.copy()
-        try:
-            plain = dict(zip(keys, items, strict=True))
-        except TypeError:  # a marker or a dict is not hashable
-            plain = {}
-        return plain if len(plain) == len(value) else encode_marker("pairs", [*keys], [*items])
+        return _encode_pairs(keys, items)
+
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        if type(values[0]) is not dict:
+            return super()._encode_column(values, seen)
+        register_new(values, seen)
+        keys = map_items(values, _column_converter(self._key_codec.encode_many, seen))
+        items = map_items([*map(dict.values, values)], _column_converter(self._item_codec.encode_many, seen))
+        return [*map(_encode_pairs, keys, items, strict=True)]
+
+    def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
+        if not self.accepts(plain_values[0]):
+            return super()._decode_column(plain_values, decoded)
+        keys = map_items(plain_values, _column_converter(self._key_codec.decode_many, decoded))
+        items = map_items([*map(dict.values, plain_values)], _column_converter(self._item_codec.decode_many, decoded))
+        return [*map(dict, map(zip, keys, items, strict=True))]
 
     def _factory_name(self, factory: Callable[[], Any] | None) -> str | None:
         if factory is None:
@@ -661,6 +779,14 @@ class UnionCodec(TypeCodec):
         self.is_immutable = all(member.is_immutable for member in members)
         self._members = members
         self._member_by_class = {value_type: member for member in members for value_type in member.classes}
+        claims = Counter(plain_type for member in members for plain_type in member._plain_types)
+        self._sole_members = {
+            plain_type: member
+            for member in members
+            for plain_type in member._plain_types
+            if all(claims[each] == 1 for each in member._plain_types) and all(each._plain_types for each in members)
+        }
+        """The members that can be told from all others by the classes of their plain values, indexed by those."""
 
     def accepts(self, plain: Plain) -> bool:
         return any(member.accepts(plain) for member in self._members)
@@ -683,6 +809,17 @@ class UnionCodec(TypeCodec):
 
     def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         return self._select_member(plain)._decode(plain, decoded)
+
+    def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
+        member = self._member_by_class[type(values[0])]
+        if member in self._ambiguous_members or member not in self._sole_members.values():
+            return super()._encode_column(values, seen)  # Some values may need a `class` marker.
+        return member._encode_column(values, seen)
+
+    def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
+        if (member := self._sole_members.get(type(plain_values[0]))) is None:
+            return super()._decode_column(plain_values, decoded)
+        return member._decode_column(plain_values, decoded)
 
     def decode_marked(self, marker: str, args: Sequence[Plain], decoded: DecodedObjects) -> Any:
         for member in self._members:

@@ -12,10 +12,12 @@ from typing import Any, Final
 import msgspec
 
 from quorate.objects.model.base import ObjectBase
-from quorate.values.declared_types import DeclaredType, json_names
+from quorate.objects.model.json_values.known_fields import json_keys
+from quorate.values.declared_types import DeclaredType
 
 _FLOAT_PATTERN: Final = re.compile(rb"(?:^|[:,\[])\s*-?\d+[.eE]")
 _PARSER: Final = msgspec.json.Decoder(float_hook=msgspec.Raw)
+_MAY_HAVE_FLOATS: Final = (dict, list, msgspec.Raw)
 _UNKNOWN: Final = DeclaredType(Decimal | float)
 """The type of a member that a model's validator may move into any field."""
 
@@ -37,13 +39,14 @@ def quote_decimals(data: bytes, declared: DeclaredType) -> bytes:
 
 
 def _quote(plain: Any, candidates: list[DeclaredType]) -> Any:
-    if not isinstance(plain, dict | list | msgspec.Raw) or not any(map(may_have_decimals, candidates)):
+    if not isinstance(plain, _MAY_HAVE_FLOATS) or not any(map(may_have_decimals, candidates)):
         return plain
     members = {member for candidate in candidates for member in _members(candidate)}
     if isinstance(plain, dict | list):
         container: Any = plain
         for key in plain if isinstance(plain, dict) else range(len(plain)):
-            container[key] = _quote(container[key], [part for member in members for part in _types_at(member, key)])
+            if isinstance(item := container[key], _MAY_HAVE_FLOATS):
+                container[key] = _quote(item, [part for member in members for part in _types_at(member, key)])
     elif Decimal in (classes := {member.cls for member in members}):
         text = bytes(plain).decode()
         if classes.isdisjoint((float, str, Any)):
@@ -73,8 +76,7 @@ def _types_at(declared: DeclaredType, key: str | int) -> Iterator[DeclaredType]:
     elif declared in _UNKNOWN.args or issubclass(cls, ObjectBase):
         yield _UNKNOWN
     elif declared.is_record:
-        fields = [field for name, field in declared.fields.items() if key in _keys_of(cls, name)]
-        yield from fields or [_UNKNOWN] * may_have_decimals(declared)
+        yield from _fields_by_key(declared).get(key) or [_UNKNOWN] * may_have_decimals(declared)
     elif isinstance(key, str):
         yield declared.value_type(key)
     else:
@@ -82,7 +84,9 @@ def _types_at(declared: DeclaredType, key: str | int) -> Iterator[DeclaredType]:
 
 
 @lru_cache(maxsize=4096)
-def _keys_of(cls: Any, name: str) -> list[Any]:
-    if issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like:
-        return [cls.__struct_fields__.index(name) + (cls.__struct_config__.tag is not None)]
-    return [name, json_names(cls)[name]]
+def _fields_by_key(declared: DeclaredType) -> dict[str | int, list[DeclaredType]]:
+    fields: dict[str | int, list[DeclaredType]] = {}
+    for name, key in json_keys(declared).items():
+        for each in {key, name if isinstance(key, str) else key}:
+            fields.setdefault(each, []).append(declared.fields[name])
+    return fields

@@ -7,11 +7,12 @@ import dataclasses
 import enum
 import re
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
+from operator import itemgetter
 from typing import Any, Final
 
 import msgspec
@@ -21,6 +22,7 @@ from quorate.objects.model.json_values.decimals import may_have_decimals, quote_
 from quorate.objects.model.json_values.encoder import EXACT_TYPES
 from quorate.objects.model.json_values.known_fields import note_dropped
 from quorate.values import pydantic_json
+from quorate.values.columns import is_mixed, map_distinct, map_groups, map_items
 from quorate.values.declared_types import (
     DeclaredType,
     has_non_finite_decimal,
@@ -39,7 +41,7 @@ from quorate.values.models import (
 from quorate.values.plain_values import CLASS_MEMBER
 from quorate.values.pydantic_json import needs_pydantic
 from quorate.values.schema import required_keys
-from quorate.values.struct_codecs import blank_factory, field_setter, fields_of
+from quorate.values.struct_codecs import blank_factory, fields_of, set_fields
 from quorate.values.type_codecs import find_subclass
 from quorate.values.zoned_times import may_have_zones, parse_zoned
 
@@ -149,126 +151,183 @@ class OutputDecoder:
                     return value
             except msgspec.ValidationError:
                 pass  # The cause may be a constraint or a time zone.
-        return self._convert(msgspec.json.decode(data), self._declared, "$")
+        with suppress(msgspec.ValidationError, RecursionError):
+            return self._convert([msgspec.json.decode(data)], self._declared, "")[0]
+        return self._convert([msgspec.json.decode(data)], self._declared, "$")[0]
 
-    def _convert(self, plain: Any, declared: DeclaredType, path: str) -> Any:
-        cls = declared.cls
-        if cls is Any or (type(plain) is cls and cls in EXACT_TYPES):
-            return plain
-        if self._refuses_missing and isinstance(plain, list) and _array_length(cls) not in (None, len(plain)):
-            raise msgspec.ValidationError(
-                f"Expected {_array_length(cls)} values for {cls.__name__}, got {len(plain)} - at `{path}`"
-            )
-        if declared.is_record and isinstance(plain, dict) and CLASS_MEMBER in plain:
-            if (subclass := find_subclass([cls], plain[CLASS_MEMBER])) is None:
-                raise msgspec.ValidationError(f"{cls.__name__} has no subclass `{plain[CLASS_MEMBER]}` - at `{path}`")
-            fields = {name: item for name, item in plain.items() if name != CLASS_MEMBER}
-            return self._convert(fields, _declared_class(subclass), path)
+    def _convert(self, column: list[Any], declared: DeclaredType, path: str) -> list[Any]:
+        """Convert a column of parsed JSON. With a `path`, each column has one value, so that errors can locate it."""
+        if declared.cls is Any or not column:
+            return column
+        if is_mixed(column, type):
+            return map_groups(column, type, partial(self._convert, declared=declared, path=path))
+        cls, json_type = declared.cls, type(column[0])
+        if json_type is cls and cls in EXACT_TYPES:
+            return column
+        if self._refuses_missing and json_type is list and (length := _array_length(cls)) is not None:
+            for wrong in {*map(len, column)} - {length}:
+                raise msgspec.ValidationError(f"Expected {length} values for {cls.__name__}, got {wrong} - at `{path}`")
         if declared.is_union:
-            return self._convert_union(plain, declared, path)
+            is_ambiguous = sum(json_type in member.json_types for member in declared.members) > 1
+            if is_ambiguous and is_mixed(column, declared.member_for_json):
+                return map_groups(
+                    column, declared.member_for_json, partial(self._convert, declared=declared, path=path)
+                )
+            if (member := declared.member_for_json(column[0])) is not None:
+                return self._convert(column, member, path)
+            return [self._try_members(plain, declared, path) for plain in column]
         if declared.is_record:
-            return self._convert_record({"root": plain} if declared.is_root_model else plain, declared, path)
+            return self._convert_records(column, declared, path)
         if declared.constants:
-            return _convert_constant(plain, declared, path)
+            return map_distinct(column, partial(_convert_constant, declared=declared, path=path))
         if issubclass(cls, Mapping):
-            return self._convert_dict(self._convert_leaf(plain, dict, path), declared, path)
+            return self._convert_dicts(self._convert_leaves(column, dict, path), declared, path)
         if declared.args or declared.fields:
-            pairs = enumerate(zip(self._convert_leaf(plain, list, path), declared.item_types(), strict=False))
-            plain = [self._convert(item, item_type, f"{path}[{index}]") for index, (item, item_type) in pairs]
-            if not declared.fields:
-                return self._convert_leaf(plain, map_arguments(declared.hint, _erase), path)
-            try:
-                return cls(*plain)
-            except TypeError as error:
-                raise msgspec.ValidationError(f"{error} - at `{path}`") from error
+            return self._convert_arrays(self._convert_leaves(column, list, path), declared, path)
         if cls is bytes and declared.has_text_bytes:
-            return self._convert_leaf(plain, str, path).encode()
-        return self._convert_leaf(plain, declared.hint if cls is object else cls, path)
+            return [*map(str.encode, self._convert_leaves(column, str, path))]
+        return self._convert_leaves(column, declared.hint if cls is object else cls, path)
 
-    def _convert_leaf(self, plain: Any, hint: Any, path: str) -> Any:
+    def _convert_leaves(self, column: list[Any], hint: Any, path: str) -> list[Any]:
+        """Convert values of one JSON type to a type whose parts, if any, need no conversion."""
+        if type(column[0]) is hint:
+            return column
         try:
-            if isinstance(plain, str) and is_wrapper(hint):
-                return hint(plain.encode() if derives_from(hint, "SecretBytes") else plain)
-            plain = parse_zoned(plain) if hint is datetime else plain
-            return msgspec.convert(plain, hint, str_keys=True, dec_hook=self._hook)
+            if isinstance(column[0], str) and is_wrapper(hint):
+                return [*map(hint, map(str.encode, column) if derives_from(hint, "SecretBytes") else column)]
+            column = [*map(parse_zoned, column)] if hint is datetime else column
+            if len(column) == 1:
+                return [msgspec.convert(column[0], hint, str_keys=True, dec_hook=self._hook)]
+            return msgspec.convert(column, list[hint], str_keys=True, dec_hook=self._hook)
         except ValueError as error:
             raise msgspec.ValidationError(f"{error} - at `{path}`") from error
 
-    def _convert_union(self, plain: Any, declared: DeclaredType, path: str) -> Any:
-        if (member := declared.member_for_json(plain)) is not None:
-            return self._convert(plain, member, path)
+    def _try_members(self, plain: Any, union: DeclaredType, path: str) -> Any:
         errors = []
-        for member in declared.members:  # For example, an integer also fits a float.
+        for member in union.members:  # For example, an integer also fits a float.
             try:
-                return self._convert(plain, member, path)
+                return self._convert([plain], member, path)[0]
             except msgspec.ValidationError as error:
                 errors.append(error)
         raise errors[0]
 
-    def _convert_dict(self, plain: dict[str, Any], declared: DeclaredType, path: str) -> Any:
+    def _convert_arrays(self, arrays: list[Any], declared: DeclaredType, path: str) -> list[Any]:
+        if path or declared.has_fixed_items:
+            arrays = map_groups(arrays, len, partial(self._convert_positions, declared=declared, path=path))
+        else:
+            arrays = [*map_items(arrays, partial(self._convert, declared=declared.args[0], path=path))]
+        if not declared.fields:
+            return arrays if declared.cls is list else self._convert_leaves(arrays, _erased(declared), path)
+        try:
+            return [declared.cls(*items) for items in arrays]
+        except TypeError as error:
+            raise msgspec.ValidationError(f"{error} - at `{path}`") from error
+
+    def _convert_positions(self, arrays: list[Any], declared: DeclaredType, path: str) -> list[Any]:
+        pairs = enumerate(zip(zip(*arrays, strict=True), declared.item_types(), strict=False))
+        columns = [self._convert([*items], each, path and f"{path}[{index}]") for index, (items, each) in pairs]
+        return [*map(list, zip(*columns, strict=True))] or arrays
+
+    def _convert_dicts(self, dicts: list[Any], declared: DeclaredType, path: str) -> list[Any]:
+        if path or declared.is_typed_dict:
+            dicts = map_groups(dicts, tuple, partial(self._convert_members, declared=declared, path=path))
+        else:
+            keys = map_items(dicts, lambda texts: self._convert_keys(texts, declared.key_type, path))
+            convert = partial(self._convert, declared=declared.value_type(None), path=path)
+            items = map_items([*map(dict.values, dicts)], convert)
+            dicts = [*map(dict, map(zip, keys, items, strict=True))]
+        if declared.cls is defaultdict:
+            return [defaultdict(declared.args[1].cls if declared.args else None, each) for each in dicts]
+        return [*map(declared.cls, dicts)] if declared.cls in (Counter, OrderedDict) else dicts
+
+    def _convert_members(self, dicts: list[Any], declared: DeclaredType, path: str) -> list[Any]:
+        """Convert dicts that have the same keys, key by key."""
+        texts = [*dicts[0]]
         if declared.is_typed_dict:
-            if missing := _required_keys(declared.hint) - plain.keys():
+            if missing := _required_keys(declared.hint) - {*texts}:
                 raise msgspec.ValidationError(f"Object missing required field `{min(missing)}` - at `{path}`")
             if self._is_client:
-                _note_unknown(plain, declared)
-            plain = {name: item for name, item in plain.items() if name in declared.fields}
-        result = declared.cls() if declared.cls in (Counter, OrderedDict) else {}
-        if declared.cls is defaultdict:
-            result = defaultdict(declared.args[1].cls if declared.args else None)
-        key_type = declared.key_type
-        for text, item in plain.items():
-            key = text
-            if str not in key_type.json_types and key_type.json_types & {int, float}:
-                [key] = self._convert_leaf({text: None}, dict[int | float, None], path)
-            result[self._convert(key, key_type, path)] = self._convert(item, declared.value_type(text), f"{path}[...]")
-        return result
+                _note_unknown(dicts, declared)
+            texts = [text for text in texts if text in declared.fields]
+        results: list[dict[Any, Any]] = [{} for _ in dicts]
+        for text in texts:
+            items = self._convert([*map(itemgetter(text), dicts)], declared.value_type(text), path and f"{path}[...]")
+            [key] = self._convert_keys([text], declared.key_type, path)
+            for result, item in zip(results, items, strict=True):
+                result[key] = item
+        return results
 
-    def _convert_record(self, plain: Any, declared: DeclaredType, path: str) -> Any:
+    def _convert_keys(self, texts: list[Any], key_type: DeclaredType, path: str) -> list[Any]:
+        if str not in key_type.json_types and key_type.json_types & {int, float}:
+            dicts = self._convert_leaves([{text: None} for text in texts], dict[int | float, None], path)
+            texts = [key for each in dicts for key in each]
+        return self._convert(texts, key_type, path)
+
+    def _convert_records(self, column: list[Any], declared: DeclaredType, path: str) -> list[Any]:
+        has_only_fields = (
+            type(first := column[0]) is dict and CLASS_MEMBER not in first and DEFAULTED_MEMBER not in first
+        )
+        if is_mixed(column, key := tuple if has_only_fields else _shape):
+            return map_groups(column, key, partial(self._convert_records, declared=declared, path=path))
         cls = declared.cls
-        is_struct, names = issubclass(cls, msgspec.Struct), json_names(cls)
-        if is_struct:
-            members = msgspec.structs.asdict(self._convert_leaf(plain, _untyped_struct(cls), path))
+        if isinstance(column[0], dict) and CLASS_MEMBER in column[0]:
+            name = column[0][CLASS_MEMBER]
+            if (subclass := find_subclass([cls], name)) is None:
+                raise msgspec.ValidationError(f"{cls.__name__} has no subclass `{name}` - at `{path}`")
+            column = [{key: item for key, item in plain.items() if key != CLASS_MEMBER} for plain in column]
+            return self._convert(column, _declared_class(subclass), path)
+        column, names = [{"root": plain} for plain in column] if declared.is_root_model else column, json_names(cls)
+        if issubclass(cls, msgspec.Struct):
+            rows = map(msgspec.structs.astuple, self._convert_leaves(column, _untyped_struct(cls), path))
+            pairs = zip(names, zip(*rows, strict=True), strict=True)
+            members = {name: [*items] for name, items in pairs if items[0] is not msgspec.UNSET}
         else:
-            plain = self._convert_leaf(plain, dict, path)
-            members = {name: plain.get(key, msgspec.UNSET) for name, key in names.items()}
-        if self._refuses_unknown and is_pydantic_class(cls) and (extra := plain.keys() - _expected_keys(cls)):
+            first = self._convert_leaves(column, dict, path)[0]
+            members = {name: [*map(itemgetter(each), column)] for name, each in names.items() if each in first}
+        if self._refuses_unknown and is_pydantic_class(cls) and (extra := column[0].keys() - _expected_keys(cls)):
             raise msgspec.ValidationError(f"{cls.__name__} has no field `{min(extra)}` - at `{path}`")
-        unknown = _note_unknown(plain, declared) if self._is_client else ()
-        values = {}
-        for field in _fields_of(cls):
-            name = field.name
-            if (item := members[name]) is not msgspec.UNSET:
-                values[name] = self._convert(item, declared.fields[name], f"{path}.{name}")
-            elif not _has_default(field):
-                raise msgspec.ValidationError(f"Object missing required field `{names[name]}` - at `{path}`")
-            elif self._refuses_missing and field.default is not msgspec.UNSET:
-                raise msgspec.ValidationError(
-                    f"the field `{path}.{names[name]}` is missing, so it was renamed, removed or not yet added"
-                )
-            elif unknown and field.default is not msgspec.UNSET:
-                raise msgspec.ValidationError(
-                    f"{cls.__name__} has `{min(unknown)}` instead of `{names[name]}`, so a field has another name or "
-                    f"alias - at `{path}`"
-                )
-            else:
-                values[name] = field.default if field.default_factory in _NO_DEFAULT else field.default_factory()
-        unset = [name for name in members if members[name] is msgspec.UNSET]
-        if DEFAULTED_MEMBER in plain and self._is_client:
-            unset += str(plain[DEFAULTED_MEMBER]).split()
-        instance = _blank_factory(cls, tuple(unset))()
-        if hasattr(cls, "__post_init__") and hasattr(instance, "__dict__"):
+        unknown = _note_unknown(column, declared) if self._is_client else set()
+        values = {
+            field.name: self._convert(members[field.name], declared.fields[field.name], path and f"{path}.{field.name}")
+            if field.name in members
+            else self._default_column(cls, field, len(column), unknown, path)
+            for field in _fields_of(cls)
+        }
+        unset = [name for name in names if name not in members]
+        if DEFAULTED_MEMBER in column[0] and self._is_client:
+            unset += str(column[0][DEFAULTED_MEMBER]).split()
+        new_instance = _blank_factory(cls, tuple(unset))
+        instances = [new_instance() for _ in column]
+        if hasattr(cls, "__post_init__") and hasattr(instances[0], "__dict__"):
             # It may derive attributes that are not fields. It gets copies, so that it cannot change the fields.
-            vars(instance).update(copy.deepcopy(values))
-            with suppress(Exception):
-                instance.__post_init__()
-        for name, value in values.items():
-            _field_setter(cls)(instance, name, value)
-        return instance
+            for position, instance in enumerate(instances):
+                vars(instance).update(copy.deepcopy({name: items[position] for name, items in values.items()}))
+                with suppress(Exception):
+                    instance.__post_init__()
+        set_fields(instances, values.items())
+        return instances
+
+    def _default_column(self, cls: Any, field: Any, length: int, unknown: set[str], path: str) -> list[Any]:
+        """Return the values of a field that the JSON lacks, or raise `msgspec.ValidationError`."""
+        key = json_names(cls)[field.name]
+        if not _has_default(field):
+            raise msgspec.ValidationError(f"Object missing required field `{key}` - at `{path}`")
+        if self._refuses_missing and field.default is not msgspec.UNSET:
+            raise msgspec.ValidationError(
+                f"the field `{path}.{key}` is missing, so it was renamed, removed or not yet added"
+            )
+        if unknown and field.default is not msgspec.UNSET:
+            raise msgspec.ValidationError(
+                f"{cls.__name__} has `{min(unknown)}` instead of `{key}`, so a field has another name or alias - at "
+                f"`{path}`"
+            )
+        if field.default_factory in _NO_DEFAULT:
+            return [field.default] * length
+        return [field.default_factory() for _ in range(length)]
 
 
 _NO_DEFAULT: Final = (dataclasses.MISSING, msgspec.NODEFAULT)
 _blank_factory: Final = lru_cache(maxsize=1024)(blank_factory)
-_field_setter: Final = lru_cache(maxsize=1024)(field_setter)
 _required_keys: Final = lru_cache(maxsize=1024)(required_keys)
 _declared_class: Final = lru_cache(maxsize=1024)(DeclaredType)
 _fields_of: Final = lru_cache(maxsize=1024)(fields_of)
@@ -286,16 +345,23 @@ def _has_same_keys(value: Any, data: bytes) -> bool:
     return data.count(b",") == encoded.count(b",") and _KEY_PATTERN.findall(data) == _KEY_PATTERN.findall(encoded)
 
 
-def _note_unknown(plain: Any, declared: DeclaredType) -> dict[str, Any]:
-    """Note the members of a record's JSON that its class lacks, and return those that have names."""
-    if isinstance(plain, list):
-        if len(plain) > (length := _array_length(declared.cls) or 0):
+def _shape(plain: Any) -> Hashable:
+    """Return everything about the JSON of a record, apart from the fields' values, that affects its conversion."""
+    if type(plain) is dict:
+        return *plain, str(plain.get(CLASS_MEMBER)), str(plain.get(DEFAULTED_MEMBER))
+    return len(plain) if type(plain) is list else None
+
+
+def _note_unknown(column: list[Any], declared: DeclaredType) -> set[str]:
+    """Note the members that a class lacks in the JSON of records of one shape, and return those that have names."""
+    if isinstance(column[0], list):
+        length = _array_length(declared.cls) or 0
+        for plain in column if len(column[0]) > length else ():
             note_dropped(declared.cls, dict(enumerate(plain[length:], length)))
-        return {}
-    expected = _expected_keys(declared.cls)
-    if plain.keys() <= expected:
-        return {}
-    note_dropped(declared.cls, unknown := {key: item for key, item in plain.items() if key not in expected})
+        return set()
+    unknown: set[str] = column[0].keys() - _expected_keys(declared.cls)
+    for plain in column if unknown else ():
+        note_dropped(declared.cls, {key: item for key, item in plain.items() if key in unknown})
     return unknown
 
 
@@ -327,8 +393,9 @@ def _has_default(field: Any) -> bool:
     return field.default not in _NO_DEFAULT or field.default_factory not in _NO_DEFAULT
 
 
-def _erase(hint: Any) -> Any:
-    return hint if hint is ... else Any
+@lru_cache(maxsize=1024)
+def _erased(declared: DeclaredType) -> Any:
+    return map_arguments(declared.hint, lambda hint: hint if hint is ... else Any)
 
 
 @lru_cache(maxsize=1024)

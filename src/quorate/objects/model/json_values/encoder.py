@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterator, Mapping, Set
-from datetime import UTC, date, datetime, time, timedelta
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
+from itertools import chain, compress, repeat
 from math import isfinite
+from operator import attrgetter, ne
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
-from uuid import UUID
 
 import msgspec
 from msgspec import UNSET
@@ -19,6 +20,7 @@ from quorate._stored_names import stored_name
 from quorate.crdt.datatypes import CRDT
 from quorate.objects.model.base import ObjectBase, UnsupportedOperation
 from quorate.values.accepted_types import Use, check_type
+from quorate.values.columns import is_mixed, map_groups, map_items
 from quorate.values.constraints import NOT_TEXT
 from quorate.values.declared_types import (
     SECRET_MASK,
@@ -40,7 +42,7 @@ from quorate.values.models import (
     is_model,
     is_root_model,
 )
-from quorate.values.object_codecs import check_fits_float, check_json_value
+from quorate.values.object_codecs import check_fits_float, check_json_values
 from quorate.values.plain_values import CLASS_MEMBER
 from quorate.values.type_codecs import sorted_items
 from quorate.values.zoned_times import format_zoned, is_zoned
@@ -69,8 +71,9 @@ _JSON_VALUE: Final = DeclaredType(Any)
 
 EXACT_TYPES: Final = frozenset({NoneType, bool, int, str})
 _JSON_TYPES: Final = frozenset({*EXACT_TYPES, float, list, dict})
-_VERBATIM_TYPES: Final = (NoneType, Decimal, UUID, timedelta, enum.Enum)
-"""msgspec encodes every value of these classes exactly."""
+_NESTING_TYPES: Final = (list, tuple, dict)
+_NOT_SET: Final = object()
+_fields_set_of: Final = attrgetter("__pydantic_fields_set__")
 _ARRAY_TYPES: Final = (list, tuple, set, frozenset)
 
 
@@ -89,79 +92,104 @@ class JsonEncoder:
         self._field_types = field_types
 
     def encode(self, value: Any, declared: DeclaredType = UNDECLARED) -> bytes:
-        return msgspec.json.encode(self._to_plain(value, declared))
+        return msgspec.json.encode(self._to_plain([value], declared)[0])
 
     def fields_to_plain(self, instance: ObjectBase) -> dict[str, Any]:
         types = self._field_types(type(instance))
-        return {name: self._to_plain(value, types.get(name, UNDECLARED)) for name, value in vars(instance).items()}
+        return {name: self._to_plain([value], types.get(name, UNDECLARED))[0] for name, value in vars(instance).items()}
 
-    def _to_plain(self, value: Any, declared: DeclaredType) -> Any:
-        cls: Any = type(value)
-        if cls in EXACT_TYPES or value is UNSET:
-            return value
-        outer, declared = declared, declared.resolve(value)
-        if isinstance(value, CRDT):
-            return self._to_plain(value.to_plain(), UNDECLARED)
-        _check_scalar(value, declared)
+    def _to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
+        """Convert a column to values that msgspec encodes exactly."""
+        if EXACT_TYPES.issuperset(map(type, values)):
+            return values
+        if is_mixed(values, type):
+            return map_groups(values, type, partial(self._to_plain, declared=declared))
+        if (first := values[0]) is UNSET:
+            return values
+        cls: Any = type(first)
+        outer, declared = declared, declared.resolve(first)
+        if isinstance(first, CRDT):
+            return self._to_plain([value.to_plain() for value in values], UNDECLARED)
+        _check_instances(values, declared)
         if is_record(cls):
-            return self._records_to_plain([value], declared, sum(each.is_record for each in outer.members) > 1)[0]
-        if isinstance(value, dict):
-            if self._form == "input" and DEFAULTED_MEMBER in value:  # A task would trust it, if it becomes a model.
-                raise ValueError(f"`{DEFAULTED_MEMBER}` is reserved, and cannot be the key of a dict")
-            keys = [key if type(key) is str else self._scalar_to_plain(key, declared.key_type) for key in value]
-            if declared.fields:
-                items = [self._to_plain(item, declared.value_type(key)) for key, item in value.items()]
-            else:
-                items = self._column_to_plain([*value.values()], declared.value_type(None))
-            return dict(zip(keys, items, strict=True))
-        if isinstance(value, _ARRAY_TYPES) and not isinstance(value, enum.Enum):
-            if issubclass(declared.cls, tuple):
-                items = [*map(self._to_plain, value, declared.item_types(), strict=False)]
-            else:
-                items = self._column_to_plain([*value], next(iter(declared.item_types())))
-            return sorted_items(items, msgspec.json.encode) if isinstance(value, set | frozenset) else items
-        if isinstance(value, ObjectBase):
-            if issubclass(declared.cls, ObjectBase) and cls is not declared.cls:
-                raise TypeError(f"{cls.__name__} would arrive as {declared.cls.__name__}: declare its own class")
-            encoder = JsonEncoder("state", self._field_types) if self._form == "result" else self
-            if encoder is not self and any(field.has_secrets for field in self._field_types(cls).values()):
-                raise UnsupportedOperation(_SECRET_IN_OUTPUT)
-            version = {} if value._quorate_version == 1 else {VERSION_MEMBER: value._quorate_version}
-            return {KEY_MEMBER: value._quorate_key, **version, **encoder.fields_to_plain(value)}
-        return self._scalar_to_plain(value, declared)
+            return self._records_to_plain(values, declared, sum(each.is_record for each in outer.members) > 1)
+        if isinstance(first, dict):
+            return self._dicts_to_plain(values, declared)
+        if isinstance(first, _ARRAY_TYPES) and not isinstance(first, enum.Enum):
+            return self._arrays_to_plain(values, declared)
+        if isinstance(first, ObjectBase):
+            return [self._object_to_plain(value, declared) for value in values]
+        return self._scalars_to_plain(values, declared)
 
-    def _scalar_to_plain(self, value: Any, declared: DeclaredType) -> Any:
-        if is_wrapper(value.__class__):
-            if not derives_from(type(value), *SECRETS):
-                return str(value)
+    def _dicts_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
+        if self._form == "input" and any(DEFAULTED_MEMBER in value for value in values):
+            # A task would trust it, if it becomes a model.
+            raise ValueError(f"`{DEFAULTED_MEMBER}` is reserved, and cannot be the key of a dict")
+        keys: Sequence[Any] = values
+        if {*map(type, chain.from_iterable(values))} != {str}:
+            convert_keys = partial(self._scalars_to_plain, declared=declared.key_type)
+            keys = map_items(values, partial(map_groups, key=type, convert=convert_keys))
+        plain: Sequence[Any]
+        if declared.fields:
+            plain = map_groups(values, tuple, partial(self._members_to_plain, declared=declared))
+        else:
+            items = [value.values() for value in values]
+            plain = map_items(items, partial(self._to_plain, declared=declared.value_type(None)))
+            if plain is items and keys is values and type(values[0]) is dict:
+                return values
+        return [*map(dict, map(zip, keys, plain, strict=True))]
+
+    def _members_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
+        """Convert the values of `TypedDict`s that have the same keys."""
+        return self._rows_to_plain([value.values() for value in values], map(declared.value_type, values[0]))
+
+    def _arrays_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
+        arrays: Sequence[Any]
+        if declared.has_fixed_items:
+            arrays = map_groups(values, len, lambda group: self._rows_to_plain(group, declared.item_types()))
+        else:
+            arrays = map_items(values, partial(self._to_plain, declared=next(iter(declared.item_types()))))
+        if isinstance(values[0], set | frozenset):
+            return [sorted_items(items, msgspec.json.encode) for items in arrays]
+        return values if arrays is values and type(values[0]) is list else [*map(list, arrays)]
+
+    def _rows_to_plain(self, rows: list[Any], types: Iterable[DeclaredType]) -> list[Any]:
+        """Convert rows of the same length, position by position."""
+        columns = map(self._to_plain, map(list, zip(*rows, strict=True)), types, strict=False)
+        return [*zip(*columns, strict=True)] or rows
+
+    def _object_to_plain(self, value: ObjectBase, declared: DeclaredType) -> dict[str, Any]:
+        cls = type(value)
+        if issubclass(declared.cls, ObjectBase) and cls is not declared.cls:
+            raise TypeError(f"{cls.__name__} would arrive as {declared.cls.__name__}: declare its own class")
+        encoder = JsonEncoder("state", self._field_types) if self._form == "result" else self
+        if encoder is not self and any(field.has_secrets for field in self._field_types(cls).values()):
+            raise UnsupportedOperation(_SECRET_IN_OUTPUT)
+        version = {} if value._quorate_version == 1 else {VERSION_MEMBER: value._quorate_version}
+        return {KEY_MEMBER: value._quorate_key, **version, **encoder.fields_to_plain(value)}
+
+    def _scalars_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
+        """Convert a column of scalars or dict keys that have the same class."""
+        cls: Any = type(values[0])
+        if is_wrapper(cls):
+            if not derives_from(cls, *SECRETS):
+                return [*map(str, values)]
+            values = [value.get_secret_value() for value in values]
             if self._form == "state":
-                return SECRET_MASK if value.get_secret_value() else ""
+                return [SECRET_MASK if value else "" for value in values]
             if self._form != "input":
                 raise UnsupportedOperation(_SECRET_IN_OUTPUT)
-            value = value.get_secret_value()
-        if isinstance(value, float) and not isfinite(value):
+            return map_groups(values, type, lambda group: self._scalars_to_plain(group, declared))
+        if issubclass(cls, float) and not all(map(isfinite, values)):
             raise TypeError(_NOT_FINITE)
-        if isinstance(value, bytes) and declared.has_text_bytes:
+        if issubclass(cls, bytes) and declared.has_text_bytes:
             try:
-                return value.decode()
+                return [*map(bytes.decode, values)]
             except ValueError:
                 raise ValueError(NOT_TEXT) from None
-        return format_zoned(value) if is_zoned(value) and self._form != "outbound" else value
-
-    def _column_to_plain(self, values: list[Any], declared: DeclaredType) -> list[Any]:
-        """Convert values of one declared type. Deciding once for all of them is several times as fast."""
-        classes: set[Any] = {*map(type, values)}
-        if classes <= EXACT_TYPES:
-            return values
-        if classes == {declared.cls} and declared.is_record:
-            return self._records_to_plain(values, declared)
-        if classes <= {declared.cls, *(arg.cls for arg in declared.args if declared.is_union)} and (
-            all(cls is date or issubclass(cls, _VERBATIM_TYPES) for cls in classes)
-            or (classes == {float} and all(map(isfinite, values)))
-            or (classes <= {datetime, NoneType} and all(not each or each.tzinfo in (UTC, None) for each in values))
-        ):
-            return values
-        return [self._to_plain(value, declared) for value in values]
+        if issubclass(cls, datetime) and self._form != "outbound":
+            return [format_zoned(value) if is_zoned(value) else value for value in values]
+        return values
 
     def _records_to_plain(self, values: list[Any], declared: DeclaredType, in_union: bool = False) -> list[Any]:
         """Convert one or more records of the same class, field by field."""
@@ -173,33 +201,42 @@ class JsonEncoder:
         if cls is not declared.cls and self._form != "state" and is_pydantic_class(cls):
             _check_undeclared(cls)
         if is_root_model(cls):
-            return self._column_to_plain([value.root for value in values], declared.fields_for(cls)["root"])
+            return self._to_plain([value.root for value in values], declared.fields_for(cls)["root"])
         config = getattr(cls, "__struct_config__", None)
         if config is not None and config.tag is not None:
             plain[config.tag_field] = config.tag
         names, is_array = json_names(cls), config is not None and config.array_like
         rows = [plain.copy() for _ in values]
+        fields_sets = [*map(_fields_set_of, values)] if is_model(cls) else []
+        is_model_input = self._form == "input" and fields_sets
+        always_set = {*names}.intersection(*fields_sets)
         # `omit_defaults` does not apply, because the receiver's release may have other defaults.
         for name, part_type in declared.fields_for(cls).items():
             if part_type.is_excluded:  # No annotation has declared this class, so loading the code could not refuse it.
                 _check_undeclared(cls)
-            key, column = names[name], [getattr(value, name, UNSET) for value in values]
-            if self._form == "input" and is_model(cls) and not (part_type.is_literal and len(part_type.constants) == 1):
+            key, column = names[name], [*map(getattr, values, repeat(name), repeat(UNSET), strict=False)]
+            if (
+                is_model_input
+                and name not in always_set
+                and not (part_type.is_literal and len(part_type.constants) == 1)
+            ):
+                info, is_tag = cls.model_fields[name], in_union and part_type.is_literal
                 column = [
-                    _input_field(value, name, row, in_union and part_type.is_literal)
-                    for value, row in zip(values, rows, strict=True)
+                    part if name in fields_set else _unset_input(part, name, info, row, is_tag)
+                    for part, fields_set, row in zip(column, fields_sets, rows, strict=True)
                 ]
-            for row, part in zip(rows, self._column_to_plain(column, part_type), strict=True):
+            for row, part in zip(rows, self._to_plain(column, part_type), strict=True):
                 if part is not UNSET or is_array:
                     row[key] = part
-        if is_model(cls):
+        if fields_sets:
             has_computed = self._form != "input" and cls.model_computed_fields
-            for value, row in zip(values, rows, strict=True):
-                if value.model_extra:
-                    row.update(self._to_plain(value.model_extra, _JSON_VALUE) | row)
+            marks_unset = self._marks_unset and names.keys() - always_set
+            for value, fields_set, row in zip(values, fields_sets, rows, strict=True):
+                if extra := value.__pydantic_extra__:
+                    row.update(self._to_plain([extra], _JSON_VALUE)[0] | row)
                 if has_computed:
                     row.update(computed_members(value))
-                if self._marks_unset and (unset := names.keys() - value.model_fields_set):
+                if marks_unset and (unset := marks_unset.difference(fields_set)):
                     row[DEFAULTED_MEMBER] = " ".join(sorted(unset))
         return [[*row.values()] for row in rows] if is_array else rows
 
@@ -213,15 +250,12 @@ def _check_undeclared(cls: Any) -> None:
         raise UnsupportedOperation(str(error)) from None
 
 
-def _input_field(model: Any, name: str, row: dict[str, Any], is_tag: bool) -> Any:
-    """Return the value to send for a field, or `UNSET`. An unset field stays so, which partial updates rely on."""
-    value = getattr(model, name, UNSET)
-    if name not in model.model_fields_set:
-        info = type(model).model_fields[name]
-        default = info.default_factory() if info.default_factory in (list, dict, set) else info.default
-        if value == default and not is_tag:
-            return UNSET
-        add_defaulted(row, name)  # The receiver needs the tag, or its factory could return another value.
+def _unset_input(value: Any, name: str, info: Any, row: dict[str, Any], is_tag: bool) -> Any:
+    """Return the value to send for an unset field, or `UNSET`. The field stays unset, which partial updates rely on."""
+    default = info.default_factory() if info.default_factory in (list, dict, set) else info.default
+    if value == default and not is_tag:
+        return UNSET
+    add_defaulted(row, name)  # The receiver needs the tag, or its factory could return another value.
     return value
 
 
@@ -240,55 +274,90 @@ def has_hidden_values(value: Any) -> bool:
     return any(declared.is_excluded or has_hidden_values(part) for _, part, declared in parts)
 
 
-def _check_scalar(value: Any, declared: DeclaredType) -> None:
+def _check_instances(values: list[Any], declared: DeclaredType) -> None:
+    """Check a column whose values have the same class, without the declared parts of those values."""
+    first = values[0]
     if declared.cls is Any:
-        check_json_value(value)
-    elif isinstance(value, Decimal) and not value.is_finite():
+        check_json_values(values)
+    elif isinstance(first, Decimal) and not all(map(Decimal.is_finite, values)):
         raise TypeError(_NOT_FINITE)
-    elif isinstance(value, tuple) and declared.fields and hasattr(value, "_fields"):
-        if value._fields != tuple(declared.fields):  # JSON has only their positions
-            raise changed_class_error(type(value), declared.cls)
-    elif isinstance(value, datetime | time) and value.tzinfo is not None and not is_zoned(value):
-        offset = value.utcoffset()
-        if offset is None or offset % timedelta(minutes=1):
-            raise ValueError("a time zone must be an offset in whole minutes, or the ZoneInfo of a datetime")
+    elif isinstance(first, tuple) and declared.fields and hasattr(first, "_fields"):
+        if first._fields != tuple(declared.fields):  # JSON has only their positions
+            raise changed_class_error(type(first), declared.cls)
+    elif isinstance(first, datetime | time):
+        for value in values:
+            if value.tzinfo is not None and value.tzinfo is not UTC and not is_zoned(value):
+                offset = value.utcoffset()
+                if offset is None or offset % timedelta(minutes=1):
+                    raise ValueError("a time zone must be an offset in whole minutes, or the ZoneInfo of a datetime")
 
 
-def check_unchanged(sent: Any, received: Any, in_record: bool = False, *, allows_base64: bool = True) -> None:
+def check_unchanged(sent: Any, received: Any, *, allows_base64: bool = True) -> None:
     """Raise `ValueError` unless `received`, which was decoded from the JSON of `sent`, stands for the same value.
 
     A sender may pass a value in its JSON form, such as a dict for a dataclass, or one kind of collection for another.
     A parameter's own validator may change a value, but not that of a record, which has already run once.
     Without `allows_base64`, a string cannot stand for bytes, because ordinary text is often valid base64 by accident.
     """
-    if not _may_hide_changes(sent) and sent == received:
+    _compare([sent], [received], False, allows_base64)
+
+
+def _compare(sent: list[Any], received: list[Any], in_record: bool, allows_base64: bool) -> None:
+    """Implement `check_unchanged` for two columns of the same length."""
+    classes = {*map(type, sent)}
+    if (classes <= EXACT_TYPES or not _may_hide_changes(sent, classes)) and sent == received:
         return
-    cls: Any = type(sent)
+    if len(classes) == 1 and len({*map(type, received)}) == 1:
+        _compare_instances(sent, received, in_record, allows_base64)
+        return
+    pairs = [*zip(map(type, sent), map(type, received), strict=True)]
+    for pair in dict.fromkeys(pairs):
+        selected = [*map(pair.__eq__, pairs)]
+        _compare([*compress(sent, selected)], [*compress(received, selected)], in_record, allows_base64)
+
+
+def _compare_instances(sent: list[Any], received: list[Any], in_record: bool, allows_base64: bool) -> None:
+    """Compare two columns, in each of which all values have the same class."""
+    cls: Any = type(sent[0])
+    received_class: Any = type(received[0])
     if is_record(cls):
-        if generic_origin(type(received)) is not generic_origin(cls):
-            raise changed_class_error(cls, type(received))
-        for name, part, declared in UNDECLARED.parts(sent):
-            arrived = getattr(received, name, None)
+        if generic_origin(received_class) is not generic_origin(cls):
+            raise changed_class_error(cls, received_class)
+        for name, declared in UNDECLARED.fields_for(cls).items():
+            parts = [*map(getattr, sent, repeat(name), repeat(_NOT_SET), strict=False)]
+            arrived = [*map(getattr, received, repeat(name), repeat(None), strict=False)]
             if declared.config.get("use_enum_values"):  # pydantic converts neither defaults nor assigned values.
-                part, arrived = _enum_values(part), _enum_values(arrived)
-            check_unchanged(part, arrived, True, allows_base64=allows_base64)
+                parts, arrived = [*map(_enum_values, parts)], [*map(_enum_values, arrived)]
+            _compare(parts, arrived, True, allows_base64)
         if not is_model(cls):
             _check_extra_attributes(sent, received)
-    elif isinstance(sent, dict) and (isinstance(received, dict) or is_record(received.__class__)):
-        if in_record and isinstance(received, dict) and len(received) > len(sent):
-            raise ValueError(_CHANGED_FIELD)
-        for pair in _paired_members(sent, received):
-            check_unchanged(*pair, in_record, allows_base64=allows_base64)
-    elif isinstance(sent, _ARRAY_TYPES) and isinstance(received, _ARRAY_TYPES):
-        if in_record and len(sent) != len(received):
-            raise ValueError(_CHANGED_FIELD)
-        if isinstance(sent, Set) or isinstance(received, Set):
-            sent, received = sorted(sent, key=repr), sorted(received, key=repr)
-        for pair in zip(sent, received, strict=False):
-            check_unchanged(*pair, in_record, allows_base64=allows_base64)
-    elif isinstance(sent, ObjectBase | CRDT | msgspec.Raw):
-        return
-    elif cls is int and type(received) is float:
+    elif issubclass(cls, dict) and (issubclass(received_class, dict) or is_record(received_class)):
+        if issubclass(received_class, dict) and [*map(list, sent)] == [*map(list, received)]:
+            parts, arrived = ([*chain.from_iterable(each.values() for each in side)] for side in (sent, received))
+        else:
+            members = [*chain.from_iterable(map(_paired_members, sent, received, repeat(in_record), strict=False))]
+            parts, arrived = [part for part, _ in members], [part for _, part in members]
+        _compare(parts, arrived, in_record, allows_base64)
+    elif issubclass(cls, _ARRAY_TYPES) and issubclass(received_class, _ARRAY_TYPES):
+        if issubclass(cls, Set) or issubclass(received_class, Set):
+            differs = [*map(ne, sent, received, strict=True)]
+            sent, received = ([sorted(each, key=repr) for each in compress(side, differs)] for side in (sent, received))
+        if [*map(len, sent)] != [*map(len, received)]:
+            if in_record:
+                raise ValueError(_CHANGED_FIELD)
+            pairs = [*zip(sent, received, strict=True)]
+            sent, received = [a[: len(b)] for a, b in pairs], [b[: len(a)] for a, b in pairs]
+        _compare([*chain.from_iterable(sent)], [*chain.from_iterable(received)], in_record, allows_base64)
+    elif not issubclass(cls, ObjectBase | CRDT | msgspec.Raw) and sent[0] is not _NOT_SET:
+        for value, arrived_value in zip(sent, received, strict=True):
+            if value != arrived_value:
+                _check_converted(value, arrived_value, in_record, allows_base64)
+
+
+def _check_converted(sent: Any, received: Any, in_record: bool, allows_base64: bool) -> None:
+    """Raise `ValueError` unless decoding may convert a value to one that does not equal it."""
+    cls: Any = type(sent)
+    if cls is int and type(received) is float:
         check_fits_float(sent)
     elif not allows_base64 and cls is str and isinstance(received, bytes | bytearray) and received != sent.encode():
         raise ValueError("a str would be decoded as base64: pass bytes")
@@ -305,10 +374,12 @@ def _enum_values(value: Any) -> Any:
     return value.value if isinstance(value, enum.Enum) else value
 
 
-def _paired_members(sent: dict[Any, Any], received: Any) -> Iterator[tuple[Any, Any]]:
+def _paired_members(sent: dict[Any, Any], received: Any, in_record: bool) -> Iterator[tuple[Any, Any]]:
     """Pair the values of a dict with those of the dict or record that it became. Raises `ValueError` if one is lost."""
     cls: Any = type(received)
     if isinstance(received, dict):
+        if in_record and len(received) > len(sent):
+            raise ValueError(_CHANGED_FIELD)
         if len(received) < len(sent):
             raise ValueError("a dict would lose some of its keys")
         for (key, item), position in zip(sent.items(), received, strict=False):
@@ -324,24 +395,28 @@ def _paired_members(sent: dict[Any, Any], received: Any) -> Iterator[tuple[Any, 
                 raise ValueError(f"{cls.__name__} has no field `{key}`")
 
 
-def _may_hide_changes(value: Any) -> bool:
-    """Return whether a value may be or contain a record, whose `==` can skip fields and other attributes."""
-    if isinstance(value, list | tuple | dict) and not isinstance(value, enum.Enum):
-        return not EXACT_TYPES.issuperset(map(type, value.values() if isinstance(value, dict) else value))
-    cls: Any = type(value)
-    return is_record(cls)
+def _may_hide_changes(values: list[Any], classes: set[Any]) -> bool:
+    """Return whether a column may have or contain a record, whose `==` can skip fields and other attributes."""
+    if classes in ({list}, {dict}):
+        items = chain.from_iterable(map(dict.values, values) if dict in classes else values)
+        return not EXACT_TYPES.issuperset(map(type, items))
+    return any(is_record(cls) or issubclass(cls, _NESTING_TYPES) for cls in classes)
 
 
-def _check_extra_attributes(sent: Any, received: Any) -> None:
+def _check_extra_attributes(sent: list[Any], received: list[Any]) -> None:
     """Raise `ValueError` if a record has an attribute besides its fields that the receiver does not derive again."""
-    cls = type(sent)
-    for name in sorted(getattr(sent, "__dict__", {}).keys() - getattr(cls, "__dataclass_fields__", {}).keys()):
+    cls = type(sent[0])
+    attributes = [*map(getattr, sent, repeat("__dict__"), repeat(()), strict=False)]
+    for name in sorted(set().union(*attributes) - getattr(cls, "__dataclass_fields__", {}).keys()):
         if name.startswith("__") or isinstance(getattr(cls, name, None), cached_property):
             continue
-        value, derived = getattr(sent, name), getattr(received, name, msgspec.UNSET)
-        is_comparable = isinstance(value, enum.Enum) or value.__class__.__eq__ is not object.__eq__  # a lock is not
-        if value != derived if is_comparable else type(value) is not type(derived):
-            raise ValueError(f"{cls.__name__}.{name} is not a field, so it would be lost: give it a type annotation")
+        for record, arrived in compress(zip(sent, received, strict=True), [name in each for each in attributes]):
+            value, derived = getattr(record, name), getattr(arrived, name, msgspec.UNSET)
+            is_comparable = isinstance(value, enum.Enum) or value.__class__.__eq__ is not object.__eq__  # a lock is not
+            if value != derived if is_comparable else type(value) is not type(derived):
+                raise ValueError(
+                    f"{cls.__name__}.{name} is not a field, so it would be lost: give it a type annotation"
+                )
 
 
 _CHANGED_FIELD: Final = (
