@@ -5,13 +5,16 @@ from __future__ import annotations
 import copy
 import pickle
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 import pytest
 
 import quorate
 from quorate import crdt
+from quorate.objects.model.read_only import make_read_only
 
 
 @dataclass(eq=False)
@@ -110,3 +113,59 @@ def test_copy_of_an_eventual_object_refuses_changes(objects: quorate.Objects) ->
             likes.count.increment()
         assert likes.total() == 1
     assert Likes().add().total() == 1
+
+
+class Basket(quorate.Object):
+    nights: list[Night] = []  # noqa: RUF012
+
+    def total(self) -> int:
+        total = 0
+        for night in self.nights:
+            total += night.cents
+        return total
+
+    def checked_total(self) -> int:
+        try:
+            return self.total()
+        except TypeError:
+            return 0
+
+    def visit(self, callback: Any = None) -> int:
+        return len([*map(callback or repr, self.nights)])
+
+    def spoil(self, pause: Any) -> int:
+        self.nights[0].cents += 100
+        return int(pause())
+
+
+def test_method_that_only_reads_does_not_duplicate_the_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    basket = make_read_only(Basket(nights=[Night(1), Night(2)]))
+    assert basket.checked_total() == 3
+    monkeypatch.delattr(copy, "deepcopy")
+    assert (basket.total(), basket.checked_total()) == (3, 3)
+
+
+def test_method_sees_direct_changes_to_the_copy() -> None:
+    basket = make_read_only(Basket(nights=[Night(1), Night(2)]))
+    assert (basket.total(), basket.checked_total()) == (3, 3)
+    basket.nights[1].cents = 5
+    assert (basket.total(), basket.checked_total()) == (6, 6)
+
+
+def test_change_by_a_callback_is_refused_after_a_call_that_only_read() -> None:
+    basket = make_read_only(Basket(nights=[Night(1)]))
+    assert basket.visit() == 1
+    with pytest.raises(quorate.InvalidCommand, match="read-only"):
+        basket.visit(lambda night: setattr(night, "cents", 7))
+    assert basket.checked_total() == basket.nights[0].cents == 1
+
+
+def test_other_thread_never_sees_a_refused_change() -> None:
+    basket, seen = make_read_only(Basket(nights=[Night(1)])), []
+
+    def look() -> None:
+        seen.extend([basket.nights[0].cents, basket.total(), basket.checked_total()])
+
+    with ThreadPoolExecutor(1) as pool, pytest.raises(quorate.InvalidCommand, match="read-only"):
+        basket.spoil(lambda: pool.submit(look).result() or 0)
+    assert seen == [1, 1, 1]

@@ -3,7 +3,7 @@
 These modules require `is_tested_interpreter`:
 
 - `quorate.client.concurrency.handoff` reads opcodes and reference counts. Otherwise, `__exit__` is an ordinary method.
-- `quorate.objects.worker.executor` reads reference counts. Otherwise, every call gets a newly decoded instance.
+- `quorate.objects.worker.executor` uses reference counts. Otherwise, every call gets a newly decoded instance.
 - `quorate.node.host.gc_tuning` schedules the collector's generations. Otherwise, the default collector runs.
 
 These require only `has_tested_stdlib`:

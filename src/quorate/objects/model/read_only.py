@@ -1,8 +1,8 @@
 """Makes the copies of objects in reads, results and arguments read-only, because a change would never be stored.
 
-Only running a method shows whether it changes its object. A method of a copy therefore runs on a duplicate, which is
-checked for changes afterwards. Assignments, changes to CRDTs and `later` are refused at once. So is a public method
-without a result: it is called for its effect, even if it would change nothing on a stale copy.
+A method whose code evidently only reads runs on the copy. Any other runs on a duplicate, which no other thread sees,
+and which is checked for changes afterwards. Assignments, changes to CRDTs and `later` are refused at once. So is a
+public method without a result: it is called for its effect, even if it would change nothing on a stale copy.
 
 A copy is an instance of the user's own class, so that `type`, `vars` and `pickle` work as usual. The hooks that
 protect it are installed when a process creates its first copy. Most workers create none, and so stay fast.
@@ -11,24 +11,26 @@ protect it are installed when a process creates its first copy. Most workers cre
 from __future__ import annotations
 
 import copy
-import dataclasses
 import functools
 import inspect
 from collections.abc import Callable
+from contextvars import ContextVar
 from types import MethodType
 from typing import Any, Final, TypeVar, cast
 
-import msgspec
-
-from quorate.crdt.datatypes import CRDT
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import IN_OBJECT_CODE, OWNER_ATTR, ObjectBase
-from quorate.values.models import is_model
+from quorate.objects.model.read_analysis import method_only_reads
+from quorate.objects.model.references import inspect_state
+from quorate.objects.model.savepoint import SCALAR_TYPES
+from quorate.values.declared_types import UNDECLARED, is_container, is_record
 from quorate.values.schema import wraps_with_hints
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 
 _GUARD_ATTR: Final = "_quorate_guard"
+_READ_COPY: Final[ContextVar[ObjectBase | None]] = ContextVar("quorate_read_copy", default=None)
+"""The copy on which a method that only reads is running. The methods that it calls need no checks."""
 
 
 class _Guard:
@@ -43,13 +45,18 @@ class _Guard:
         """While a method runs on a duplicate, the arguments of the equivalent `Objects.call`."""
         self.has_refused = False
         """Checked after the method, because it can catch the error."""
+        self.only_reads: dict[Callable[..., Any], bool] = {}
+        """The result of `method_only_reads` for each method that was called with scalar arguments."""
+        self.state_classes: frozenset[type] = frozenset()
+        self.spares: list[tuple[list[Any], ObjectBase, list[Any]]] = []
+        """Duplicates that can be used again, each between the `_snapshot` of its original and its own."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Guard, (self._class_name, self._key, self._is_argument)  # Another process needs the hooks too.
 
-    def refusal(self) -> InvalidCommand:
+    def refusal(self, call: str = "") -> InvalidCommand:
         self.has_refused = True
-        call = self.call or f"{self._class_name}.<method>, {self._key!r}, ..."
+        call = call or self.call or f"{self._class_name}.<method>, {self._key!r}, ..."
         advice = f"use objects.call({call})"
         if self._is_argument:
             advice = f"pass its key, and use `await t.get({self._class_name}, key)` in a transaction"
@@ -86,7 +93,7 @@ def _get_attribute(instance: ObjectBase, name: str) -> Any:
     value = super(ObjectBase, instance).__getattribute__(name)
     if type(value) is MethodType and hasattr(value, OWNER_ATTR):
         guard = getattr(instance, _GUARD_ATTR, None)
-        if guard is not None and not guard.call:
+        if guard is not None and not guard.call and _READ_COPY.get() is not instance:
             return MethodType(_refusing_changes(value.__func__), instance)
     return value
 
@@ -109,44 +116,58 @@ def _refusing_changes(method: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps_with_hints(method)
     def run(instance: ObjectBase, /, *args: Any, **kwargs: Any) -> Any:
-        duplicate = copy.deepcopy(instance)
-        guard: _Guard = getattr(duplicate, _GUARD_ATTR)
-        arguments = ", ..." if args or kwargs else ""
-        guard.call = f"{type(instance).__name__}.{method.__name__}, {instance._quorate_key!r}{arguments}"
+        guard: _Guard = getattr(instance, _GUARD_ATTR)
+        arguments = (*args, *kwargs.values())
+        call = f"{type(instance).__name__}.{method.__name__}, {instance._quorate_key!r}{', ...' if arguments else ''}"
         if declared in (None, "None"):
-            raise guard.refusal()
-        fields = {**vars(duplicate)}
-        before, previous = _snapshot(fields), IN_OBJECT_CODE.set(True)
-        try:
-            result = method(duplicate, *args, **kwargs)
-            if result is None and declared is inspect.Signature.empty:
-                raise guard.refusal()
-            return result
-        finally:
-            IN_OBJECT_CODE.reset(previous)
-            if guard.has_refused or before != _snapshot({name: vars(duplicate).get(name) for name in fields}):
-                raise guard.refusal() from None
-            guard.call = ""  # The method may have returned `self`.
+            raise guard.refusal(call)
+        verdicts = guard.only_reads if SCALAR_TYPES.issuperset(map(type, arguments)) else {}
+        if method not in verdicts:
+            guard.state_classes = guard.state_classes or inspect_state(instance).classes
+            verdicts[method] = method_only_reads(method, instance, guard.state_classes, arguments)
+        with IN_OBJECT_CODE.set(True):
+            if verdicts[method]:
+                with _READ_COPY.set(instance):
+                    result = method(instance, *args, **kwargs)
+            else:
+                result = _run_on_duplicate(method, instance, args, kwargs, call)
+        if result is None and declared is inspect.Signature.empty:
+            raise guard.refusal(call)
+        return result
 
     return run
 
 
-def _snapshot(value: Any) -> Any:
-    """Return the content of a value, for a comparison that depends on no user-defined `__eq__` or serializer."""
-    if isinstance(value, CRDT):
-        return None  # Its store refuses changes.
-    if isinstance(value, dict):
-        return [(key, _snapshot(item)) for key, item in value.items()]
-    if isinstance(value, list | tuple):
-        return [*map(_snapshot, value)]
-    if isinstance(value, set | bytearray):
-        return value.copy()
-    if isinstance(value, msgspec.Struct):
-        fields: Any = msgspec.structs.astuple(value)
-    elif is_model(type(value)):
-        fields = [*map(vars(value).get, type(value).model_fields), value.model_extra]
-    elif dataclasses.is_dataclass(value):
-        fields = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
-    else:
-        return value
-    return type(value), _snapshot(fields)
+def _run_on_duplicate(
+    method: Callable[..., Any], instance: ObjectBase, args: tuple[Any, ...], kwargs: dict[str, Any], call: str
+) -> Any:
+    spares, original = getattr(instance, _GUARD_ATTR).spares, _snapshot(instance)
+    try:
+        source, duplicate, before = spares.pop()
+    except IndexError:  # Another thread may have taken the last one.
+        source = None
+    if source != original:
+        before = _snapshot(duplicate := copy.deepcopy(instance))
+    guard: _Guard = getattr(duplicate, _GUARD_ATTR)
+    guard.call = call
+    try:
+        result = method(duplicate, *args, **kwargs)
+    finally:
+        if guard.has_refused or before != _snapshot(duplicate):
+            raise guard.refusal() from None
+        guard.call = ""  # The method may have returned `self`.
+    if SCALAR_TYPES.issuperset(map(type, (result, *args, *kwargs.values()))):  # The caller holds no part of it.
+        spares.append((original, duplicate, before))
+    return result
+
+
+def _snapshot(instance: ObjectBase) -> list[Any]:
+    """Return the content of a state, for a comparison that depends on no `__eq__` or serializer of a record."""
+    values = () if instance._quorate_is_eventual else vars(instance).values()  # The store of a CRDT refuses changes.
+    return [_describe_column(column, cls) for value in values for column, cls, _ in UNDECLARED.walk_columns(value)]
+
+
+def _describe_column(column: list[Any], cls: Any) -> tuple[Any, list[Any]]:
+    if cls is None or is_record(cls):
+        return cls, [*map(type, column)]
+    return cls, [*map(len, column)] if is_container(cls) else column

@@ -3,7 +3,7 @@
 A `Savepoint` costs time in proportion to the state, so taking one for each call would make a loop over a helper method
 quadratic. Calls are therefore only counted. If one fails and the request continues, the result is discarded, and the
 request runs again with a savepoint for that call. This is safe because methods and transactions may run several times.
-A call that has evidently only read before it failed needs neither, see `failure_analysis`.
+A call that has evidently only read before it failed needs neither, see `read_analysis`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from types import FunctionType
 from typing import Any, Final
 
 from quorate.objects.model.base import ObjectBase
-from quorate.objects.model.failure_analysis import has_only_read
+from quorate.objects.model.read_analysis import has_only_read
 from quorate.objects.model.read_only import is_read_only
 from quorate.objects.model.savepoint import SCALAR_TYPES, Savepoint
 from quorate.values.schema import wraps_with_hints

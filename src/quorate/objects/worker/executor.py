@@ -10,8 +10,8 @@ eventually consistent object at any time, so every batch carries its state, and 
 unchanged chunks of a large one. A failed call to such an object is undone with the journal of its `EntryStore`.
 A request that has caught the exception of a method may have to run again, as `model.undo` explains.
 
-Reference counts reveal whether a method kept a reference to its object. On an untested interpreter, the executor
-assumes that every method did, and gives each call a fresh instance.
+Reference counts reveal whether a method kept a reference to its object, or to a part of its state. On an untested
+interpreter, the executor assumes that every method did, and gives each call a fresh instance.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Mapping, Sequence
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
@@ -70,6 +71,8 @@ from quorate.objects.model.errors import (
 from quorate.objects.model.eventual_object import EventualObject, EventualType
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
+from quorate.objects.model.read_analysis import method_only_reads
+from quorate.objects.model.references import inspect_state
 from quorate.objects.model.reflection import (
     NewerSchema,
     ObjectType,
@@ -136,6 +139,8 @@ MAX_CACHED_BYTES: Final = 8 << 20
 """The maximum total size of their encoded states. Many small dicts take fifty times as much memory once decoded."""
 MEMORY_PER_CACHED_BYTE: Final = 128
 """With this much of the worker's memory limit for each encoded byte, the cache uses less than half of the limit."""
+MIN_ANALYZED_BYTES: Final = 2048
+"""Encoding a smaller state to find its changes is faster than `method_only_reads`."""
 MEMORY_RESERVE_BYTES: Final = 4 << 20
 """Freed to report a `MemoryError`, because formatting a traceback imports modules. Its pages are never touched."""
 
@@ -172,7 +177,16 @@ class _FailureNotUndone(Exception):
 class _CachedObject:
     """A replicated object that a worker keeps decoded between calls, together with its encoded state."""
 
-    __slots__ = ("cache_tag", "formats", "has_lost_unset", "instance", "is_pristine", "state")
+    __slots__ = (
+        "cache_tag",
+        "classes",
+        "formats",
+        "has_lost_unset",
+        "instance",
+        "is_pristine",
+        "may_be_shared",
+        "state",
+    )
 
     def __init__(self, instance: Object, state: bytes, formats: StateFormats, is_pristine: bool) -> None:
         self.instance = instance
@@ -180,7 +194,11 @@ class _CachedObject:
         self.formats = formats
         self.cache_tag = 0
         self.is_pristine = is_pristine
-        """Whether the instance was decoded from `state`, and no method has run on it since."""
+        """Whether the instance was decoded from `state`, and no method that may write has run on it since."""
+        self.may_be_shared = not is_pristine
+        """Whether user code may have kept a part of the instance since the last `settle`."""
+        self.classes: frozenset[type] | None = None
+        """The classes in `state`, if it is large and has not changed since the last `settle`."""
         self.has_lost_unset = False
         """Whether a model in the instance has unset fields, of which a worker that decodes `state` would not know."""
 
@@ -202,17 +220,30 @@ class _CachedObject:
     def decode_again(self, object_type: ObjectType[Any]) -> None:
         """Replace the instance with the one that any other worker would decode from `state`."""
         self.instance = object_type.decode_state(self.instance._quorate_key, 0, self.state, self.formats)
-        self.is_pristine, self.has_lost_unset = True, False
+        self.is_pristine, self.has_lost_unset, self.may_be_shared = True, False, False
 
-    def is_unchanged(self, object_type: ObjectType[Any]) -> bool:
-        """Return whether the instance still matches `state`.
+    def settle(self, object_type: ObjectType[Any]) -> None:
+        """Prepare the instance for the cache, where it must keep matching `state`.
 
-        A field may hold a list that a global or another object also holds, so other calls can change it.
+        A field may hold a list that a global or another object also holds, so that other calls could change it.
         """
-        try:
-            return object_type.encode_state(self.instance, None, self.formats) == self.state
-        except TooLarge, SerializationError, NewerSchema:
+        is_large = len(self.state) >= MIN_ANALYZED_BYTES
+        if (self.may_be_shared and object_type.has_mutable_fields) or (is_large and self.classes is None):
+            classes, is_shared = inspect_state(self.instance)
+            self.classes = classes if is_large else None
+            if is_shared and self.may_be_shared:
+                self.decode_again(object_type)
+        self.may_be_shared = False
+
+    def only_reads(self, method: RemoteFunction, arguments: Iterable[Any], error: BaseException | None = None) -> bool:
+        """Return True only if a call cannot change the instance, or has not done so before it raised `error`."""
+        if self.classes is None:
             return False
+        run: Any = method.run
+        first = None if error is None else error.__traceback__
+        entry = first.tb_next if first else None
+        offset = entry.tb_lasti if entry and entry.tb_frame.f_code is run.__wrapped__.__code__ else sys.maxsize
+        return method_only_reads(run, self.instance, self.classes, arguments, offset)
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,7 +274,7 @@ class UserCodeExecutor:
         self._environment = environment
         self._send_to_node = send
         self._can_count_references = is_tested_interpreter()
-        self._cache: dict[ObjectName, _CachedObject | _CachedEntries] = {}
+        self._cache: OrderedDict[ObjectName, _CachedObject | _CachedEntries] = OrderedDict()
         self._cache_bytes = 0
         self._last_cache_tag = environment.random_bits(62)
         """Starts at a random value, so that the tags of different worker processes do not collide."""
@@ -300,7 +331,7 @@ class UserCodeExecutor:
             stranded = [SchemaPart(*part) for part in message.stranded]
             registered = [*map(parse_schema, message.schemas)]
             self._history = SchemaHistory(self._code.schema, registered, retired, stranded, message.number)
-            self._cache, self._cache_bytes = {}, 0  # the cached states may be encoded differently from now on
+            self._cache, self._cache_bytes = OrderedDict(), 0  # the states may be encoded differently from now on
         elif message.work_id in self._running:
             assert isinstance(message, CancelWork)
             self._running.pop(message.work_id).cancel()
@@ -387,6 +418,7 @@ class UserCodeExecutor:
             if cached is None:
                 return BatchResult(batch.work_id, (), needs_state=True)
             results = self._run_batch(object_type, batch, cached)
+            cached.settle(object_type)
         except (NewerSchema, SchemaMismatchError, ObjectError, TooLarge, SerializationError) as error:
             self._report_error(error, f"loading {object_type.cls.__name__} {batch.target.key!r}")
             failure = _fail_batch(batch, problem_from_exception(error, object_type.cls.__name__))
@@ -450,8 +482,6 @@ class UserCodeExecutor:
         if batch.state is None and batch.revision:
             if not isinstance(cached, _CachedObject) or cached.cache_tag != batch.cache_tag:
                 return None
-            if object_type.has_mutable_fields and not cached.is_pristine and not cached.is_unchanged(object_type):
-                cached.decode_again(object_type)
             return cached
         formats = self._history.formats(object_type)
         if batch.state is not None:
@@ -473,8 +503,7 @@ class UserCodeExecutor:
         self._cache[target] = cached
         self._cache_bytes += cached.cost_bytes()
         while len(self._cache) > MAX_CACHED_OBJECTS or self._cache_bytes > self._environment.max_cached_bytes:
-            oldest = next(iter(self._cache))
-            self._cache_bytes -= self._cache.pop(oldest).cost_bytes()
+            self._cache_bytes -= self._cache.popitem(last=False)[1].cost_bytes()
 
     def _run_read(self, object_type: ObjectType[Any], cached: _CachedObject, read: WorkerOperation) -> CallResult:
         if isinstance(read, ReadIndexEntries):
@@ -499,7 +528,9 @@ class UserCodeExecutor:
             return CallResult(problem=decoded)
         method, args, kwargs, omitted = decoded
         cached.instance._quorate_revision = revision
-        cached.is_pristine = False
+        arguments, flags = (*args, *kwargs.values()), (cached.is_pristine, cached.may_be_shared)
+        if not (only_reads := cached.only_reads(method, arguments)):
+            cached.is_pristine, cached.may_be_shared = False, True
         plan = plan or UndoPlan(self._failing_calls.get(method, _NO_CALLS))
         plan.root = cached.instance
         thread_count = threading.active_count()
@@ -514,7 +545,7 @@ class UserCodeExecutor:
             )
             if plan.failures and plan.has_failed_changes():
                 raise _FailureNotUndone
-            state = cached.encode(object_type)
+            state = cached.state if only_reads else cached.encode(object_type)
             if object_type.constraints.fields and state != cached.state:
                 object_type.check_changes(cached.instance, cached.state, cached.formats)
             pending = take_pending_tasks(cached.instance)
@@ -535,18 +566,21 @@ class UserCodeExecutor:
             can_free_memory = isinstance(error, MemoryError) and bool(self._cache)
             if not can_free_memory:
                 self._report_error(error, f"{label} of {target.key!r}")
-            cached.decode_again(object_type)
+            if cached.only_reads(method, arguments, error):
+                cached.is_pristine, cached.may_be_shared = flags
+            else:
+                cached.decode_again(object_type)
             if can_free_memory:
                 # The cached instances of other objects may have used up the memory, so drop them and retry.
                 traceback.clear_frames(error.__traceback__)
-                self._cache, self._cache_bytes = {}, 0
+                self._cache, self._cache_bytes = OrderedDict(), 0
                 return self._run_call(object_type, target, cached, call, revision)
             return CallResult(problem=problem_from_exception(error, label))
         finally:
             UNDO_PLAN.reset(previous_plan)
             CALLER.reset(previous_caller)
-        has_changed = state != cached.state
-        cached.state = state
+        if has_changed := state != cached.state:
+            cached.state, cached.classes = state, None
         if (
             reference_count is None
             or cached.has_lost_unset
@@ -652,7 +686,7 @@ class UserCodeExecutor:
                 return self._run_eventual_call(object_type, key, store, call, next_plan)
             if isinstance(error, MemoryError) and self._cache:  # as in `_run_call`
                 traceback.clear_frames(error.__traceback__)
-                self._cache, self._cache_bytes = {}, 0
+                self._cache, self._cache_bytes = OrderedDict(), 0
                 store.roll_back()
                 return self._run_eventual_call(object_type, key, store, call)
             label = f"{object_type.cls.__name__}.{call.method}"
