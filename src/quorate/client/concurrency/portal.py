@@ -110,6 +110,8 @@ class _PortalThreadState:
         self.is_cleaning_up = False
         """Whether the current call is a cleanup, which must run even if a guard is lost."""
         self.call: _BlockingCall[Any] | None = None
+        self.is_outside_loop = False
+        """Set by the first call, which the loop's own thread cannot make. Cheaper than `Portal.is_loop_thread`."""
 
     def lost_error(self) -> LockLost | None:
         """Return the error of the first lost guard, or `None` if none is lost or a cleanup is running."""
@@ -128,9 +130,10 @@ class _PortalThreadLocal:
     @property
     def thread(self) -> _PortalThreadState:
         try:
-            return cast(_PortalThreadState, self._local.thread)
+            state: _PortalThreadState = self._local.thread
         except AttributeError:
-            return cast(_PortalThreadState, vars(self._local).setdefault("thread", _PortalThreadState()))
+            state = vars(self._local).setdefault("thread", _PortalThreadState())
+        return state
 
 
 class Portal:
@@ -191,7 +194,7 @@ class Portal:
         `look_up` runs in the caller's thread, concurrently with the loop. A call that `run` would refuse skips it.
         """
         caller = self._callers.thread
-        is_refused = self._closed or not self.is_current_process or self.is_loop_thread
+        is_refused = self._closed or self.pid != os.getpid() or (not caller.is_outside_loop and self.is_loop_thread)
         if is_refused or (caller.guards and caller.lost_error()) or (result := look_up()) is ABSENT:
             return self.run(fetch(), is_write=is_write)
         return result
@@ -219,7 +222,7 @@ class Portal:
         self._check_not_forked()
         with self._lock:  # `close` either runs first and is detected here, or runs later and cancels the call
             loop = self._ensure_loop()
-            call.is_submitted = True
+            call.is_submitted = caller.is_outside_loop = True
             # Copy the caller's context, so that its trace continues in the loop's thread.
             context = contextvars.copy_context()
             context.run(CALLING_THREAD.set, threading.current_thread())

@@ -55,10 +55,9 @@ class SyncWrapper(Generic[A_co]):
 
         Read it before `_wrapped`: in a forked child and in a test it recreates both, unless `_survives_fork` is false.
         """
-        redirection = self._redirection and self._redirection.resolve()
-        place = os.getpid(), redirection
-        if place != (self._portal.pid, self._portal.redirection) and self._survives_fork:
-            if place not in self._copies:
+        redirection, pid = self._redirection and self._redirection.resolve(), os.getpid()
+        if (pid != self._portal.pid or redirection is not self._portal.redirection) and self._survives_fork:
+            if (place := (pid, redirection)) not in self._copies:
                 # If two threads race here, `setdefault` gives both of them the same pair.
                 self._copies.setdefault(place, self._recreate())
                 if redirection is not None and redirection is not self._redirection:

@@ -98,9 +98,12 @@ class AsyncWatch:
         while not self._events:
             await self._receive()
         event = self._events.popleft()
-        self._mod_revision = event.kv.mod_revision
-        entry = None if event.type == Event.DELETE else Entry._from_key_value(event.kv)
-        return Change(decode_key(event.kv.key), entry, event.kv.mod_revision)
+        item = event.kv
+        self._mod_revision = item.mod_revision
+        if event.type == Event.DELETE:
+            return Change(decode_key(item.key), None, self._mod_revision)
+        entry = Entry._from_key_value(item)
+        return Change(entry.key, entry, self._mod_revision)
 
     async def _receive(self) -> None:
         if self._watch is None:

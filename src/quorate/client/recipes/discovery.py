@@ -22,6 +22,8 @@ from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import cached_property
+from random import Random
 from typing import Any, Final, Self
 
 from quorate._stored_names import stored_as
@@ -347,7 +349,11 @@ class AsyncService:
         return self._pick_from(instances) if (instances := self._cached_instances) else ABSENT
 
     def _pick_from(self, instances: list[Instance]) -> Instance:
-        return _copy_instance(instances[self._context.random.randrange(0, len(instances))])
+        return _copy_instance(self._random.choice(instances))
+
+    @cached_property
+    def _random(self) -> Random:
+        return Random(self._context.random.randrange(0, 1 << 64))  # The client's own source makes system calls.
 
     async def changes(self) -> AsyncGenerator[list[Instance]]:
         """Iterate over the states of the service, starting with the current one.
