@@ -111,8 +111,8 @@ MUTANTS: Final = (
         (
             Change(
                 _CONSUL_KV,
-                'not self._acl.can_read("key", key)',
-                'not any(self._acl.can_read("key", name) for name in (self._request.tail, key))',
+                'not acl.can_read("key", first.decode())',
+                'not any(acl.can_read("key", name) for name in (request.tail, first.decode()))',
             ),
         ),
         check=f"{_CONSUL_TESTS}::test_listing_has_only_the_readable_keys",

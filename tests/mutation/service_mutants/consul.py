@@ -112,7 +112,7 @@ MUTANTS: Final = (
     _mutant(
         "prefix_index_ignores_deletions",
         "Blocking queries: the index of a prefix does not cover its tombstones",
-        Change(_KV_API, "self._index = max(self._index, deleted_index)", "pass"),
+        Change(_KV_API, "for prefix in reversed(prefixes):", "for prefix in prefixes[:1]:"),
         check=("missed change", "index order"),
     ),
     _mutant(

@@ -6,7 +6,7 @@ An insertion moves the keys of at most one chunk, and a range is counted by addi
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
@@ -20,18 +20,22 @@ _REBUILD_THRESHOLD: Final = 16
 class SortedKeys:
     """A sorted set of byte-string keys that supports range scans, range counts and copy-on-write snapshots.
 
-    Ranges are half-open, `[start, end)`. An `end` of `None` means that there is no upper bound.
+    Ranges are half-open, `[start, end)`. An `end` of `None` means that there is no upper bound. `max_value` needs
+    `value_of`, which returns a non-negative number for each key in the set.
     """
 
-    __slots__ = ("_chunks", "_count", "_is_shared", "_lower_bounds")
+    __slots__ = ("_ceilings", "_chunks", "_count", "_is_shared", "_lower_bounds", "_value_of")
 
-    def __init__(self) -> None:
+    def __init__(self, value_of: Callable[[bytes], int] | None = None) -> None:
+        self._value_of = value_of
+        self._ceilings = [0]
+        """For each chunk, a number that is at least the value of each of its keys."""
         self._chunks: list[list[bytes]] = [[]]
         self._lower_bounds = [b""]
         """For each chunk, a key that is at most its smallest key and greater than all keys of the earlier chunks."""
         self._count = 0
         self._is_shared = [False]
-        """For each chunk, whether a reader of `snapshot_range` may still refer to it."""
+        """For each chunk, whether a `copy` or a reader of `snapshot_range` may still refer to it."""
 
     def __len__(self) -> int:
         return self._count
@@ -39,6 +43,14 @@ class SortedKeys:
     def __iter__(self) -> Iterator[bytes]:
         for chunk in self._chunks:
             yield from chunk
+
+    def copy(self) -> SortedKeys:
+        """Return a set with the same keys, without their values. The two share their chunks until they change them."""
+        self._is_shared = [True] * len(self._chunks)
+        other = SortedKeys()
+        other._chunks, other._lower_bounds, other._count = self._chunks.copy(), self._lower_bounds.copy(), self._count
+        other._is_shared, other._ceilings = self._is_shared.copy(), [0] * len(self._chunks)
+        return other
 
     def _writable_chunk(self, chunk_index: int) -> list[bytes]:
         """Return a chunk that may be modified. If it is shared with a reader, replace it with a copy first."""
@@ -48,18 +60,26 @@ class SortedKeys:
             self._chunks[chunk_index] = chunk = chunk.copy()
         return chunk
 
-    def add(self, key: bytes) -> None:
+    def add(self, key: bytes, value: int = 0) -> None:
         """Add a key, which must not be in the set."""
         chunk_index = bisect_right(self._lower_bounds, key) - 1
         chunk = self._writable_chunk(chunk_index)
         insort(chunk, key)
         self._count += 1
+        if value > self._ceilings[chunk_index]:
+            self._ceilings[chunk_index] = value
         if len(chunk) > _MAX_CHUNK_KEYS:
-            upper = chunk[_MAX_CHUNK_KEYS // 2 :]
-            self._chunks[chunk_index] = chunk[: _MAX_CHUNK_KEYS // 2]
-            self._chunks.insert(chunk_index + 1, upper)
-            self._lower_bounds.insert(chunk_index + 1, upper[0])
-            self._is_shared.insert(chunk_index + 1, False)
+            self._split(chunk_index)
+
+    def _split(self, chunk_index: int) -> None:
+        """Replace a chunk with chunks that are half full. The last one also takes the remainder."""
+        chunk, size = self._chunks[chunk_index], _MAX_CHUNK_KEYS // 2
+        chunks = [chunk[offset : offset + size] for offset in range(0, len(chunk) - size + 1, size)]
+        chunks[-1] += chunk[len(chunks) * size :]
+        self._chunks[chunk_index : chunk_index + 1] = chunks
+        self._lower_bounds[chunk_index + 1 : chunk_index + 1] = [upper[0] for upper in chunks[1:]]
+        self._is_shared[chunk_index : chunk_index + 1] = [False] * len(chunks)
+        self._ceilings[chunk_index : chunk_index + 1] = [self._max_value_of(each) for each in chunks]
 
     def remove(self, key: bytes) -> None:
         """Remove a key, which must be in the set."""
@@ -85,11 +105,9 @@ class SortedKeys:
                 chunk += keys[start:stop]
                 chunk.sort()
             if len(chunk) > _MAX_CHUNK_KEYS:
-                size = _MAX_CHUNK_KEYS // 2
-                chunks = [chunk[offset : offset + size] for offset in range(0, len(chunk), size)]
-                self._chunks[chunk_index : chunk_index + 1] = chunks
-                self._lower_bounds[chunk_index + 1 : chunk_index + 1] = [upper[0] for upper in chunks[1:]]
-                self._is_shared[chunk_index : chunk_index + 1] = [False] * len(chunks)
+                self._split(chunk_index)
+            elif self._value_of is not None:
+                self.on_value_change(keys[start], self._max_value_of(keys[start:stop]))
             start = stop
         self._count += len(keys)
 
@@ -114,7 +132,7 @@ class SortedKeys:
                 chunk[:] = remaining
             start = stop
             if not chunk and len(self._chunks) > 1:
-                del self._chunks[chunk_index], self._is_shared[chunk_index]
+                del self._chunks[chunk_index], self._is_shared[chunk_index], self._ceilings[chunk_index]
                 # The previous chunk takes over the key range, or the next chunk if this was the first.
                 del self._lower_bounds[max(chunk_index, 1)]
             elif len(chunk) < _MERGE_THRESHOLD and len(self._chunks) > 1:
@@ -134,7 +152,27 @@ class SortedKeys:
         if len(first) + len(second) <= _MAX_CHUNK_KEYS // 2:
             self._chunks[chunk_index : chunk_index + 2] = [first + second]
             self._is_shared[chunk_index : chunk_index + 2] = [False]
+            self._ceilings[chunk_index : chunk_index + 2] = [max(self._ceilings[chunk_index : chunk_index + 2])]
             del self._lower_bounds[chunk_index + 1]
+
+    def on_value_change(self, key: bytes, value: int) -> None:
+        """Record the new value of a key in the set."""
+        chunk_index = bisect_right(self._lower_bounds, key) - 1
+        self._ceilings[chunk_index] = max(self._ceilings[chunk_index], value)
+
+    def max_value(self, start: bytes, end: bytes | None, best: int) -> int:
+        """Return the maximum of `best` and the values in the range. This usually reads one to three chunks."""
+        first, offset = self._locate(start)
+        last, stop = self._locate_end(end)
+        for index in sorted(range(first, last + 1), key=self._ceilings.__getitem__, reverse=True):
+            if self._ceilings[index] <= best:
+                break
+            keys = self._chunks[index][offset if index == first else 0 : stop if index == last else None]
+            best = max(best, self._max_value_of(keys))
+        return best
+
+    def _max_value_of(self, keys: list[bytes]) -> int:
+        return 0 if self._value_of is None else max(map(self._value_of, keys), default=0)
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """Return the number of keys in the range."""
@@ -167,6 +205,13 @@ class SortedKeys:
             remaining = limit - len(keys)
             keys += chunk[: min(stop, remaining)] if chunk_index == last else chunk[:remaining]
         return keys
+
+    def with_prefix(self, prefix: bytes) -> list[bytes]:
+        """Return the keys that consist of `prefix` and UTF-8 text, which never contains the byte 0xFF."""
+        index, offset = self._locate(prefix)
+        chunk, end = self._chunks[index], prefix + b"\xff"
+        stop = bisect_left(chunk, end, offset)
+        return chunk[offset:stop] if stop < len(chunk) else self.take(prefix, end, self._count)
 
     def iter_range(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterate lazily over the range. The set must not be modified during the iteration."""

@@ -7,7 +7,8 @@ pre-images are written at the end.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final, TypeAlias
 from zlib import crc32
 
@@ -33,12 +34,15 @@ BUCKET_COUNT: Final = 64
 _decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[bytes, tuple[int, bytes]]]).decode
 
 
+def _revision_of(buckets: list[dict[bytes, Row]], key: bytes) -> int:
+    return buckets[crc32(key) % BUCKET_COUNT][key][0]
+
+
 class Table:
     """A sorted in-memory table from keys to revision and data, with copy-on-write snapshots."""
 
     __slots__ = (
         "_buckets",
-        "_keys",
         "_preimages",
         "_snapshot_cursor",
         "chunk_rows",
@@ -46,11 +50,13 @@ class Table:
         "observer",
         "read_bytes",
         "size_bytes",
+        "sorted_keys",
     )
 
     def __init__(self) -> None:
         self._buckets: list[dict[bytes, Row]] = [{} for _ in range(BUCKET_COUNT)]
-        self._keys = SortedKeys()
+        self.sorted_keys = SortedKeys(partial(_revision_of, self._buckets))
+        """The keys, with their revisions as values. Only the table may change them."""
         self._preimages: dict[bytes, Row | None] | None = None
         """The original versions of changed rows, while a snapshot is open. A value of None means that the row did not
         exist.
@@ -69,11 +75,11 @@ class Table:
         """Receives the key, the old data and the new data of each `put` and `delete`. It must not use the table."""
 
     def __len__(self) -> int:
-        return len(self._keys)
+        return len(self.sorted_keys)
 
     def memory_bytes(self) -> int:
         """Return the estimated memory use of the rows, which counts against a storage quota."""
-        return ROW_OVERHEAD_BYTES * len(self._keys) + self.key_bytes + self.size_bytes
+        return ROW_OVERHEAD_BYTES * len(self.sorted_keys) + self.key_bytes + self.size_bytes
 
     def get(self, key: bytes) -> Row | None:
         row = self._buckets[crc32(key) % BUCKET_COUNT].get(key)
@@ -83,32 +89,29 @@ class Table:
 
     def keys(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
         """Return the first `limit` keys in [start, end). If `end` is None, the range has no upper bound."""
-        return self._keys.take(start, end, limit)
+        return self.sorted_keys.take(start, end, limit)
 
     def last_keys(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
         """Return the last `limit` keys in [start, end), in descending order."""
-        return self._keys.take_last(start, end, limit)
+        return self.sorted_keys.take_last(start, end, limit)
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """Return the number of keys in [start, end), without visiting them."""
-        return self._keys.count(start, end)
-
-    def frozen_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
-        """Return the keys in [start, end), as an iterable that later changes do not affect."""
-        return self._keys.snapshot_range(start, end, len(self._keys))
+        return self.sorted_keys.count(start, end)
 
     def put(self, key: bytes, revision: int, data: bytes) -> None:
         bucket = self._buckets[crc32(key) % BUCKET_COUNT]
         old_row = bucket.get(key)
         if self._preimages is not None:
             self._save_preimage(key, old_row)
+        bucket[key] = (revision, data)
         if old_row is None:
-            self._keys.add(key)
+            self.sorted_keys.add(key, revision)
             self.key_bytes += len(key)
         else:
+            self.sorted_keys.on_value_change(key, revision)
             self.size_bytes -= len(old_row[1])
         self.size_bytes += len(data)
-        bucket[key] = (revision, data)
         if self.observer is not None:
             self.observer(key, None if old_row is None else old_row[1], data)
 
@@ -118,7 +121,7 @@ class Table:
         if self._preimages is not None:
             self._save_preimage(key, old_row)
         self.size_bytes -= len(old_row[1])
-        self._keys.remove(key)
+        self.sorted_keys.remove(key)
         self.key_bytes -= len(key)
         if self.observer is not None:
             self.observer(key, old_row[1], None)
@@ -129,7 +132,7 @@ class Table:
             self._buckets[crc32(key) % BUCKET_COUNT][key] = (revision, data)
             self.size_bytes += len(data)
             self.key_bytes += len(key)
-        self._keys.add_all(sorted(key for key, _, _ in rows))
+        self.sorted_keys.add_all(sorted(key for key, _, _ in rows))
 
     def repack(self) -> Iterator[int]:
         """Replace each row with a copy, and yield the work of each step. The table may change in between.
@@ -138,13 +141,13 @@ class Table:
         gaps. With an eighth of 85 MiB of 2 kB rows left, this halves the resident size after `malloc_trim`.
         """
         for start, end in self.ranges():
-            keys = self._keys.take(start, end, CHUNK_ROWS)
+            keys = self.sorted_keys.take(start, end, CHUNK_ROWS)
             rows = [(key, self._buckets[crc32(key) % BUCKET_COUNT].pop(key)) for key in keys]
             copies = _decode_rows(msgspec.msgpack.encode(rows))
-            self._keys.remove_all(keys)
-            self._keys.add_all([key for key, _ in copies])
+            self.sorted_keys.remove_all(keys)
             for key, row in copies:
                 self._buckets[crc32(key) % BUCKET_COUNT][key] = row
+            self.sorted_keys.add_all([key for key, _ in copies])
             yield 4 * len(keys) + 50
         for bucket in self._buckets:
             shrink(bucket)
@@ -170,7 +173,7 @@ class Table:
     def snapshot(self) -> Iterator[Rows]:
         """Yield the rows as they were at `begin_snapshot` in chunks, and then end the snapshot."""
         assert self._preimages is not None
-        while keys := self._keys.take(self._snapshot_cursor, None, self.chunk_rows):
+        while keys := self.sorted_keys.take(self._snapshot_cursor, None, self.chunk_rows):
             chunk: Rows = []
             budget_bytes = CHUNK_BYTES
             for key in keys:
@@ -203,7 +206,7 @@ class Table:
         """Yield [start, end) ranges of similar cost that cover all keys. The table may change between iterations."""
         start = b""
         while True:
-            keys = self._keys.take(start, None, CHUNK_ROWS)
+            keys = self.sorted_keys.take(start, None, CHUNK_ROWS)
             budget_bytes = CHUNK_BYTES
             end = None if len(keys) < CHUNK_ROWS else keys[-1] + b"\0"
             for key in keys:
@@ -218,7 +221,7 @@ class Table:
 
     def checksum(self, start: bytes, end: bytes | None, crc: int) -> int:
         """Return `crc` updated with the rows in [start, end), but with at most the first `2 * CHUNK_ROWS` of them."""
-        for key in self._keys.take(start, end, 2 * CHUNK_ROWS):
+        for key in self.sorted_keys.take(start, end, 2 * CHUNK_ROWS):
             revision, data = self.get(key) or (0, b"")
             crc = crc32(data, crc32(b"%d %d %b" % (revision, len(key), key), crc))
         return crc

@@ -8,6 +8,8 @@ from quorate.services.consul.errors import PermissionDeniedError
 
 Resource: TypeAlias = Literal["key", "session", "node", "service", "agent", "event", "operator", "acl"]
 Access: TypeAlias = Literal["read", "list", "write"]
+END_OF_NAMES: Final = b"\xff"
+"""This sorts after all UTF-8 text."""
 
 
 class Authorizer:
@@ -23,6 +25,10 @@ class Authorizer:
     def allows_prefix(self, resource: Resource, prefix: str, access: Access) -> bool:
         """Return whether the caller has `access` to every name that starts with `prefix`."""
         return True
+
+    def next_change(self, resource: Resource, name: bytes) -> bytes:
+        """Return a UTF-8 name above `name`, below which the rules for `name` apply too. It may be `END_OF_NAMES`."""
+        return END_OF_NAMES
 
     def require(self, resource: Resource, name: str, access: Access) -> None:
         """Raise `PermissionDeniedError` unless `allows` is true."""

@@ -107,6 +107,36 @@ def test_range_snapshot_is_unaffected_by_later_changes(monkeypatch: pytest.Monke
         assert list(actual) == list(expected)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_max_value_and_copies_follow_all_changes(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(sorted_keys, "_MAX_CHUNK_KEYS", 8)
+    monkeypatch.setattr(sorted_keys, "_MERGE_THRESHOLD", 3)
+    rng, values = random.Random(seed), dict[bytes, int]()
+    keys, possible = SortedKeys(values.__getitem__), [b"%03d" % number for number in range(200)]
+    for _ in range(1_000):
+        copy, before = keys.copy(), sorted(values)
+        first = rng.randrange(len(possible))
+        chosen = possible[first : first + rng.choice([1, 1, 3, 30])]
+        present, absent = [key for key in chosen if key in values], [key for key in chosen if key not in values]
+        if (choice := rng.random()) < 0.2:
+            values.update({key: rng.randrange(10_000) for key in absent})
+            keys.add_all(absent)
+        elif choice < 0.5:
+            for key in chosen:
+                values[key] = rng.randrange(10_000)
+                (keys.add if key in absent else keys.on_value_change)(key, values[key])
+        else:
+            for batch in [present] if choice < 0.75 else [[key] for key in present]:
+                keys.remove(batch[0]) if len(batch) == 1 else keys.remove_all(batch)
+            for key in present:
+                del values[key]
+        assert list(copy) == before
+        start, end = rng.choice(possible), rng.choice([None, *possible])
+        in_range = [value for key, value in values.items() if start <= key and (end is None or key < end)]
+        assert keys.max_value(start, end, 50) == max([50, *in_range])
+        assert keys.with_prefix(start[:2]) == sorted(key for key in values if key.startswith(start[:2]))
+
+
 def test_large_range_is_deleted_by_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """The store deletes a large range in one step, so it must not search for each key separately."""
     searches = 0

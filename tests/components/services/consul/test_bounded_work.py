@@ -234,12 +234,12 @@ def test_large_bodies_are_decoded_in_separate_iterations(monkeypatch: pytest.Mon
 
 
 def test_scans_of_one_token_do_not_delay_those_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, build = secured_cluster(node_count=1), kv._Listing.build
+    cluster, build = secured_cluster(node_count=1), kv._list
 
-    def build_forever_if_anonymous(self: Any, rows: Any) -> Any:
-        while not self._request.token:
+    def build_forever_if_anonymous(caller: Any, *arguments: Any) -> Any:
+        while not caller.token:
             yield 1_000
-        return (yield from build(self, rows))
+        return (yield from build(caller, *arguments))
 
     async def list_during_flood() -> Reply:
         flood = [asyncio.create_task(cluster.call("GET", f"/v1/kv/{number}?keys")) for number in range(20)]
@@ -248,7 +248,7 @@ def test_scans_of_one_token_do_not_delay_those_of_another(monkeypatch: pytest.Mo
         return reply
 
     monkeypatch.setattr(kv, "MAX_INLINE_ROWS", -1)
-    monkeypatch.setattr(kv._Listing, "build", build_forever_if_anonymous)
+    monkeypatch.setattr(kv, "_list", build_forever_if_anonymous)
     assert cluster.run(0, list_during_flood()).status == 200
 
 

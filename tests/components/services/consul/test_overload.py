@@ -36,13 +36,13 @@ def start_all(cluster: ConsulCluster, targets: list[str]) -> list[asyncio.Task[R
 def listings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Receives the query string of each listing of keys that is built."""
     calls: list[str] = []
-    build = kv._Listing.build
+    build = kv._list
 
-    def record(listing: Any, rows: Any) -> Any:
-        calls.append(listing._request.http.query)
-        return build(listing, rows)
+    def record(request: Any, *arguments: Any) -> Any:
+        calls.append(request.http.query)
+        return build(request, *arguments)
 
-    monkeypatch.setattr(kv._Listing, "build", record)
+    monkeypatch.setattr(kv, "_list", record)
     return calls
 
 
@@ -64,14 +64,14 @@ def test_identical_woken_queries_share_one_evaluation(key_count: int, listings: 
 
 def test_read_does_not_join_a_scan_that_began_before_a_write(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = cluster_with_keys(LARGE)
-    build, is_paused = kv._Listing.build, True
+    build, is_paused = kv._list, True
 
-    def build_after_pause(listing: Any, rows: Any) -> Any:
+    def build_after_pause(request: Any, *arguments: Any) -> Any:
         while is_paused:
             yield 1_000
-        return (yield from build(listing, rows))
+        return (yield from build(request, *arguments))
 
-    monkeypatch.setattr(kv._Listing, "build", build_after_pause)
+    monkeypatch.setattr(kv, "_list", build_after_pause)
     first, twin = start_all(cluster, ["/v1/kv/a/?keys"] * 2)
     cluster.wait_until(lambda: cluster.frontend(0).backend.component(blocking.BlockingQueries)._views)
     cluster.put("/v1/kv/a/new")

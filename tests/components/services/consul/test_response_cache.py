@@ -12,9 +12,8 @@ import pytest
 
 from quorate.common.runtime.memory import CACHE
 from quorate.services.consul.api.discovery import health
-from quorate.services.consul.api.discovery.json_forms import check_json
+from quorate.services.consul.api.discovery.json_forms import check_json, service_json
 from quorate.services.consul.api.discovery.listing import MAX_INLINE_ITEMS
-from quorate.services.consul.store import catalog_rows
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
 from tests.support.consul_cluster import ConsulCluster
 
@@ -107,10 +106,10 @@ def test_only_changed_instances_are_encoded_again(
     for name in "ab":
         cluster.put("/v1/catalog/register", node | {"Service": {"Service": "web", "ID": name}, "Checks": checks})
     before = cluster.get(HEALTH)
-    monkeypatch.setattr(catalog_rows, "scan_health", scan := Mock(wraps=catalog_rows.scan_health))
+    monkeypatch.setattr(health, "service_json", convert := Mock(wraps=service_json))
     cluster.put(f"/v1/catalog/{verb}", node | change)
     assert cluster.get(HEALTH).body != before.body
-    assert "".join(call.args[1].id for call in scan.call_args_list) == encoded_ids
+    assert "".join(call.args[0].id for call in convert.call_args_list) == encoded_ids
     for target in (f"{HEALTH}?passing=0", f"{HEALTH}?passing"):
         assert cluster.get(target) == cluster.get(f"{target}&filter=Service.Port!=9")  # A filter needs the rows.
 

@@ -10,8 +10,9 @@ or node must therefore also pass the rules with letter case ignored. Otherwise a
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 from itertools import chain
 from types import MappingProxyType
 from typing import Final, get_args
@@ -19,7 +20,7 @@ from typing import Final, get_args
 from msgspec.structs import replace
 
 from quorate.services.consul.acl import templates
-from quorate.services.consul.authorizer import Access, Authorizer, Resource
+from quorate.services.consul.authorizer import END_OF_NAMES, Access, Authorizer, Resource
 from quorate.services.consul.store.acl_rows import Role, RowReader, Rule, Token, get_policy, get_role
 from quorate.services.consul.store.catalog_rows import fold_case
 
@@ -58,6 +59,12 @@ class _RuleIndex:
         has_exception = position < len(names) and names[position].startswith(prefix)
         return needed <= self._prefix_rank(prefix) < _DENY and not has_exception
 
+    @cached_property
+    def boundaries(self) -> list[bytes]:
+        """The sorted names at which the range of a rule starts or ends."""
+        ends = [name.encode() + b"\0" for name in self._exact] + [name.encode() + b"\xff" for name in self._prefixes]
+        return sorted({*ends, *map(str.encode, chain(self._exact, self._prefixes)), END_OF_NAMES})
+
     def _prefix_rank(self, name: str) -> int:
         for length in self._prefix_lengths:
             if rank := self._prefixes.get(name[:length]):
@@ -92,6 +99,11 @@ class RuleAuthorizer(Authorizer):
 
     def allows_prefix(self, resource: Resource, prefix: str, access: Access) -> bool:
         return self._indexes[resource].allows_prefix(prefix, access)
+
+    def next_change(self, resource: Resource, name: bytes) -> bytes:
+        assert resource not in _CASE_INSENSITIVE
+        boundaries = self._indexes[resource].boundaries
+        return boundaries[bisect_right(boundaries, name)]
 
 
 def rules_of(rows: RowReader, token: Token, datacenter: str) -> Iterator[Rule]:

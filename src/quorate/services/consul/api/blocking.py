@@ -20,8 +20,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
-from heapq import merge
-from itertools import groupby
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -33,7 +31,6 @@ from quorate.common.runtime.memory import WATCHES
 from quorate.common.runtime.scheduler import Job, Priority
 from quorate.common.runtime.steps import Steps
 from quorate.consensus.api.replica import Leadership
-from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Row
 from quorate.services.consul.backend import READ_WORK, Backend, Component
 from quorate.services.consul.errors import NO_LEADER, ConsulError, ServerError, TooManyQueriesError
@@ -71,32 +68,25 @@ class View:
     """The rows under some prefixes as they were when the view was created, however the store changes afterwards."""
 
     def __init__(self, state: State, scan: Scan) -> None:
-        self.min_index: Final = state.min_index
+        self.min_index = state.min_index
+        self.sorted_keys, self.terms = state.sorted_keys.copy(), state.terms.copy()
         self._dependencies = tuple(scan.prefixes)
         self._prefixes = (*scan.prefixes, *scan.other_prefixes)
-        self._table = state.table
+        self.table = state.table
         self._preimages: dict[bytes, Row | None] = {}
-        self._changed_keys = SortedKeys()
-        """The keys that the view has, and that the table may have lost."""
         self._has_changed = False
 
-    @property
-    def read_bytes(self) -> int:
-        return self._table.read_bytes
-
     def is_outdated(self, state: State) -> bool:
-        return self._has_changed or state.table is not self._table or state.min_index != self.min_index
+        return self._has_changed or state.table is not self.table or state.min_index != self.min_index
 
     def on_row_change(self, state: State, key: bytes, old_row: Row | None) -> None:
-        if state.table is self._table and key.startswith(self._prefixes) and key not in self._preimages:
+        if state.table is self.table and key.startswith(self._prefixes) and key not in self._preimages:
             self._preimages[key] = old_row
             self._has_changed |= key.startswith(self._dependencies)
-            if old_row is not None:
-                self._changed_keys.add(key)
 
     def get(self, key: bytes) -> Row | None:
         """Return a row under one of the view's prefixes."""
-        return self._preimages[key] if key in self._preimages else self._table.get(key)
+        return self._preimages[key] if key in self._preimages else self.table.get(key)
 
     def index_of(self, key: bytes) -> int:
         row = self.get(key)
@@ -104,18 +94,9 @@ class View:
 
     def scan(self, prefix: bytes) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield the key, index and data of each row under `prefix`, which starts with one of the view's prefixes."""
-        for key in self.frozen_keys(prefix, prefix_end(prefix)):
+        for key in self.sorted_keys.snapshot_range(prefix, prefix_end(prefix), len(self.sorted_keys)):
             if (row := self.get(key)) is not None:
                 yield key, row[0], row[1]
-
-    def frozen_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
-        """Return the keys in [start, end), a range under one of the view's prefixes."""
-        keys, preimages = self._table.frozen_keys(start, end), self._preimages
-        if not preimages:
-            return keys
-        if count := self._changed_keys.count(start, end):
-            keys = (key for key, _ in groupby(merge(keys, self._changed_keys.snapshot_range(start, end, count))))
-        return (key for key in keys if key not in preimages or preimages[key] is not None)
 
 
 class Scan(msgspec.Struct, frozen=True):
@@ -569,12 +550,12 @@ class BlockingQueries(Component):
 
 def _build_while_needed(shared: _SharedScan, reader: Reader, scan: Scan, view: View) -> Steps[Found | None]:
     """Return the encoded result of a scan, or None as soon as no query waits for it."""
-    steps = scan.build(view)
+    steps, table = scan.build(view), view.table
     try:
         while shared.queries:
-            start_bytes = view.read_bytes
+            start_bytes = table.read_bytes
             work = next(steps)
-            yield work + (view.read_bytes - start_bytes) // READ_BYTES_PER_WORK
+            yield work + (table.read_bytes - start_bytes) // READ_BYTES_PER_WORK
     except StopIteration as stop:
         found: Found = stop.value
         index = max(found.index, view.min_index)

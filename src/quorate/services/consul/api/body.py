@@ -27,6 +27,7 @@ MAX_ITEMS: Final = 10_000
 TENANCY_FIELDS: Final = ("Namespace", "Partition")
 """The fields of Consul Enterprise that clients send in most bodies."""
 _CONTAINERS: Final = (tuple, list)
+_decode_members: Final = json.JSONDecoder(object_pairs_hook=tuple).decode
 _SNAKE_CASE_NAMES: Final = (
     "deregister_critical_service_after",
     "disable_redirects",
@@ -70,7 +71,7 @@ def decode_body(body: bytes, body_type: type[T], error_prefix: str = "Request de
         # msgspec refuses all invalid JSON, but only the standard library can report repeated members.
         if msgspec.json.decode(body) is None:
             return body_type()
-        return msgspec.convert(_convert(json.loads(body.decode(), object_pairs_hook=tuple), body_type), body_type)
+        return msgspec.convert(_convert(_decode_members(body.decode()), body_type), body_type)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ConsulError(400, f"{error_prefix}{error}") from None
 

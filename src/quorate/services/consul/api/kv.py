@@ -5,7 +5,7 @@ The index of a key is its ModifyIndex. That of a missing key or of a prefix also
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from bisect import bisect_left
 from functools import partial
 from http import HTTPStatus
 from typing import Final
@@ -13,11 +13,11 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from quorate.common.runtime.steps import Steps, run_to_completion
+from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult, Response
-from quorate.services.consul.api.blocking import Found, Scan
+from quorate.services.consul.api.blocking import Found, Scan, run_if_small
 from quorate.services.consul.api.request import NOT_FOUND, TEXT, Request, Route
-from quorate.services.consul.authorizer import ResultFilter
+from quorate.services.consul.authorizer import END_OF_NAMES, Authorizer, ResultFilter
 from quorate.services.consul.backend import Component
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import kv, sessions
@@ -30,13 +30,13 @@ from quorate.services.consul.store.kv_rows import (
     decode_entry,
     row_key,
 )
-from quorate.services.consul.store.state import RowSource, State
+from quorate.services.consul.store.state import RowSource, State, prefix_end
 
 MAX_DROPPED_TOMBSTONES: Final = 500
 """Dropping this many in one command takes a few milliseconds."""
 MAX_INLINE_ROWS: Final = 200
-MAX_INLINE_BYTES: Final = 128 << 10
-"""A prefix with more rows or bytes than these is read in steps."""
+"""A prefix with more rows is read in steps."""
+_BATCH_KEYS: Final = 32
 _RAW_HEADERS: Final = (("X-Content-Type-Options", "nosniff"), ("Content-Security-Policy", "sandbox"))
 """These keep a browser from running a value as a page."""
 
@@ -86,56 +86,55 @@ def _read_key(request: Request, state: State) -> Found:
 
 
 def _read_prefix(request: Request, state: State) -> Found | Scan:
-    listing = _Listing(request, TOMBSTONES.floor(state))
-    is_small = sum(map(state.count, listing.prefixes)) <= MAX_INLINE_ROWS
-    if is_small and sum(len(key) + len(data) for key, _, data in state.scan(listing.prefixes[0])) <= MAX_INLINE_BYTES:
-        return run_to_completion(listing.build(state))
-    return Scan(listing.prefixes, listing.build)
+    prefixes = row_key(request.tail), TOMBSTONES.by_name + request.tail.encode()
+    index = TOMBSTONES.floor(state)
+    for prefix in reversed(prefixes):
+        index = state.sorted_keys.max_value(prefix, prefix_end(prefix), index)
+    build = partial(_list, request, request.authorizer, index)
+    is_short = state.count(prefixes[0]) <= MAX_INLINE_ROWS
+    return (run_if_small(state, build) if is_short else None) or Scan(prefixes, build)
 
 
-class _Listing:
-    """Lists the entries or the names under a prefix, without those that the caller may not read."""
-
-    def __init__(self, request: Request, floor: int) -> None:
-        self.prefixes = row_key(request.tail), TOMBSTONES.by_name + request.tail.encode()
-        self._request = request
-        self._acl = ResultFilter(request.authorizer)
-        self._wants_names = "keys" in request.query
-        self._index = floor
-
-    def build(self, rows: RowSource) -> Steps[Found]:
-        for _, deleted_index, _ in rows.scan(self.prefixes[1]):
-            self._index = max(self._index, deleted_index)
-            yield 1
-        with self._request.body_writer("use a longer prefix") as body:
-            body.begin(b"[")
-            for item in self._items(rows):
-                if item is not None:
-                    body.add(item)
-                yield 3
-            body.end(b"]")
-        # Only the list of all names is never missing.
-        is_found = body.size_bytes > len("[]") or (self._wants_names and not self._request.tail)
-        value = body.finish() if is_found else NOT_FOUND
-        return Found(value, self._index, (), self.prefixes[:1], is_filtered=self._acl.is_filtered)
-
-    def _items(self, rows: RowSource) -> Iterator[Pair | str | None]:
-        """Yield the item for each row, or None if the row is left out."""
-        query, prefix_length = self._request.query, len(self._request.tail)
-        separator = query.get("separator") or query.get("seperator")  # Consul accepts this misspelling.
-        last_name = None
-        for row, modify_index, data in rows.scan(self.prefixes[0]):
-            self._index = max(self._index, modify_index)
-            key = row[len(ENTRIES) :].decode()
-            if not self._acl.can_read("key", key):
-                yield None
-            elif not self._wants_names:
-                yield to_pair(key, decode_entry(data), modify_index)
+def _list(request: Request, authorizer: Authorizer, index: int, rows: RowSource) -> Steps[Found]:
+    """List the entries or the names under a prefix, without those that the caller may not read."""
+    acl, prefix, wants_names = ResultFilter(authorizer), row_key(request.tail), "keys" in request.query
+    # Consul accepts the misspelling.
+    separator = (request.query.get("separator") or request.query.get("seperator") or "").encode()
+    start, end, last_name = prefix, prefix + END_OF_NAMES, b""
+    with request.body_writer("use a longer prefix") as body:
+        body.begin(b"[")
+        while keys := rows.sorted_keys.take(start, end, _BATCH_KEYS):
+            # One decision of the ACLs holds for all keys up to `start`.
+            first = keys[0][len(ENTRIES) :]
+            start = ENTRIES + authorizer.next_change("key", first)
+            del keys[bisect_left(keys, start) :]
+            if not acl.can_read("key", first.decode()):
+                yield 5
+                continue
+            after = keys[-1] + b"\0"
+            if wants_names:
+                names = [_cut(key, separator, len(prefix)) for key in keys] if separator else keys
+                if names[-1] != keys[-1]:
+                    after = names[-1] + END_OF_NAMES  # Skip the rest of the folder.
+                new = [name[len(ENTRIES) :].decode() for name in dict.fromkeys(names) if name != last_name]
+                last_name = names[-1]
+                yield len(keys) // 2 + (body.add_all(new) >> 9)
             else:
-                if separator and (end := key.find(separator, prefix_length)) >= 0:
-                    key = key[: end + len(separator)]
-                yield None if key == last_name else key
-                last_name = key
+                for key in keys:
+                    modify_index, data = rows.get(key) or (0, b"")
+                    body.add(to_pair(key[len(ENTRIES) :].decode(), decode_entry(data), modify_index))
+                    yield 3
+            start = min(start, after)
+        body.end(b"]")
+    # Only the list of all names is never missing.
+    is_found = body.size_bytes > len("[]") or (wants_names and not request.tail)
+    return Found(body.finish() if is_found else NOT_FOUND, index, (), (prefix,), is_filtered=acl.is_filtered)
+
+
+def _cut(key: bytes, separator: bytes, start: int) -> bytes:
+    """Return a key up to and including the first separator from `start` on."""
+    position = key.find(separator, start)
+    return key if position < 0 else key[: position + len(separator)]
 
 
 def put(request: Request) -> HandlerResult:

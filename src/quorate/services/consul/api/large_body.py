@@ -80,6 +80,12 @@ class BodyWriter:
         """Append an item to a list or, with a name, to a map. Return the size of its encoding."""
         return self.add_encoded(msgspec.json.encode(item), name)
 
+    def add_all(self, items: Sequence[Any]) -> int:
+        """Append items to a list, and return the size of their encoding."""
+        if self._is_pretty or not items:
+            return sum(map(self.add, items))
+        return self.add_encoded(msgspec.json.encode(items)[1:-1])
+
     def add_encoded(self, data: bytes, name: str | None = None) -> int:
         """Like `add`, for an item that already is JSON."""
         if self._is_pretty:

@@ -14,7 +14,7 @@ from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_d
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.session_timers import SessionTimers
 from quorate.services.consul.store import sessions
-from quorate.services.consul.store.catalog_rows import SERF_CHECK_ID, fold_case, get_node
+from quorate.services.consul.store.catalog_rows import SERF_CHECK_ID, data_of, get_node, make_key
 from quorate.services.consul.store.sessions import Session
 from quorate.services.consul.store.state import State
 
@@ -150,7 +150,7 @@ def list_all(request: Request) -> HandlerResult:
 def list_node(request: Request) -> HandlerResult:
     if not request.tail:
         raise ConsulError(400, "Missing node name")
-    return request.read(lambda state: _scan(request, state, fold_case(request.tail)))
+    return request.read(lambda state: _scan(request, state, request.tail))
 
 
 def _scan(request: Request, state: State, node: str | None) -> Scan:
@@ -159,15 +159,16 @@ def _scan(request: Request, state: State, node: str | None) -> Scan:
     def build(view: View) -> Steps[Found]:
         with request.body_writer("list the sessions of one node") as body:
             body.begin(b"[")
-            for _, _, data in view.scan(sessions.SESSIONS):
-                session = sessions.decode_session(data)
-                if node in (None, fold_case(session.node)) and acl.can_read("session", session.node):
+            for key, _, data in view.scan(sessions.SESSIONS if node is None else make_key(sessions.BINDINGS, node, "")):
+                key = key if node is None else sessions.session_key(data.decode())
+                session = sessions.decode_session(data_of(view, key))
+                if acl.can_read("session", session.node):
                     body.add(_describe(session))
                 yield 5
             body.end(b"]")
         return Found(body.finish(), index, is_filtered=acl.is_filtered)
 
-    return Scan([sessions.SESSIONS], build)
+    return Scan([sessions.SESSIONS], build, [sessions.BINDINGS])
 
 
 def _describe(session: Session) -> dict[str, Any]:

@@ -14,10 +14,11 @@ from collections.abc import Sequence
 from typing import Final
 
 import dns.message
+import dns.name
 from dns.flags import QR, TC
-from dns.name import Name
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
+from dns.rrset import RRset
 
 from quorate.common.runtime.fair_share import ClientId, FairShare
 from quorate.common.runtime.steps import Steps
@@ -26,7 +27,9 @@ from quorate.services.consul.dns.messages import (
     MAX_TCP_BYTES,
     RECORD_WORK,
     Answer,
+    Name,
     Query,
+    Record,
     code_of,
     decode_query,
     encode_empty,
@@ -70,7 +73,8 @@ class Forwarder:
         self, recursors: Sequence[tuple[str, int]], name: Name, type_: RdataType, host: str
     ) -> bytes | None:
         """Return the recursors' response to a question, or None. A truncated one is requested again over TCP."""
-        wire = dns.message.make_query(name, type_, use_edns=0, payload=MAX_DECODED_BYTES, id=0).to_wire()
+        question = dns.name.from_wire(name, 0)[0]
+        wire = dns.message.make_query(question, type_, use_edns=0, payload=MAX_DECODED_BYTES, id=0).to_wire()
         for is_tcp in (False, True):
             query = decode_query(wire, is_tcp, MAX_DECODED_BYTES)
             assert query is not None
@@ -94,8 +98,13 @@ def decode_answers(response: bytes | None) -> Steps[list[Answer] | None]:
         records = dns.message.from_wire(response, one_rr_per_rrset=True).answer
     except Exception:  # dnspython's record parsers also raise errors that are not `DNSException`s.
         return None
-    yield RECORD_WORK * len(records)
-    return [Answer(record) for record in records]
+    yield 5 * RECORD_WORK * len(records)
+    return [Answer(_to_record(each)) for each in records if each]
+
+
+def _to_record(rrset: RRset) -> Record:
+    record, data = Record(rrset.name.to_wire() or b"", rrset.rdtype, rrset.ttl), rrset[0].to_wire() or b""
+    return record._replace(targets=(data,)) if record.type == RdataType.CNAME else record._replace(data=data)
 
 
 async def _ask_in_order(recursors: Sequence[tuple[str, int]], query: Query, wire: bytes) -> bytes | None:

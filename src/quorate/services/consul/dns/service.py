@@ -181,15 +181,15 @@ class DnsListener(Component):
     async def _follow_alias(self, query: Query, response: bytes, host: str) -> bytes:
         """Add the addresses to a response that ends with a CNAME record for a host in another domain."""
         aliases = await self._run(decode_answers(response))
-        if not aliases or aliases[-1].record.rdtype != RdataType.CNAME:
+        if not aliases or aliases[-1].record.type != RdataType.CNAME:
             return response
-        target = aliases[-1].record[0].target
+        target = aliases[-1].record.targets[0]
         if find_domain(target, self.settings) is not None:
             return response
         found = await self._run(decode_answers(await self._forwarder.look_up(self.recursors, target, query.type, host)))
         # Without an error code, a client would conclude that the host has no address.
         code = Rcode.SERVFAIL if found is None else Rcode.NOERROR
-        answers = aliases + [each for each in found or () if each.record.rdtype in (RdataType.CNAME, query.type)]
+        answers = aliases + [each for each in found or () if each.record.type in (RdataType.CNAME, query.type)]
         return await self._run(encode_response(query, Resolution(code, answers), self.settings.enable_truncate))
 
     def _run(self, steps: Steps[T]) -> Awaitable[T]:

@@ -17,47 +17,36 @@ stops when it has enough. Its cost therefore depends on the size of the response
 
 from __future__ import annotations
 
-import ipaddress
+import struct
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import Final, NamedTuple, TypeAlias
+from socket import AF_INET, AF_INET6, inet_ntop, inet_pton
+from typing import Final, NamedTuple
 
 import dns.exception
 import dns.name
 import dns.reversename
-import dns.rrset
-from dns.name import Name
 from dns.rcode import Rcode
-from dns.rdata import Rdata
-from dns.rdataclass import IN
 from dns.rdatatype import RdataType
-from dns.rdtypes.ANY.CNAME import CNAME
-from dns.rdtypes.ANY.NS import NS
-from dns.rdtypes.ANY.PTR import PTR
-from dns.rdtypes.ANY.SOA import SOA
-from dns.rdtypes.ANY.TXT import TXT
-from dns.rdtypes.IN.A import A
-from dns.rdtypes.IN.AAAA import AAAA
-from dns.rdtypes.IN.SRV import SRV
-from dns.rrset import RRset
 
 from quorate.common.runtime.steps import Steps
 from quorate.services.api import Group
 from quorate.services.consul.authorizer import Authorizer, Resource
-from quorate.services.consul.dns.messages import RECORD_WORK, Answer, Resolution
+from quorate.services.consul.dns.messages import RECORD_WORK, Answer, Name, Record, Resolution, parse_name, suffixes
 from quorate.services.consul.dns_settings import DnsSettings
+from quorate.services.consul.store import catalog_index
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Node, Service
 from quorate.services.consul.store.state import State
-
-IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 MAX_CNAME_DEPTH: Final = 3
 MAX_NAME_SERVERS: Final = 3
 MAX_TXT_BYTES: Final = 60_000
 """A longer text might not fit into any DNS message."""
 _KINDS: Final = ("service", "node", "addr")
-_REVERSE_DOMAINS: Final = (dns.reversename.ipv4_reverse_domain, dns.reversename.ipv6_reverse_domain)
+_REVERSE_DOMAINS: Final = (parse_name("in-addr.arpa"), parse_name("ip6.arpa"))
+_SRV_FIELDS: Final = struct.Struct(">3H")
+"""The priority, weight and port that precede the target."""
 _ROW_WORK: Final = 2
 
 
@@ -71,11 +60,11 @@ class _HealthyInstance(NamedTuple):
 
 def find_domain(name: Name, settings: DnsSettings) -> Name | None:
     """Return the longest of the configured domains that contains `name`, if there is one."""
-    return next(filter(name.is_subdomain, _parse_domains(settings.domains)), None)
+    return next(filter(_parse_domains(settings.domains).__contains__, suffixes(name.lower())), None)
 
 
 def is_reverse_lookup(name: Name, type_: RdataType) -> bool:
-    return type_ in (RdataType.PTR, RdataType.ANY) and any(map(name.is_subdomain, _REVERSE_DOMAINS))
+    return type_ in (RdataType.PTR, RdataType.ANY) and any(map(_REVERSE_DOMAINS.__contains__, suffixes(name.lower())))
 
 
 class Lookup:
@@ -102,7 +91,7 @@ class Lookup:
             answers = yield from (self._apex(type_) if is_apex else self._subdomain(name, domain, type_, limit))
         elif is_reverse_lookup(name, type_):
             target = yield from self._reverse(name)
-            answers = None if target is None else [Answer(_record(name, 0, PTR(IN, RdataType.PTR, target)))]
+            answers = None if target is None else [Answer(Record(name, RdataType.PTR, 0, targets=(target,)))]
         else:
             return Resolution(Rcode.REFUSED)
         if answers:
@@ -111,7 +100,8 @@ class Lookup:
 
     def _subdomain(self, name: Name, domain: Name, type_: RdataType, limit: int) -> Steps[list[Answer] | None]:
         """Return the answers, or None if the name does not exist."""
-        labels = [rows.fold_case(label.decode(errors="replace")) for label in name.labels[: -len(domain)]]
+        parents = [each for each in suffixes(name) if len(each) > len(domain)]
+        labels = [rows.fold_case(each[1 : each[0] + 1].decode(errors="replace")) for each in parents]
         kind, subject = _split(labels, self._datacenter)
         if not kind or any("\0" in label for label in subject):
             return None
@@ -121,10 +111,11 @@ class Lookup:
             return (yield from self._node(name, type_, ".".join(subject), limit))
         if kind == "addr":
             try:
-                address = ipaddress.ip_address(bytes.fromhex(".".join(subject)))
+                address = bytes.fromhex(".".join(subject))
+                host = inet_ntop(AF_INET if len(address) == 4 else AF_INET6, address)
             except ValueError:
                 return None
-            return (yield from self._host(name, type_, str(address), self._settings.node_ttl_s))
+            return (yield from self._host(name, type_, host, self._settings.node_ttl_s))
         if _is_rfc2782(subject):
             service, tag = subject[0][1:], "" if subject[1] == "_tcp" else subject[1][1:]
         else:
@@ -147,7 +138,8 @@ class Lookup:
                 if len(text) > MAX_TXT_BYTES:
                     continue
                 strings = [text[start : start + 255] for start in range(0, len(text) or 1, 255)]
-                answers.append(Answer(_record(name, ttl_s, TXT(IN, RdataType.TXT, strings))))
+                data = b"".join(b"%c%b" % (len(string), string) for string in strings)
+                answers.append(Answer(Record(name, RdataType.TXT, ttl_s, data)))
                 if len(answers) >= limit:
                     break
                 yield RECORD_WORK
@@ -157,12 +149,12 @@ class Lookup:
         """Return the address record for an IP address, or the CNAME record for a host name."""
         if (address := _parse_ip(host)) is not None:
             record = _address_record(name, ttl_s, address)
-            return [Answer(record)] if type_ in (record.rdtype, RdataType.ANY) else []
-        if (target := _parse_name(host)) is None:
+            return [Answer(record)] if type_ in (record.type, RdataType.ANY) else []
+        if (target := parse_name(host)) is None:
             return []
-        answers = [Answer(_record(name, ttl_s, CNAME(IN, RdataType.CNAME, target)))]
+        answers = [Answer(Record(name, RdataType.CNAME, ttl_s, targets=(target,)))]
         domain = find_domain(target, self._settings)
-        if domain is not None and target != name and self._cname_depth < MAX_CNAME_DEPTH:
+        if domain is not None and target.lower() != name.lower() and self._cname_depth < MAX_CNAME_DEPTH:
             self._cname_depth += 1
             answers += (yield from self._subdomain(target, domain, type_, MAX_NAME_SERVERS)) or ()
         return answers
@@ -173,8 +165,8 @@ class Lookup:
         answers: dict[object, Answer] = {}
         exists, alias = False, ""
         tags = {tag} if tag else set()
-        for each in self._shuffled_instances(service):
-            instance = None if each is None else (yield from self._if_healthy(each, tags))
+        for key in self._shuffled_instances(service, tag):
+            instance = yield from self._if_healthy(key, tags)
             yield RECORD_WORK
             if instance is None:
                 continue
@@ -182,7 +174,8 @@ class Lookup:
             host = _host_of(instance.node, instance.service, type_)
             if type_ == RdataType.SRV:
                 if (answer := self._srv(name, instance, ttl_s)) is not None:
-                    answers[answer.record[0]] = answer
+                    data = answer.record.data
+                    answers[data[: _SRV_FIELDS.size], data[_SRV_FIELDS.size :].lower()] = answer
             elif (address := _parse_ip(host)) is None:
                 alias = host
             elif type_ in (_type_of(address), RdataType.ANY):
@@ -197,43 +190,43 @@ class Lookup:
         node, service, is_passing = instance
         host = service.address or node.address
         if (address := _parse_ip(host)) is None:
-            target = _parse_name(host)
+            target = parse_name(host)
         elif (
             service.address
             or host != _host_of(node, None, _type_of(address))
             or (target := self._name_of(node.name, "node")) is None
         ):
-            target = self._name_of(address.packed.hex(), "addr")
+            target = self._name_of(address.hex(), "addr")
         if target is None or not 0 <= service.port <= 0xFFFF:
             return None
         weight = service.passing_weight if is_passing else service.warning_weight
-        record = _record(name, ttl_s, SRV(IN, RdataType.SRV, 1, max(0, min(weight, 0xFFFF)), service.port, target))
-        return Answer(record, [] if address is None else [_address_record(target, ttl_s, address)])
+        data = _SRV_FIELDS.pack(1, max(0, min(weight, 0xFFFF)), service.port) + target
+        record = Record(name, RdataType.SRV, ttl_s, data)
+        return Answer(record, None if address is None else _address_record(target, ttl_s, address))
 
-    def _shuffled_instances(self, name: str) -> Iterator[Service | None]:
-        """Yield a service's instances in random order, and None for each that was deleted since the first step."""
-        keys = rows.keys_under(self._state.table, rows.make_key(rows.SERVICES_BY_NAME, name))
+    def _shuffled_instances(self, name: str, tag: str) -> Iterator[bytes]:
+        """Yield the keys of a service's instances in random order. Skip those that are deleted meanwhile."""
+        keys = catalog_index.instance_links(self._state, name, tag)
         while keys:
             position = self._group.random.randrange(0, len(keys))
             keys[position], keys[-1] = keys[-1], keys[position]
-            reference = self._state.get(keys.pop())
-            row = None if reference is None else self._state.get(reference[1])
-            yield None if row is None else rows.decode_service(row[1])
+            if (link := self._state.get(keys.pop())) is not None:
+                yield link[1]
 
-    def _if_healthy(self, service: Service, tags: set[str]) -> Steps[_HealthyInstance | None]:
-        node = rows.get_node(self._state, service.node)
-        if node is None or not self._can_see(service) or not rows.has_tags(service, tags):
+    def _if_healthy(self, key: bytes, tags: set[str]) -> Steps[_HealthyInstance | None]:
+        state = self._state
+        service = rows.decode_service(rows.data_of(state, key))
+        if not rows.has_tags(service.tags, tags) or not self._can_see(service):
             return None
-        is_passing = True
-        for owner in ("", service.id):
-            for check in rows.scan_checks(self._state, node.name, owner):
-                if check.status == rows.CRITICAL or (check.status == rows.WARNING and self._settings.only_passing):
-                    return None
-                is_passing &= check.status != rows.WARNING
-                yield _ROW_WORK
+        node, is_passing = rows.decode_node(rows.data_of(state, catalog_index.node_key_of(key))), True
+        for row in filter(None, map(state.get, catalog_index.check_keys(state, key))):
+            status = rows.decode_check(row[1]).status
+            if status == rows.CRITICAL or (status == rows.WARNING and self._settings.only_passing):
+                return None
+            is_passing &= status != rows.WARNING
+            yield _ROW_WORK
         # A deregistration between two steps would otherwise look like an instance without checks.
-        exists = self._state.get(rows.service_key(service.node, service.id)) is not None
-        return _HealthyInstance(node, service, is_passing) if exists else None
+        return None if state.get(key) is None else _HealthyInstance(node, service, is_passing)
 
     def _can_read(self, resource: Resource, name: str) -> bool:
         return self._authorizer.allows(resource, name, "read")
@@ -247,45 +240,42 @@ class Lookup:
         domain, ttl_s = self._domain, self._settings.node_ttl_s
         servers = yield from self._service(domain, RdataType.SRV, rows.CONSUL_SERVICE, "", MAX_NAME_SERVERS, ttl_s)
         return [
-            Answer(_record(domain, ttl_s, NS(IN, RdataType.NS, server.record[0].target)), server.additional)
-            for server in servers or ()
+            Answer(Record(domain, RdataType.NS, ttl_s, targets=(record.data[_SRV_FIELDS.size :],)), address)
+            for record, address in servers or ()
         ]
 
     def _reverse(self, name: Name) -> Steps[Name | None]:
         """Return the name of a node, or else of a service, that has the address of a reverse lookup."""
         try:
-            address = ipaddress.ip_address(dns.reversename.to_address(name))
+            address = dns.reversename.to_address(dns.name.from_wire(name, 0)[0])
         except dns.exception.DNSException, ValueError:
             return None
-        for prefix in (rows.NODE_PREFIX, rows.SERVICE_PREFIX):
-            for key, _, data in self._state.scan(prefix):
-                if (target := self._name_if_at(key, data, address)) is not None:
-                    return target
-                yield _ROW_WORK
+        for key in catalog_index.find(self._state, catalog_index.ADDRESS, address):
+            if (row := self._state.get(key)) is not None and (target := self._name_of_row(key, row[1])) is not None:
+                return target
+            yield _ROW_WORK
         return None
 
-    def _name_if_at(self, key: bytes, data: bytes, address: IpAddress) -> Name | None:
+    def _name_of_row(self, key: bytes, data: bytes) -> Name | None:
         if key.startswith(rows.NODE_PREFIX):
             node = rows.decode_node(data)
-            is_match = _is_same(node.address, address) and self._can_read("node", node.name)
-            return self._name_of(node.name, "node") if is_match else None
+            return self._name_of(node.name, "node") if self._can_read("node", node.name) else None
         service = rows.decode_service(data)
-        is_match = _is_same(service.address, address) and self._can_see(service)
-        return self._name_of(service.name, "service") if is_match else None
+        return self._name_of(service.name, "service") if self._can_see(service) else None
 
     def _name_of(self, subject: str, kind: str) -> Name | None:
-        return _parse_name(f"{subject}.{kind}.{self._datacenter}", self._domain)
+        return parse_name(f"{subject}.{kind}.{self._datacenter}", self._domain)
 
-    def _soa(self) -> RRset:
-        serial = self._group.wall_ms() // 1000 & 0xFFFFFFFF
-        server, mailbox = Name([b"ns", *self._domain.labels]), Name([b"hostmaster", *self._domain.labels])
-        return _record(self._domain, 0, SOA(IN, RdataType.SOA, server, mailbox, serial, 3600, 600, 86400, 0))
+    def _soa(self) -> Record:
+        data = struct.pack(">5I", self._group.wall_ms() // 1000 & 0xFFFFFFFF, 3600, 600, 86400, 0)
+        return Record(
+            self._domain, RdataType.SOA, 0, data, (b"\x02ns" + self._domain, b"\x0ahostmaster" + self._domain)
+        )
 
 
 @lru_cache(maxsize=64)
 def _parse_domains(domains: tuple[str, ...]) -> list[Name]:
-    """Return the domains as names, with the longest first."""
-    return sorted((dns.name.from_text(domain.lower()) for domain in domains), key=len, reverse=True)
+    return [dns.name.from_text(domain.lower()).to_digestable() for domain in domains]
 
 
 def _split(labels: list[str], datacenter: str) -> tuple[str, list[str]]:
@@ -318,34 +308,17 @@ def _host_of(node: Node, service: Service | None, type_: RdataType) -> str:
     return (tag and (node.tagged_addresses or {}).get(tag)) or node.address
 
 
-def _type_of(address: IpAddress) -> RdataType:
-    return RdataType.A if address.version == 4 else RdataType.AAAA
+def _type_of(address: bytes) -> RdataType:
+    return RdataType.A if len(address) == 4 else RdataType.AAAA
 
 
-def _parse_ip(host: str) -> IpAddress | None:
+def _parse_ip(host: str) -> bytes | None:
+    text = host.partition("%")[0]
     try:
-        return ipaddress.ip_address(host.partition("%")[0])
-    except ValueError:
+        return inet_pton(AF_INET6 if ":" in text else AF_INET, text)
+    except OSError, ValueError:
         return None
 
 
-def _is_same(host: str, address: IpAddress) -> bool:
-    return host == str(address) if address.version == 4 else ":" in host and _parse_ip(host) == address
-
-
-def _parse_name(host: str, domain: Name = dns.name.root) -> Name | None:
-    """Return `host` as a name in `domain`, or None if DNS cannot represent it."""
-    try:
-        return Name([*host.removesuffix(".").encode().split(b"."), *domain.labels])
-    except dns.exception.DNSException:
-        return None
-
-
-def _address_record(name: Name, ttl_s: int, address: IpAddress) -> RRset:
-    if address.version == 4:
-        return _record(name, ttl_s, A(IN, RdataType.A, str(address)))
-    return _record(name, ttl_s, AAAA(IN, RdataType.AAAA, str(address)))
-
-
-def _record(name: Name, ttl_s: int, data: Rdata) -> RRset:
-    return dns.rrset.from_rdata(name, ttl_s, data)
+def _address_record(name: Name, ttl_s: int, address: bytes) -> Record:
+    return Record(name, _type_of(address), ttl_s, address)

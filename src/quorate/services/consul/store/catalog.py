@@ -12,7 +12,6 @@ whether its target existed.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable
 from types import MappingProxyType
 from typing import ClassVar, Final
@@ -236,7 +235,9 @@ def _check_node_id(table: Table, new: Node, namesake: Node | None, former: Node 
 
 def _check_copied_bytes(state: State, node: str, service: Service | None, service_ids: list[str]) -> Failure | None:
     """Refuse to write `service` and one check for each of `service_ids`, if that would multiply large tags."""
-    check_counts = Counter(rows.service_key(node, service_id) for service_id in service_ids if service_id)
+    check_counts: dict[bytes, int] = {}
+    for key in [rows.service_key(node, service_id) for service_id in service_ids if service_id]:
+        check_counts[key] = check_counts.get(key, 0) + 1
     size_bytes = 0
     if service is not None:
         old_count = state.count(rows.make_key(rows.CHECKS_BY_SERVICE, node, service.id))
@@ -602,7 +603,8 @@ def _touch_services(state: State, node: str, *index_keys: Callable[[str], bytes]
     """Record a change that concerns every service on a node."""
     for _, _, data in state.scan(rows.make_key(rows.SERVICE_PREFIX, node)):
         service = rows.decode_service(data)
-        _touch(state, *[index_key(service.name) for index_key in index_keys])
+        for index_key in index_keys:
+            state.put(index_key(service.name))
         _touch_instance(state, rows.instance_key(service.name, node, service.id))
         yield 3 * ROW_WORK
 

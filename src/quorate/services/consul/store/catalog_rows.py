@@ -34,7 +34,7 @@ CONSUL_SERVICE: Final = "consul"
 """The name and ID of the service that every server provides."""
 
 
-class Node(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Node(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """A machine in the catalog."""
 
     name: str
@@ -50,7 +50,7 @@ class Node(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     """True for a client agent."""
 
 
-class Service(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Service(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """One instance of a service on one node."""
 
     node: str
@@ -71,7 +71,7 @@ class Service(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     modify_index: int = 0
 
 
-class AliasAccess(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class AliasAccess(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Limits an alias check to the health that the token which registered it may read.
 
     A client agent stores no tokens, and must follow its own instances without the servers. For an alias without an
@@ -86,7 +86,7 @@ class AliasAccess(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """Without one, whether the checks of the node count."""
 
 
-class CheckDefinition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class CheckDefinition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Describes how an agent runs a check. If it has several targets, `type` selects one."""
 
     ttl_ns: int = 0
@@ -141,7 +141,7 @@ class CheckDefinition(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
         return self.http or self.tcp or self.udp or self.grpc or self.h2ping
 
 
-class Check(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Check(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """A health check of a service instance or, if `service_id` is empty, of a whole node."""
 
     node: str
@@ -342,28 +342,14 @@ def scan_checks(source: RowSource, node: str, service_id: str) -> Iterator[Check
         yield decode_check(data_of(source, key))
 
 
-def scan_health(source: RowSource, service: Service) -> Iterator[bytes]:
-    """Yield the encoded row of an instance's node, then the node's checks, and then the instance's own checks.
-
-    The source must not change meanwhile. This is the inner loop of a health query, so it does not read the links:
-    the key of a link ends with the same ID as the key of its check.
-    """
-    node = fold_case(service.node).encode() + b"\0"
-    yield data_of(source, NODE_PREFIX + node)
-    links = CHECKS_BY_SERVICE + node
-    for prefix in (links + b"\0", links + fold_case(service.id).encode() + b"\0"):
-        for link in source.frozen_keys(prefix, prefix + b"\xff"):
-            yield data_of(source, CHECK_PREFIX + node + link.removeprefix(prefix))
-
-
 def scan_services(source: RowSource, name: str, *node: str) -> Iterator[Service]:
     """Yield the instances of a service, ordered by node and ID. If a node is given, yield only those on it.
 
-    As in `scan_health`, the source must not change meanwhile.
+    The source must not change meanwhile.
     """
     links = make_key(SERVICES_BY_NAME, name)
     prefix = make_key(links, *node) if node else links
-    for link in source.frozen_keys(prefix, prefix + b"\xff"):
+    for link in source.sorted_keys.with_prefix(prefix):
         yield decode_service(data_of(source, SERVICE_PREFIX + link.removeprefix(links)))
 
 
@@ -383,21 +369,17 @@ def worst_status(checks: list[Check]) -> str:
     return CRITICAL if CRITICAL in statuses else WARNING if WARNING in statuses else PASSING
 
 
-def has_tags(service: Service, folded_tags: Set[str]) -> bool:
-    """Return whether an instance has all of these tags, which have passed through `fold_case`."""
-    return not folded_tags or folded_tags <= set(map(fold_case, service.tags))
+def has_tags(tags: tuple[str, ...], folded_tags: Set[str]) -> bool:
+    """Return whether an instance's tags include all of `folded_tags`, which have passed through `fold_case`."""
+    return not folded_tags or folded_tags <= set(map(fold_case, tags))
 
 
 def keys_under(table: Table, prefix: bytes) -> list[bytes]:
-    return table.keys(prefix, prefix + b"\xff", len(table))  # UTF-8 never contains this byte.
-
-
-def _scan(table: Table, prefix: bytes) -> list[bytes]:
-    return [data_of(table, key) for key in keys_under(table, prefix)]
+    return table.sorted_keys.with_prefix(prefix)
 
 
 def _follow(table: Table, prefix: bytes) -> list[bytes]:
-    return [data_of(table, key) for key in _scan(table, prefix)]
+    return [data_of(table, data_of(table, link)) for link in keys_under(table, prefix)]
 
 
 def data_of(table: Table | RowSource, key: bytes) -> bytes:

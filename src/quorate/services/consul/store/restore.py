@@ -22,8 +22,8 @@ from typing import Final
 import msgspec
 
 from quorate.common.runtime.steps import TURN_WORK, Steps
-from quorate.services.common.table import Rows, Table
-from quorate.services.consul.store import acl_rows, catalog_rows, configured_tokens, row_checks
+from quorate.services.common.table import Rows
+from quorate.services.consul.store import acl_rows, catalog_index, catalog_rows, configured_tokens, row_checks
 from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State
 
 STAGING: Final = b"r"
@@ -119,24 +119,25 @@ def finish_restore(state: State, command: FinishRestore) -> Steps[Failure | None
     if staged_restore_id(state) != command.id:
         return _SUPERSEDED
     try:
-        table = yield from _build_table(state, command.index)
+        restored = yield from _build_state(state, command.index)
     except (ValueError, msgspec.MsgspecError) as error:
         yield from _discard_staged(state)
         return Failure(500, f"failed to restore snapshot: {error}")
     for prefix in _KEPT:
         for key, index, data in state.scan(prefix):
-            table.put(key, index, data)
-    state.table, state.index, state.has_changed = table, max(state.index, command.index), True
+            restored.table.put(key, index, data)
+    catalog_index.install(state, restored.table, restored.terms)
+    state.index, state.has_changed = max(state.index, command.index), True
     state.min_index = state.next_index
     if state.cluster_format >= acl_rows.ORIGINS_FORMAT:
         yield from configured_tokens.record_old_tokens(state)
     return None
 
 
-def _build_table(state: State, snapshot_index: int) -> Steps[Table]:
+def _build_state(state: State, snapshot_index: int) -> Steps[State]:
     if snapshot_index > row_checks.MAX_INDEX:
         raise ValueError(f"its index {snapshot_index} is too high")
-    table, record, last_key = Table(), bytearray(), b""
+    restored, record, last_key = State(), bytearray(), b""
     for _, _, part in state.scan(_PARTS):
         record += part[:-1]
         yield TURN_WORK
@@ -145,17 +146,16 @@ def _build_table(state: State, snapshot_index: int) -> Steps[Table]:
         for key, index, data in _decode_rows(record):
             if key <= last_key or not is_saved(key) or not 0 < index <= snapshot_index:
                 raise ValueError(f"it has an unexpected row {key[:100]!r} with index {index}")
-            table.put(key, index, data)
+            restored.table.put(key, index, data)
             last_key = key
             yield ROW_WORK + (len(data) >> 12)
         record = bytearray()
-    restored = State()
-    restored.table = table
     for key, _, data in restored.scan(b""):
         if not row_checks.is_valid(restored, key, data):
             raise ValueError(f"it has an invalid row {key[:100]!r}")
+        catalog_index.update(restored.terms, key, None, data)
         yield ROW_WORK + (len(data) >> 12)
-    return table
+    return restored
 
 
 def abort_restore(state: State, command: AbortRestore) -> Steps[None]:

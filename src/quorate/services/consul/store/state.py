@@ -1,6 +1,6 @@
 """The rows of the Consul store, the index counter, and the base types of commands.
 
-All state is rows in one table, secondary indexes included, so snapshots, checksums and blocking queries need to know
+All replicated state is rows in one table, links included, so snapshots, checksums and blocking queries need to know
 nothing about their meaning. The first byte of a row's key names its area: `k` for the key-value store, `s` for
 sessions, `c` for the catalog, `a` for ACLs and `e` for events.
 
@@ -14,13 +14,14 @@ is a generator (`Steps`) that yields about `ROW_WORK` for each of them. The stor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 import msgspec
 
 from quorate.common.runtime import format_version
 from quorate.common.runtime.steps import Steps
+from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Row, Table
 
 FIRST_INDEX: Final = 1
@@ -59,26 +60,26 @@ def prefix_end(prefix: bytes) -> bytes | None:
 class RowSource(Protocol):
     """The methods that read rows, which the `State` shares with a view of its past."""
 
-    @property
-    def min_index(self) -> int: ...
+    min_index: int
+    sorted_keys: SortedKeys
+    """The keys of all rows."""
+    terms: SortedKeys
+    """The index that `catalog_index` maintains."""
 
-    def get(self, key: bytes) -> Row | None: ...
+    def get(self, key: bytes, /) -> Row | None: ...
 
     def index_of(self, key: bytes) -> int: ...
 
     def scan(self, prefix: bytes) -> Iterator[tuple[bytes, int, bytes]]: ...
-
-    def frozen_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]: ...
 
 
 class State:
     """The table of the Consul store. A row is a pair of the index at which it was written, and its data."""
 
     def __init__(self) -> None:
-        self.table = Table()
-        """Change it only through `put` and `delete`."""
-        self.index = FIRST_INDEX
-        """The index of the last completed command that changed a row."""
+        self.use_table(Table(), SortedKeys())
+        self.next_index = FIRST_INDEX + 1
+        """The index of the command that is being applied. All rows that it writes share this object."""
         self.min_index = FIRST_INDEX
         """The lowest index that a read reports. A restore raises it, because any result may have changed."""
         self.cluster_format = format_version.FIRST
@@ -92,13 +93,19 @@ class State:
         """Receives the key and the old version of each row that changes. It must not use the state."""
         self._undo_log: list[tuple[bytes, Row | None]] | None = None
 
-    @property
-    def next_index(self) -> int:
-        """The index of the command that is being applied."""
-        return self.index + 1
+    def use_table(self, table: Table, terms: SortedKeys) -> None:
+        """Replace all rows. Change the table only through `put` and `delete`."""
+        self.table, self.sorted_keys, self.terms = table, table.sorted_keys, terms
+        self.get: Callable[[bytes], Row | None] = table.get
 
-    def get(self, key: bytes) -> Row | None:
-        return self.table.get(key)
+    @property
+    def index(self) -> int:
+        """The index of the last completed command that changed a row."""
+        return self.next_index - 1
+
+    @index.setter
+    def index(self, index: int) -> None:
+        self.next_index = index + 1
 
     def index_of(self, key: bytes) -> int:
         """Return the index at which a row was last written, or 0 if it does not exist."""
@@ -107,14 +114,10 @@ class State:
 
     def keys(self, prefix: bytes, limit: int) -> list[bytes]:
         """Return the first `limit` keys that start with `prefix`, in order."""
-        return self.table.keys(prefix, prefix_end(prefix), limit)
-
-    def frozen_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
-        """Return the keys in [start, end), as an iterable that later changes do not affect."""
-        return self.table.frozen_keys(start, end)
+        return self.sorted_keys.take(prefix, prefix_end(prefix), limit)
 
     def count(self, prefix: bytes) -> int:
-        return self.table.count(prefix, prefix_end(prefix))
+        return self.sorted_keys.count(prefix, prefix_end(prefix))
 
     def scan(self, prefix: bytes) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield the key, index and data of each row under `prefix`, in order. The caller may change rows meanwhile."""
@@ -129,9 +132,9 @@ class State:
 
     def put(self, key: bytes, data: bytes = b"", index: int = 0) -> None:
         """Write a row. Unless `index` is given, it gets the index of the current command."""
-        self._record_change(key, self.table.get(key))
+        self._record_change(key, self.get(key))
         # Copy the data, because msgspec's encoder returns an object that holds up to 1.5 times its length.
-        self.table.put(key, index or self.index + 1, bytes(memoryview(data)))
+        self.table.put(key, index or self.next_index, data and bytes(memoryview(data)))
 
     def delete(self, key: bytes) -> bool:
         """Delete a row, and return whether it existed."""

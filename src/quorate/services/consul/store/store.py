@@ -15,11 +15,13 @@ from quorate.common.runtime.format_version import UndecodableCommandError
 from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.common.security.required_credentials import CONSUL_ACL, CONSUL_TOKEN
 from quorate.services.common.snapshot_loaders import ChunkLoader
+from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Rows, Table
 from quorate.services.consul.store import (
     acl,
     acl_rows,
     catalog,
+    catalog_index,
     configured_tokens,
     events,
     kv,
@@ -102,6 +104,7 @@ class ConsulStore(State):
 
     def __init__(self) -> None:
         super().__init__()
+        catalog_index.install(self, self.table, self.terms)
         self._steps: Steps[Any] | None = None
         """The rest of the command that `apply` has begun."""
 
@@ -132,7 +135,7 @@ class ConsulStore(State):
                     self._steps, result = None, stop.value
             if self.has_changed:
                 self.has_changed = False
-                self.index += 1
+                self.next_index += 1
             results.append(result)
         return results
 
@@ -188,8 +191,9 @@ class ConsulStore(State):
     def restore(self) -> SnapshotLoader:
         return SnapshotLoader(self._install)
 
-    def _install(self, header: SnapshotHeader, table: Table) -> None:
-        self.table, self.index, self.min_index = table, header.index, header.min_index
+    def _install(self, header: SnapshotHeader, table: Table, terms: SortedKeys) -> None:
+        catalog_index.install(self, table, terms)
+        self.index, self.min_index = header.index, header.min_index
         self._steps, self.has_changed = None, False
         self.commit()
 
@@ -242,15 +246,18 @@ class ConsulStore(State):
 class SnapshotLoader(ChunkLoader[SnapshotHeader, RowChunk]):
     """Rebuilds the Consul store's table from snapshot chunks, and passes it to `install` at the end."""
 
-    def __init__(self, install: Callable[[SnapshotHeader, Table], None]) -> None:
+    def __init__(self, install: Callable[[SnapshotHeader, Table, SortedKeys], None]) -> None:
         super().__init__("the Consul snapshot", SnapshotHeader, RowChunk, FORMAT_VERSION)
         self._install = install
-        self._table = Table()
+        self._table, self._terms = Table(), SortedKeys()
 
     def load_chunk(self, header: SnapshotHeader, chunk: RowChunk) -> None:
         self._table.load(chunk.rows)
+        for key, _, data in chunk.rows:
+            if key.startswith(catalog_index.INDEXED_PREFIXES):
+                catalog_index.update(self._terms, key, None, data)
 
     def install(self, header: SnapshotHeader) -> None:
         if len(self._table) != header.row_count:
             raise ValueError(f"snapshot: expected {header}, found {len(self._table)} rows")
-        self._install(header, self._table)
+        self._install(header, self._table, self._terms)

@@ -33,7 +33,7 @@ from quorate.services.consul.api.discovery.permissions import authorize_check, a
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.authorizer import ALLOW_ALL
 from quorate.services.consul.errors import ConsulError, PermissionDeniedError
-from quorate.services.consul.store import catalog
+from quorate.services.consul.store import catalog, catalog_index
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Node, Service
 from quorate.services.consul.store.state import State
@@ -188,11 +188,15 @@ def services(request: Request) -> HandlerResult:
 
     def build(listing: Listing) -> Steps[Any]:
         body, tags = listing.body, dict[bytes, set[bytes]]()
-        for service in map(rows.decode_service, listing.data_under(rows.SERVICE_PREFIX)):
+        keys = None if listing.has_conditions else catalog_index.distinct_services(listing.source)
+        for service in map(rows.decode_service, listing.data_under(rows.SERVICE_PREFIX, keys)):
             is_listed = (
                 listing.acl.can_read("service", service.name)
                 and listing.has_node_meta(service.node)
-                and listing.is_selected(catalog_service_json(listing.node(service.node), service, datacenter))
+                and (
+                    keys is not None
+                    or listing.is_selected(catalog_service_json(listing.node(service.node), service, datacenter))
+                )
             )
             if is_listed:
                 known = tags.setdefault(service.name.encode(), set())
@@ -217,7 +221,8 @@ def service(request: Request) -> HandlerResult:
     name, datacenter = require_tail(request, "service name"), request.backend.settings.datacenter
 
     def items(listing: Listing) -> Iterator[Json | None]:
-        for each in rows.scan_services(listing.source, name):
+        for link in listing.instance_links(name):
+            each = rows.decode_service(rows.data_of(listing.source, rows.data_of(listing.source, link)))
             yield catalog_service_json(listing.node(each.node), each, datacenter) if listing.is_visible(each) else None
 
     return read_instances(request, rows.service_index_key(name), name, items)

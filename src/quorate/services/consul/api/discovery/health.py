@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult
 from quorate.services.consul.api.discovery.json_forms import Json, check_json, node_json, service_json
 from quorate.services.consul.api.discovery.listing import (
@@ -17,14 +16,17 @@ from quorate.services.consul.api.discovery.listing import (
     read_list,
     require_tail,
 )
-from quorate.services.consul.api.discovery.response_cache import EncodedInstance, ResponseCache
+from quorate.services.consul.api.discovery.response_cache import ResponseCache
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.store import catalog_index
 from quorate.services.consul.store import catalog_rows as rows
-from quorate.services.consul.store.catalog_rows import PASSING, Service
+from quorate.services.consul.store.catalog_rows import PASSING
 
 SMALL_INSTANCE_BYTES: Final = 16 << 10
 """An instance whose tags, node and checks are stored in at most this size is encoded in one step, and cached."""
+_STEP_WORK: Final = 100
+"""Several instances share a step, because each yield passes through six generators."""
 
 
 def service(request: Request) -> HandlerResult:
@@ -35,59 +37,52 @@ def service(request: Request) -> HandlerResult:
         raise ConsulError(400, "Invalid value for ?passing")
     cache, has_filter = request.backend.component(ResponseCache), bool(request.query.get("filter"))
 
-    def write_instances(listing: Listing) -> Steps[None]:
-        source = listing.source
-        for key, index, service_key in source.scan(rows.make_key(rows.SERVICES_BY_NAME, name)):
-            indexes = index, source.min_index
-            instance = None if has_filter else cache.get_instance(key, indexes)
-            service = rows.decode_service(rows.data_of(source, service_key)) if instance is None else instance.summary
-            if not listing.is_visible(service):
-                yield ROW_WORK if instance is None else ROW_WORK + len(instance.json) // ENCODED_BYTES_PER_WORK
+    def write_instances(listing: Listing) -> Iterator[int]:
+        source, admits_all, min_index, work = listing.source, listing.admits_all, listing.source.min_index, 0
+        for key in listing.instance_links(name):
+            if work > _STEP_WORK or not admits_all:  # `is_visible` may decode a large node.
+                yield work
+                work = 0
+            index, service_key = source.get(key) or (0, b"")
+            instance = None if has_filter else cache.get_instance(key, (index, min_index))
+            if instance is not None:
+                work += ROW_WORK + len(instance.json) // ENCODED_BYTES_PER_WORK
+                if (admits_all or listing.is_visible(instance)) and (instance.is_passing or not only_passing):
+                    listing.body.add_encoded(instance.json)
                 continue
-            if instance is None:
-                found = yield from _read_instance(listing, service, datacenter, only_passing)
-                if found is None:
-                    yield 3 * ROW_WORK
-                    continue
-                item, is_passing, is_small = found
-                if has_filter or not is_small:
+            service = rows.decode_service(data := rows.data_of(source, service_key))
+            size_bytes = len(data)
+            work += ROW_WORK + size_bytes // ENCODED_BYTES_PER_WORK
+            if not (admits_all or listing.is_visible(service)):
+                continue
+            checks, is_passing = [], True
+            for check_key in catalog_index.check_keys(source, service_key):
+                check = rows.decode_check(data := rows.data_of(source, check_key))
+                size_bytes += len(data)
+                work += ROW_WORK + len(data) // ENCODED_BYTES_PER_WORK
+                if work > 2 * _STEP_WORK:
+                    yield work
+                    work = 0
+                is_passing &= check.status == PASSING
+                if only_passing and not is_passing:
+                    break  # Many instances may share many checks.
+                checks.append(check_json(check))
+                if check.service_id:  # Its copy of the tags takes ten times more memory than their encoding.
+                    checks[-1]["ServiceTags"] = service.tags
+            else:
+                data = rows.data_of(source, catalog_index.node_key_of(service_key))
+                node = node_json(rows.decode_node(data), datacenter)
+                item = {"Node": node, "Service": service_json(service), "Checks": checks}
+                if has_filter or size_bytes + len(data) > SMALL_INSTANCE_BYTES:
                     if listing.is_selected(item):
                         yield from listing.write_with_checks(item)
-                    yield ROW_WORK
-                    continue
-                instance = EncodedInstance.create(indexes, service, is_passing, item)
-                cache.put_instance(key, instance)
-            if instance.is_passing or not only_passing:
-                listing.body.add_encoded(instance.json)
-            yield ROW_WORK + len(instance.json) // ENCODED_BYTES_PER_WORK
+                    yield 2 * ROW_WORK
+                else:
+                    json = cache.put_instance(key, (index, min_index), service, is_passing, item)
+                    work += listing.body.add_encoded(json) // ENCODED_BYTES_PER_WORK
+        yield work
 
     return read_instances(request, rows.health_index_key(name), name, write_instances)
-
-
-def _read_instance(
-    listing: Listing, service: Service, datacenter: str, only_passing: bool
-) -> Steps[tuple[Json, bool, bool] | None]:
-    """Return an instance with its node and checks, whether all of these pass, and whether it is small.
-
-    With `only_passing`, return None at the first check that fails, because many instances may share many checks.
-    """
-    stored = rows.scan_health(listing.source, service)
-    node_data = next(stored)
-    checks: list[Json] = []
-    size_bytes, is_passing = len(node_data) + sum(map(len, service.tags)) + len(service.tags), True
-    for data in stored:
-        check = rows.decode_check(data)
-        if only_passing and check.status != PASSING:
-            return None
-        checks.append(check_json(check))
-        if check.service_id:  # Its copy of the tags takes ten times more memory than their encoding.
-            checks[-1]["ServiceTags"] = service.tags
-        is_passing &= check.status == PASSING
-        size_bytes += len(data)
-        yield 2 * ROW_WORK
-    node = node_json(rows.decode_node(node_data), datacenter)
-    item = {"Node": node, "Service": service_json(service), "Checks": checks}
-    return item, is_passing, size_bytes <= SMALL_INSTANCE_BYTES
 
 
 def service_checks(request: Request) -> HandlerResult:
@@ -95,8 +90,10 @@ def service_checks(request: Request) -> HandlerResult:
     name = require_tail(request, "service name")
 
     def items(listing: Listing) -> Iterator[Json | None]:
-        for service in rows.scan_services(listing.source, name):
-            for check in rows.scan_checks(listing.source, service.node, service.id):
+        source = listing.source
+        for link in catalog_index.instance_links(source, name):
+            for key in catalog_index.check_keys(source, rows.data_of(source, link), includes_node=False):
+                check = rows.decode_check(rows.data_of(source, key))
                 yield check_json(check) if listing.can_read_check(check) and listing.has_node_meta(check.node) else None
             yield None
 
@@ -114,7 +111,8 @@ def checks_in_state(request: Request) -> HandlerResult:
 
 def _read_checks(request: Request, prefix: bytes, index_key: bytes, status: str) -> HandlerResult:
     def items(listing: Listing) -> Iterator[Json | None]:
-        for check in map(rows.decode_check, listing.data_under(prefix)):
+        keys = None if status == "any" else catalog_index.find(listing.source, catalog_index.STATUS, status)
+        for check in map(rows.decode_check, listing.data_under(prefix, keys)):
             is_listed = status in ("any", check.status) and listing.can_read_check(check)
             yield check_json(check) if is_listed and listing.has_node_meta(check.node) else None
 

@@ -30,33 +30,30 @@ def node_json(node: Node, datacenter: str) -> Json:
 
 def agent_service_json(service: Service, datacenter: str) -> Json:
     """Return an instance as the /v1/agent endpoints show it."""
-    return _common_service_json(service, service.meta or {}) | {"Datacenter": datacenter}
-
-
-def _common_service_json(service: Service, meta: dict[str, str] | None) -> Json:
-    result: Json = {
-        "ID": service.id,
-        "Service": service.name,
-        "Tags": service.tags,
-        "Meta": meta,
-        "Port": service.port,
-        "Address": service.address,
-        "Weights": _weights_json(service),
-        "EnableTagOverride": service.enable_tag_override,
-    }
-    if service.tagged_addresses:
-        result["TaggedAddresses"] = _tagged_addresses_json(service.tagged_addresses)
-    return result
+    result = service_json(service)
+    del result["Proxy"], result["Connect"], result["PeerName"], result["CreateIndex"], result["ModifyIndex"]
+    return result | {"Meta": service.meta or {}, "Datacenter": datacenter}
 
 
 def service_json(service: Service) -> Json:
     """Return an instance as it appears next to its node, in /v1/health/service and /v1/catalog/node."""
-    result = _common_service_json(service, service.meta)
-    result["Proxy"] = _proxy_json()
-    result["Connect"] = {}
-    result["PeerName"] = ""
-    result["CreateIndex"] = service.create_index
-    result["ModifyIndex"] = service.modify_index
+    result: Json = {
+        "ID": service.id,
+        "Service": service.name,
+        "Tags": service.tags,
+        "Meta": service.meta,
+        "Port": service.port,
+        "Address": service.address,
+        "Weights": _weights_json(service),
+        "EnableTagOverride": service.enable_tag_override,
+        "Proxy": _proxy_json(),
+        "Connect": {},
+        "PeerName": "",
+        "CreateIndex": service.create_index,
+        "ModifyIndex": service.modify_index,
+    }
+    if service.tagged_addresses:
+        result["TaggedAddresses"] = _tagged_addresses_json(service.tagged_addresses)
     return result
 
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import chain
+from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -11,12 +14,13 @@ from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult
 from quorate.services.consul.api.blocking import Found, Scan, run_if_small
 from quorate.services.consul.api.discovery.json_forms import Json
-from quorate.services.consul.api.discovery.response_cache import CacheKey, ResponseCache
+from quorate.services.consul.api.discovery.response_cache import CacheKey, EncodedInstance, ResponseCache
 from quorate.services.consul.api.large_body import BodyWriter
 from quorate.services.consul.api.request import SMALL_INPUT_BYTES, Request
 from quorate.services.consul.authorizer import ResultFilter
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.filters import SCHEMAS, FilterError, Predicate, compile_filter
+from quorate.services.consul.store import catalog_index
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Check, Node, Service
 from quorate.services.consul.store.state import RowSource, State
@@ -110,17 +114,35 @@ class Listing:
         self.source: Final = source
         self.body: Final = body
         self.acl: Final = ResultFilter(request.authorizer)
+        allows_prefix = request.authorizer.allows_prefix
+        self._reads_all = allows_prefix("node", "", "read") and allows_prefix("service", "", "read")
+        """Only then may an index skip the rows that fail a parameter, because `acl` must see each hidden row."""
         self._matches = matches
         self._node_meta = dict(pair.partition(":")[::2] for pair in request.values("node-meta"))
         self._tags = set(map(rows.fold_case, request.values("tag")))
+        self.has_conditions: Final = matches is not None or bool(self._node_meta)
+        self.admits_all: Final = self._reads_all and not self._tags and not self._node_meta
+        """Whether every instance `is_visible`."""
         self._readable_name: str | None = None
         """The last service name that the ACLs allowed. Instances may spell it in different letter cases."""
         self._node: Node | None = None
         self._node_checks: list[Check] | None = None
         """These two cache the last node, because consecutive items usually share it."""
 
-    def data_under(self, prefix: bytes) -> Iterator[bytes]:
-        return (data for _, _, data in self.source.scan(prefix))
+    def data_under(self, prefix: bytes, keys: Iterable[bytes] | None = None) -> Iterator[bytes]:
+        """Yield the rows under `prefix` that may be listed. If the caller knows their `keys`, it passes them."""
+        source, prefixes = self.source, iter([prefix])
+        if self._node_meta and prefix in catalog_index.INDEXED_PREFIXES and self._reads_all:
+            nodes = catalog_index.find(source, catalog_index.META, next(iter(self._node_meta.items())), None)
+            prefixes = (prefix + key.removeprefix(rows.NODE_PREFIX) for key in nodes)
+        elif keys is not None:
+            return map(partial(rows.data_of, source), keys)
+        return map(itemgetter(2), chain.from_iterable(map(source.scan, prefixes)))
+
+    def instance_links(self, name: str) -> list[bytes]:
+        """Return the `instance_key`s of a service that may pass `is_visible`."""
+        tag = max(self._tags) if self._tags and self._reads_all else ""
+        return catalog_index.instance_links(self.source, name, tag)
 
     def node(self, name: str) -> Node:
         """Return the node of a stored instance or check."""
@@ -132,8 +154,8 @@ class Listing:
         """Return whether a node matches all `node-meta=key:value` parameters."""
         return not self._node_meta or self._node_meta.items() <= (self.node(name).meta or {}).items()
 
-    def is_visible(self, service: Service) -> bool:
-        """Return whether the ACLs, `tag` and `node-meta` admit an instance. Only its name, node and tags matter."""
+    def is_visible(self, service: Service | EncodedInstance) -> bool:
+        """Return whether the ACLs, `tag` and `node-meta` admit an instance."""
         if service.name != self._readable_name:
             if not self.acl.can_read("service", service.name):
                 return False
@@ -141,7 +163,7 @@ class Listing:
         return (
             self.acl.can_read("node", service.node)
             and (not self._node_meta or self.has_node_meta(service.node))
-            and (not self._tags or rows.has_tags(service, self._tags))
+            and (not self._tags or rows.has_tags(service.tags, self._tags))
         )
 
     def can_read_check(self, check: Check) -> bool:

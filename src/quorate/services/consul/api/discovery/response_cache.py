@@ -25,6 +25,7 @@ from quorate.services.consul.store.catalog_rows import Service
 
 ENTRY_OVERHEAD_BYTES: Final = 600
 _STRING_BYTES: Final = 64
+_encoder: Final = msgspec.json.Encoder()
 
 
 class CacheKey(NamedTuple):
@@ -46,21 +47,12 @@ class EncodedInstance(msgspec.Struct, frozen=True, gc=False):
 
     indexes: tuple[int, int]
     """The index of its `catalog_rows.instance_key`, and the store's `min_index`."""
-    summary: Service
-    """Only the fields that `Listing.is_visible` needs."""
+    node: str
+    name: str
+    tags: tuple[str, ...]
     is_passing: bool
     json: bytes
     size_bytes: int
-
-    @classmethod
-    def create(cls, indexes: tuple[int, int], service: Service, is_passing: bool, item: Json) -> EncodedInstance:
-        # Copy the JSON, because msgspec's encoder returns an object that holds up to 1.5 times its length.
-        json = memoryview(msgspec.json.encode(item)).tobytes()
-        node, name, tags = service.node, service.name, service.tags
-        # A character needs up to four bytes.
-        text_bytes = _STRING_BYTES * len(tags) + 4 * sum(map(len, (node, name, *tags)))
-        size_bytes = ENTRY_OVERHEAD_BYTES + len(json) + text_bytes
-        return cls(indexes, Service(node, "", name, tags), is_passing, json, size_bytes)
 
 
 class ResponseCache(Component):
@@ -72,6 +64,7 @@ class ResponseCache(Component):
         self._entries: OrderedDict[CacheKey, _Entry] = OrderedDict()
         self._instances: OrderedDict[bytes, EncodedInstance] = OrderedDict()
         self._instance_bytes = 0
+        self._buffer = bytearray()
 
     def get(self, key: CacheKey, indexes: Sequence[int]) -> Found | None:
         """Return the result that was stored with the same key and indexes, if there is one."""
@@ -97,15 +90,24 @@ class ResponseCache(Component):
         self._instances.move_to_end(key)
         return instance
 
-    def put_instance(self, key: bytes, instance: EncodedInstance) -> None:
-        if key in self._instances:
-            self._charge_instance(key, self._instances.pop(key), -1)
-        self._instances[key] = instance
-        self._charge_instance(key, instance, 1)
-        self._evict()
+    def put_instance(
+        self, key: bytes, indexes: tuple[int, int], service: Service, is_passing: bool, item: Json
+    ) -> bytes:
+        """Encode and store an instance, and return its JSON."""
+        _encoder.encode_into(item, self._buffer)  # The result of `encode` holds up to 1.5 times its length.
+        json, node, name, tags = bytes(self._buffer), service.node, service.name, service.tags
+        # The node and the name are parts of the key. A character needs up to four bytes.
+        size_bytes = ENTRY_OVERHEAD_BYTES + len(json) + 5 * len(key)
+        if tags:
+            size_bytes += _STRING_BYTES * len(tags) + 4 * sum(map(len, tags))
+        old = self._instances.pop(key, None)
+        self._instances[key] = EncodedInstance(indexes, node, name, tags, is_passing, json, size_bytes)
+        if old is None or old.size_bytes != size_bytes:
+            self._charge_instances(size_bytes - (0 if old is None else old.size_bytes))
+            self._evict()
+        return json
 
-    def _charge_instance(self, key: bytes, instance: EncodedInstance, sign: int) -> None:
-        size_bytes = sign * (len(key) + instance.size_bytes)
+    def _charge_instances(self, size_bytes: int) -> None:
         self._instance_bytes += size_bytes
         self._budget.charge(size_bytes)
 
@@ -113,7 +115,7 @@ class ResponseCache(Component):
         """Evict from the kind that uses more memory, so that neither responses nor instances displace the other."""
         while self._budget.is_exceeded:
             if 2 * self._instance_bytes > self._budget.used_bytes:
-                self._charge_instance(*self._instances.popitem(last=False), -1)
+                self._charge_instances(-self._instances.popitem(last=False)[1].size_bytes)
             else:
                 self._remove(next(iter(self._entries)))
 
