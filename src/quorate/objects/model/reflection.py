@@ -329,7 +329,6 @@ class ObjectType(Generic[O]):
             check_type(hints[name], f"{cls.__name__}.{name}", use, _object_fields)
         self._inspect_fields()
         classes = [get_origin(hint) or hint for hint in walk_types(self.hints.values())]
-        self.has_records = any(isinstance(item, type) and _has_fields(item) for item in classes)
         self.has_models = any(map(is_model, classes))
         self.field_types = {name: DeclaredType(hints[name]) for name in self.hints}
         self._check_constraints_apply()

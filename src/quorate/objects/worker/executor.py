@@ -177,25 +177,14 @@ class _FailureNotUndone(Exception):
 class _CachedObject:
     """A replicated object that a worker keeps decoded between calls, together with its encoded state."""
 
-    __slots__ = (
-        "cache_tag",
-        "classes",
-        "formats",
-        "has_lost_unset",
-        "instance",
-        "is_pristine",
-        "may_be_shared",
-        "state",
-    )
+    __slots__ = ("cache_tag", "classes", "formats", "has_lost_unset", "instance", "may_be_shared", "state")
 
-    def __init__(self, instance: Object, state: bytes, formats: StateFormats, is_pristine: bool) -> None:
+    def __init__(self, instance: Object, state: bytes, formats: StateFormats, may_be_shared: bool) -> None:
         self.instance = instance
         self.state = state
         self.formats = formats
         self.cache_tag = 0
-        self.is_pristine = is_pristine
-        """Whether the instance was decoded from `state`, and no method that may write has run on it since."""
-        self.may_be_shared = not is_pristine
+        self.may_be_shared = may_be_shared
         """Whether user code may have kept a part of the instance since the last `settle`."""
         self.classes: frozenset[type] | None = None
         """The classes in `state`, if it is large and has not changed since the last `settle`."""
@@ -220,7 +209,7 @@ class _CachedObject:
     def decode_again(self, object_type: ObjectType[Any]) -> None:
         """Replace the instance with the one that any other worker would decode from `state`."""
         self.instance = object_type.decode_state(self.instance._quorate_key, 0, self.state, self.formats)
-        self.is_pristine, self.has_lost_unset, self.may_be_shared = True, False, False
+        self.has_lost_unset = self.may_be_shared = False
 
     def settle(self, object_type: ObjectType[Any]) -> None:
         """Prepare the instance for the cache, where it must keep matching `state`.
@@ -491,7 +480,7 @@ class UserCodeExecutor:
         else:
             raise ObjectNotFound(f"{object_type.cls.__name__} {batch.target.key}")
         state = object_type.encode_state(instance, batch.state, formats)
-        return _CachedObject(instance, state, formats, state == batch.state)
+        return _CachedObject(instance, state, formats, state != batch.state)
 
     def _take_from_cache(self, target: ObjectName) -> _CachedObject | _CachedEntries | None:
         cached = self._cache.pop(target, None)
@@ -508,9 +497,6 @@ class UserCodeExecutor:
     def _run_read(self, object_type: ObjectType[Any], cached: _CachedObject, read: WorkerOperation) -> CallResult:
         if isinstance(read, ReadIndexEntries):
             return CallResult(encoded_entries(cached.state))
-        if not cached.is_pristine and object_type.has_records:
-            # The JSON of a record depends on more than its fields, for example on which of them were assigned.
-            cached.decode_again(object_type)
         return self._read_fields(object_type, cached.instance)
 
     def _run_call(
@@ -528,9 +514,9 @@ class UserCodeExecutor:
             return CallResult(problem=decoded)
         method, args, kwargs, omitted = decoded
         cached.instance._quorate_revision = revision
-        arguments, flags = (*args, *kwargs.values()), (cached.is_pristine, cached.may_be_shared)
-        if not (only_reads := cached.only_reads(method, arguments)):
-            cached.is_pristine, cached.may_be_shared = False, True
+        arguments, was_shared = (*args, *kwargs.values()), cached.may_be_shared
+        only_reads = cached.only_reads(method, arguments)
+        cached.may_be_shared |= not only_reads
         plan = plan or UndoPlan(self._failing_calls.get(method, _NO_CALLS))
         plan.root = cached.instance
         thread_count = threading.active_count()
@@ -567,7 +553,7 @@ class UserCodeExecutor:
             if not can_free_memory:
                 self._report_error(error, f"{label} of {target.key!r}")
             if cached.only_reads(method, arguments, error):
-                cached.is_pristine, cached.may_be_shared = flags
+                cached.may_be_shared = was_shared
             else:
                 cached.decode_again(object_type)
             if can_free_memory:
