@@ -69,9 +69,10 @@ class SortedKeys:
         if value > self._ceilings[chunk_index]:
             self._ceilings[chunk_index] = value
         if len(chunk) > _MAX_CHUNK_KEYS:
-            self._split(chunk_index)
+            # Values usually grow. Both halves can then keep the ceiling, which saves reading the whole chunk.
+            self._split(chunk_index, value if value == self._ceilings[chunk_index] else 0)
 
-    def _split(self, chunk_index: int) -> None:
+    def _split(self, chunk_index: int, ceiling: int = 0) -> None:
         """Replace a chunk with chunks that are half full. The last one also takes the remainder."""
         chunk, size = self._chunks[chunk_index], _MAX_CHUNK_KEYS // 2
         chunks = [chunk[offset : offset + size] for offset in range(0, len(chunk) - size + 1, size)]
@@ -79,7 +80,7 @@ class SortedKeys:
         self._chunks[chunk_index : chunk_index + 1] = chunks
         self._lower_bounds[chunk_index + 1 : chunk_index + 1] = [upper[0] for upper in chunks[1:]]
         self._is_shared[chunk_index : chunk_index + 1] = [False] * len(chunks)
-        self._ceilings[chunk_index : chunk_index + 1] = [self._max_value_of(each) for each in chunks]
+        self._ceilings[chunk_index : chunk_index + 1] = [ceiling or self._max_value_of(each) for each in chunks]
 
     def remove(self, key: bytes) -> None:
         """Remove a key, which must be in the set."""

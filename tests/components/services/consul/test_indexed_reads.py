@@ -9,7 +9,7 @@ from unittest.mock import Mock, create_autospec
 import dns.message
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quorate.common.runtime.memory import MemoryBudget
@@ -56,6 +56,7 @@ KEY_RULES = st.lists(
 
 @pytest.mark.integration
 @given(st.sets(NAMES, min_size=20), st.lists(KEY_COMMANDS), KEY_RULES, st.booleans(), st.integers(1, 4))
+@example({"a", "a/", "aa"}, [], [Rule(resource="key", name="a", is_prefix=False, access="deny")], True, 4)
 def test_key_listings_match_a_visit_to_every_key(
     keys: set[str], commands: list[Command], rules: list[Rule], allows_by_default: bool, batch_keys: int
 ) -> None:

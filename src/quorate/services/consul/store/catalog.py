@@ -462,7 +462,7 @@ def _put_node(state: State, node: Node, create_index: int = 0) -> Steps[Node]:
     key = rows.node_key(node.name)
     state.put(key, encode(node))
     for link in rows.node_links(node):
-        state.put(link, key)
+        state.put(link, key, is_link=True)
     _touch(state, rows.NODES_INDEX_KEY, rows.node_index_key(node.name))
     if old is None:
         _touch(state, rows.node_checks_index_key(node.name))
@@ -501,7 +501,7 @@ def _put_service(state: State, service: Service) -> Steps[None]:
     key = rows.service_key(service.node, service.id)
     state.put(key, encode(service))
     for link in rows.service_links(service):
-        state.put(link, key)
+        state.put(link, key, is_link=True)
     _on_service_changed(state, service)
     if old is not None:
         if rows.fold_case(old.name) != rows.fold_case(service.name):
@@ -570,7 +570,7 @@ def _put_check(state: State, check: Check) -> Steps[bool]:
     if links != old_links:
         _unlink(state, old_links)
         for link in links:
-            state.put(link, key)
+            state.put(link, key, is_link=True)
         if old is not None:
             yield from _on_check_changed(state, old)
     yield from _on_check_changed(state, check)
@@ -612,7 +612,7 @@ def _touch_services(state: State, node: str, *index_keys: Callable[[str], bytes]
 def _touch_instance(state: State, key: bytes) -> None:
     """Record a change to an instance's node or checks. See `catalog_rows.instance_key`."""
     if (link := state.get(key)) is not None and link[0] != state.next_index:
-        state.put(key, link[1])
+        state.put(key, link[1], is_link=True)
 
 
 def _touch(state: State, *index_keys: bytes) -> None:

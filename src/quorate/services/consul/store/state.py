@@ -78,8 +78,8 @@ class State:
 
     def __init__(self) -> None:
         self.use_table(Table(), SortedKeys())
-        self.next_index = FIRST_INDEX + 1
-        """The index of the command that is being applied. All rows that it writes share this object."""
+        self.index = FIRST_INDEX
+        """The index of the last completed command that changed a row."""
         self.min_index = FIRST_INDEX
         """The lowest index that a read reports. A restore raises it, because any result may have changed."""
         self.cluster_format = format_version.FIRST
@@ -99,13 +99,9 @@ class State:
         self.get: Callable[[bytes], Row | None] = table.get
 
     @property
-    def index(self) -> int:
-        """The index of the last completed command that changed a row."""
-        return self.next_index - 1
-
-    @index.setter
-    def index(self, index: int) -> None:
-        self.next_index = index + 1
+    def next_index(self) -> int:
+        """The index of the command that is being applied."""
+        return self.index + 1
 
     def index_of(self, key: bytes) -> int:
         """Return the index at which a row was last written, or 0 if it does not exist."""
@@ -130,11 +126,12 @@ class State:
                 return
             start = keys[-1] + b"\0"
 
-    def put(self, key: bytes, data: bytes = b"", index: int = 0) -> None:
-        """Write a row. Unless `index` is given, it gets the index of the current command."""
+    def put(self, key: bytes, data: bytes = b"", index: int = 0, *, is_link: bool = False) -> None:
+        """Write a row, by default with the current command's index. The data of a link is the key of another row."""
         self._record_change(key, self.get(key))
-        # Copy the data, because msgspec's encoder returns an object that holds up to 1.5 times its length.
-        self.table.put(key, index or self.next_index, data and bytes(memoryview(data)))
+        if data and not is_link:  # msgspec's encoder returns an object that holds up to 1.5 times its length.
+            data = bytes(memoryview(data))
+        self.table.put(key, index or self.index + 1, data)
 
     def delete(self, key: bytes) -> bool:
         """Delete a row, and return whether it existed."""

@@ -135,7 +135,7 @@ class ConsulStore(State):
                     self._steps, result = None, stop.value
             if self.has_changed:
                 self.has_changed = False
-                self.next_index += 1
+                self.index += 1
             results.append(result)
         return results
 
