@@ -53,7 +53,7 @@ API_PACKAGES: Final = (
 )
 """The packages that define the documented names. Skipping the others saves seconds in every build."""
 ITERATOR_WRAPPERS: Final = frozenset({"blocking_iterator", "blocking_page_iterator"})
-WRAPPERS: Final = frozenset({"blocking", "blocking_if_absent", "passthrough", "wrapping", *ITERATOR_WRAPPERS})
+WRAPPERS: Final = frozenset({"blocking", "passthrough", "wrapping", *ITERATOR_WRAPPERS})
 """The functions of `quorate.client.concurrency.sync_wrapper` that turn an asynchronous method into a blocking one."""
 GUARANTEES_LINK: Final = re.compile(r"\s+See\s+`quorate\.client\.(?:recipes|jobs)\.\w+`\s+for\s+the\s+guarantees\.")
 EXAMPLE: Final = re.compile(r"^Example:\n((?: {4}.*\n?|\n)+)", re.MULTILINE)

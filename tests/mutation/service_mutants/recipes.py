@@ -135,8 +135,8 @@ MUTANTS: Final = (
         "A rate limit applies across all clients: each client decides from its own cached count",
         Change(
             _RATE_LIMITER,
-            "await hits.apply(partial(self._record_hit, hits)) if rejection is ABSENT else rejection",
-            "self._record_hit(hits, hits.value)[1]",
+            "return cached_result if is_fresh and not cached_result else await hits.apply(record_hit)",
+            "return cached_result",
         ),
         check="limiter",
     ),

@@ -110,8 +110,6 @@ class _PortalThreadState:
         self.is_cleaning_up = False
         """Whether the current call is a cleanup, which must run even if a guard is lost."""
         self.call: _BlockingCall[Any] | None = None
-        self.is_outside_loop = False
-        """Set by the first call, which the loop's own thread cannot make. Cheaper than `Portal.is_loop_thread`."""
 
     def lost_error(self) -> LockLost | None:
         """Return the error of the first lost guard, or `None` if none is lost or a cleanup is running."""
@@ -130,10 +128,9 @@ class _PortalThreadLocal:
     @property
     def thread(self) -> _PortalThreadState:
         try:
-            state: _PortalThreadState = self._local.thread
+            return cast(_PortalThreadState, self._local.thread)
         except AttributeError:
-            state = vars(self._local).setdefault("thread", _PortalThreadState())
-        return state
+            return cast(_PortalThreadState, vars(self._local).setdefault("thread", _PortalThreadState()))
 
 
 class Portal:
@@ -187,16 +184,16 @@ class Portal:
         raise call.error
 
     def run_if_absent(
-        self, look_up: Callable[[], R | Absent], fetch: Callable[[], Coroutine[Any, Any, R]], *, is_write: bool = False
+        self, look_up: Callable[..., R | Absent], fetch: Callable[..., Coroutine[Any, Any, R]], /, *args: Any, **kw: Any
     ) -> R:
         """Return data that is already in memory without a thread switch, or else `run` the coroutine of `fetch`.
 
         `look_up` runs in the caller's thread, concurrently with the loop. A call that `run` would refuse skips it.
         """
         caller = self._callers.thread
-        is_refused = self._closed or self.pid != os.getpid() or (not caller.is_outside_loop and self.is_loop_thread)
-        if is_refused or (caller.guards and caller.lost_error()) or (result := look_up()) is ABSENT:
-            return self.run(fetch(), is_write=is_write)
+        is_refused = self._closed or not self.is_current_process or self.is_loop_thread
+        if is_refused or (caller.guards and caller.lost_error()) or (result := look_up(*args, **kw)) is ABSENT:
+            return self.run(fetch(*args, **kw))
         return result
 
     def run_inline(self, coroutine: Coroutine[Any, Any, R], *, is_write: bool = False) -> R:
@@ -222,7 +219,7 @@ class Portal:
         self._check_not_forked()
         with self._lock:  # `close` either runs first and is detected here, or runs later and cancels the call
             loop = self._ensure_loop()
-            call.is_submitted = caller.is_outside_loop = True
+            call.is_submitted = True
             # Copy the caller's context, so that its trace continues in the loop's thread.
             context = contextvars.copy_context()
             context.run(CALLING_THREAD.set, threading.current_thread())

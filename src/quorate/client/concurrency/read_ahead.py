@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
-from math import inf
 from typing import Final
 
 from quorate.client.concurrency.portal import ABSENT, Absent, Portal
@@ -56,13 +55,11 @@ class ReadAhead[T](Iterator[T]):
         return outcome
 
     async def _read_batch(self) -> None:
-        deadline_s = inf
+        deadline_s = 0.0
         try:
-            while time.monotonic() < deadline_s:
+            while not deadline_s or time.monotonic() < deadline_s:
                 self._outcomes.append(await anext(self._source))
                 self._has_news.set()
-                if deadline_s == inf:
-                    deadline_s = time.monotonic() + READ_AHEAD_S
+                deadline_s = deadline_s or time.monotonic() + READ_AHEAD_S
         except Exception as error:
             self._outcomes.append(error)
-            self._has_news.set()

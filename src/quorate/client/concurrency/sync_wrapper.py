@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, TypeVar
 
 from quorate.client.concurrency.finalizer import close_automatically
 from quorate.client.concurrency.lazy_results import LazyResults
-from quorate.client.concurrency.portal import Absent, Portal
+from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.read_ahead import ReadAhead
 from quorate.client.concurrency.redirection import Redirection
 
@@ -82,33 +82,21 @@ class SyncWrapper(Generic[A_co]):
 
 
 def blocking(
-    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], *, is_write: bool = False, inline: bool = False
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]],
+    *,
+    is_write: bool = False,
+    inline: bool = False,
+    look_up: Callable[..., Any] | None = None,
 ) -> Callable[Concatenate[SyncWrapper[A], P], R]:
-    """Return a method that runs the coroutine method `method` and blocks until it completes. See `Portal.run`."""
+    """Return a method that runs the coroutine method `method` and blocks until it completes. See `Portal`."""
 
     @functools.wraps(method)
     def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
         portal = self._current_portal
+        if look_up is not None:
+            return portal.run_if_absent(look_up, method, self._wrapped, *args, **kwargs)
         run = portal.run_inline if inline else portal.run
         return run(method(self._wrapped, *args, **kwargs), is_write=is_write)
-
-    return wrapper
-
-
-def blocking_if_absent(
-    look_up: Callable[Concatenate[A, P], R | Absent],
-    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]],
-    *,
-    is_write: bool = False,
-) -> Callable[Concatenate[SyncWrapper[A], P], R]:
-    """Like `blocking`, for a method whose result `look_up` may find in memory. See `Portal.run_if_absent`."""
-
-    @functools.wraps(method)
-    def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        portal, wrapped = self._current_portal, self._wrapped
-        return portal.run_if_absent(
-            lambda: look_up(wrapped, *args, **kwargs), lambda: method(wrapped, *args, **kwargs), is_write=is_write
-        )
 
     return wrapper
 

@@ -6,7 +6,7 @@ from types import TracebackType
 from typing import Protocol, Self
 
 from quorate.client.concurrency.portal import ABSENT, Absent
-from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_if_absent, passthrough
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, passthrough
 from quorate.client.kv.lease import LeaseLike
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import (
@@ -226,7 +226,7 @@ class KVTransaction(SyncWrapper[AsyncKVTransaction]):
 
     _survives_fork = False
 
-    get = blocking_if_absent(AsyncKVTransaction._look_up, AsyncKVTransaction.get)
+    get = blocking(AsyncKVTransaction.get, look_up=AsyncKVTransaction._look_up)
     require = passthrough(AsyncKVTransaction.require)
     require_missing = passthrough(AsyncKVTransaction.require_missing)
     put = passthrough(AsyncKVTransaction.put)

@@ -100,10 +100,8 @@ class AsyncWatch:
         event = self._events.popleft()
         item = event.kv
         self._mod_revision = item.mod_revision
-        if event.type == Event.DELETE:
-            return Change(decode_key(item.key), None, self._mod_revision)
-        entry = Entry._from_key_value(item)
-        return Change(entry.key, entry, self._mod_revision)
+        entry = None if event.type == Event.DELETE else Entry._from_key_value(item)
+        return Change(decode_key(item.key) if entry is None else entry.key, entry, self._mod_revision)
 
     async def _receive(self) -> None:
         if self._watch is None:

@@ -13,6 +13,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
+from random import SystemRandom
 from typing import (
     Any,
     Concatenate,
@@ -38,7 +39,6 @@ from quorate.client.objects.errors import CALLED_MODULE, TaskNotFound
 from quorate.client.objects.inline_sender import InlineSender
 from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistency, HttpClientFactory, NodePool
 from quorate.client.objects.queries import CountProgress, Page, encode_query
-from quorate.client.objects.request_random import BufferedRandom
 from quorate.client.objects.sender import OwnKey, RequestSender
 from quorate.client.objects.watch import AsyncObjectWatch, EventReceiver, ObjectWatch
 from quorate.client.shared.config import (
@@ -178,7 +178,7 @@ class AsyncObjects:
         # A token from a file may end in a newline.
         auth_headers = {"authorization": f"Bearer {token.strip()}"} if token else {}
         self._nodes = NodePool(
-            urls, tls, auth_headers, options.get("random") or BufferedRandom(), self._create_http_client
+            urls, tls, auth_headers, options.get("random") or SystemRandom(), self._create_http_client
         )
         self._nodes.redirection = redirection
         effective: dict[str, Any] = {**options, **LOCAL_SERVERS.get(self._nodes.failover.nodes[0].client.url, {})}

@@ -18,31 +18,22 @@ Each instance is one key with the JSON value `{"address": ..., ...}`, which any 
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from functools import cached_property
-from random import Random
 from typing import Any, Final, Self
 
 from quorate._stored_names import stored_as
 from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
 from quorate.client.concurrency.portal import ABSENT, Absent
-from quorate.client.concurrency.sync_wrapper import (
-    SyncWrapper,
-    blocking,
-    blocking_if_absent,
-    blocking_iterator,
-    passthrough,
-)
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_iterator, passthrough
 from quorate.client.concurrency.task_group import require_sync_callback
 from quorate.client.recipes.lock_base import RELEASE_TIMEOUT_S
 from quorate.client.recipes.wait_queue import Claim, recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.json_values import copy_containers, decode_json
-from quorate.client.shared.prefix_cache import Keys, WatchedKeys, wait_for_prefix, watch_prefix
+from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
 from quorate.client.shared.values import decode_key, encode_value, prefix_range_end
 from quorate.common.duration import Duration, to_seconds
 from quorate.common.text import get_logger
@@ -335,12 +326,10 @@ class AsyncService:
         """
         if (instance := self._pick_cached(timeout)) is not ABSENT:
             return instance
-
-        def has_instance(keys: Keys) -> bool:
-            return any(self._parse_instance(key, item.value) for key, item in keys.items())
-
         try:
-            keys = await wait_for_prefix(self._context.etcd, self._prefix, has_instance, to_seconds(timeout))
+            keys = await wait_for_prefix(
+                self._context.etcd, self._prefix, lambda keys: bool(self._parse_instances(keys)), to_seconds(timeout)
+            )
         except TimeoutError:
             raise NotAcquired(f"service {self._name!r} has no instance") from None
         return self._pick_from(self._parse_instances(keys))
@@ -349,11 +338,7 @@ class AsyncService:
         return self._pick_from(instances) if (instances := self._cached_instances) else ABSENT
 
     def _pick_from(self, instances: list[Instance]) -> Instance:
-        return _copy_instance(self._random.choice(instances))
-
-    @cached_property
-    def _random(self) -> Random:
-        return Random(self._context.random.randrange(0, 1 << 64))  # The client's own source makes system calls.
+        return _copy_instance(instances[self._context.random.randrange(0, len(instances))])
 
     async def changes(self) -> AsyncGenerator[list[Instance]]:
         """Iterate over the states of the service, starting with the current one.
@@ -370,31 +355,17 @@ class AsyncService:
 
     async def _watch_instances(self) -> AsyncGenerator[list[Instance]]:
         """Like `changes`, but the lists share their unchanged instances, which the caller must not modify."""
+        listed: dict[bytes, Instance] = {}
+        is_new = True
         async with aclosing(watch_prefix(self._context.etcd, self._prefix)) as states:
-            instances = self._parse_instances(await anext(states))
-            yield instances
             async for keys in states:
-                previous, instances = instances, self._updated(instances, keys)
-                # A comparison with `==` would not tell 1 from `True`.
-                if len(previous) != len(instances) or any(
-                    old is not new and repr(old) != repr(new) for old, new in zip(previous, instances, strict=True)
-                ):
-                    yield instances
-
-    def _updated(self, instances: list[Instance], keys: WatchedKeys) -> list[Instance]:
-        """Return the instances in `keys`, given those of the previous state. Only the changed keys are decoded."""
-        if keys.changed is None:
-            return self._parse_instances(keys)
-        instances = instances.copy()
-        for key in keys.changed:
-            index = bisect_left(instances, key, key=self._key_of)
-            is_listed = index < len(instances) and self._key_of(instances[index]) == key
-            instance = self._parse_instance(key, keys[key].value) if key in keys else None
-            instances[index : index + is_listed] = [] if instance is None else [instance]
-        return instances
-
-    def _key_of(self, instance: Instance) -> bytes:
-        return self._prefix + instance.id.encode("utf-8", "surrogateescape")
+                for key in {**listed, **keys} if keys.changed is None else keys.changed:
+                    instance = self._parse_instance(key, keys[key].value) if key in keys else None
+                    is_new |= repr(listed.pop(key, None)) != repr(instance)  # `==` would not tell 1 from `True`.
+                    listed |= {key: instance} if instance else {}
+                if is_new:
+                    yield [listed[key] for key in sorted(listed)]
+                is_new = False
 
     def _parse_instances(self, keys: Keys) -> list[Instance]:
         """Return the instances in the order of their IDs, skipping keys whose value is not a valid registration."""
@@ -428,7 +399,7 @@ class Service(SyncWrapper[AsyncService]):
     open = blocking(AsyncService.open)
     close = blocking(AsyncService.close)
     on_change = passthrough(AsyncService.on_change)
-    pick = blocking_if_absent(AsyncService._pick_cached, AsyncService.pick)
+    pick = blocking(AsyncService.pick, look_up=AsyncService._pick_cached)
     changes = blocking_iterator(AsyncService.changes)
     _fetch_instances = blocking(AsyncService.instances)
 

@@ -92,12 +92,9 @@ class AsyncElection(AsyncBaseLock):
             Unavailable: The cluster did not respond to the initial read.
         """
         previous: Leader | None = None
-        key = b""
         async for candidates in watch_prefix(self._context.etcd, self._prefix):
-            # A new claim is younger than the leader's, so it matters only if it is the first.
-            if candidates and (candidates.changed is None or key not in candidates or key in candidates.changed):
-                key = min(candidates, key=lambda claim: candidates[claim].create_revision)
-                leader = Leader._from_key_value(candidates[key])
+            if candidates:
+                leader = Leader._from_key_value(min(candidates.values(), key=lambda claim: claim.create_revision))
                 if leader != previous:
                     previous = leader
                     yield leader

@@ -29,8 +29,7 @@ from math import ceil, inf
 from typing import Final
 
 from quorate._stored_names import stored_as
-from quorate.client.concurrency.portal import ABSENT, Absent
-from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking_if_absent
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.kv.expiry import ExpiryLeases, expiry_leases
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.cas_loop import CasLoop
@@ -72,14 +71,6 @@ class _HitCounts(CasLoop):
 
     clock_offset_s = 0.0
     """How far the timestamps in the key are known to be ahead of this client's wall clock."""
-
-    def __init__(self, context: ClientContext, key: bytes) -> None:
-        super().__init__(context, key)
-        self._loop = asyncio.get_running_loop()
-
-    @property
-    def is_fresh(self) -> bool:
-        return self._loop.time() < self.refreshed_at_s + CACHE_TTL_S
 
     def _remember(self, read: ResponseOp) -> None:
         previous = self.value
@@ -130,22 +121,14 @@ class AsyncLimiter:
         """
         hits = self._context.get_shared(_HitCounts, self._key)
         hits.window_s = ceil(self._window_s)
-        rejection = self._find_cached_rejection()
-        return await hits.apply(partial(self._record_hit, hits)) if rejection is ABSENT else rejection
-
-    def _find_cached_rejection(self) -> RateLimitResult | Absent:
-        """Reject a hit from the cached counts, to which other clients can only have added. Any thread may call this."""
-        if (hits := self._context.find_shared(_HitCounts, self._key)) is None or not hits.is_fresh:
-            return ABSENT
-        _, result, _ = self._add_hit(hits.value, hits.clock_offset_s)
-        return ABSENT if result else result
+        record_hit = partial(self._record_hit, hits)
+        _, cached_result = record_hit(hits.value)
+        # Other clients can only have added hits, so a cached rejection is still valid.
+        is_fresh = asyncio.get_running_loop().time() < hits.refreshed_at_s + CACHE_TTL_S
+        return cached_result if is_fresh and not cached_result else await hits.apply(record_hit)
 
     def _record_hit(self, counts: _HitCounts, value: bytes) -> tuple[bytes, RateLimitResult]:
-        value, result, counts.clock_offset_s = self._add_hit(value, counts.clock_offset_s)
-        return value, result
-
-    def _add_hit(self, value: bytes, offset_s: float) -> tuple[bytes, RateLimitResult, float]:
-        """Return the new stored value, the result of one hit, and the new `_HitCounts.clock_offset_s`.
+        """Return the new stored value and the result of one hit.
 
         The value is a JSON list of `[bucket end in Unix seconds, hits]` pairs, oldest first.
         """
@@ -153,20 +136,19 @@ class AsyncLimiter:
         stored = json.loads(value or b"[]")
         # Rewriting future timestamps instead would let a client with a slow clock expire the hits of all others.
         ahead_s = stored[-1][0] - bucket_s - wall_s if stored else 0.0
-        offset_s = max(offset_s, ahead_s) if ahead_s > 0 else 0.0
-        now_s = wall_s + offset_s
+        counts.clock_offset_s = max(counts.clock_offset_s, ahead_s) if ahead_s > 0 else 0.0
+        now_s = wall_s + counts.clock_offset_s
         buckets = [(end_s, hits) for end_s, hits in stored if end_s + self._window_s > now_s]
         remaining = self._limit - sum(hits for _, hits in buckets)
         if remaining <= 0:
-            return value, RateLimitResult(False, 0, self._next_allowed_s(buckets, remaining) - now_s), offset_s
+            return value, RateLimitResult(False, 0, self._next_allowed_s(buckets, remaining) - now_s)
         end_s = ceil(now_s / bucket_s) * bucket_s
         if buckets and buckets[-1][0] >= end_s:
             buckets[-1] = (buckets[-1][0], buckets[-1][1] + 1)
         else:
             buckets.append((end_s, 1))
         retry_after_s = 0.0 if remaining > 1 else buckets[0][0] + self._window_s - now_s
-        result = RateLimitResult(True, remaining - 1, retry_after_s)
-        return json.dumps(buckets, separators=(",", ":")).encode(), result, offset_s
+        return json.dumps(buckets, separators=(",", ":")).encode(), RateLimitResult(True, remaining - 1, retry_after_s)
 
     def _next_allowed_s(self, buckets: Sequence[tuple[float, int]], remaining: int) -> float:
         """Return the Unix time at which enough hits have expired to accept another one."""
@@ -189,4 +171,4 @@ class Limiter(SyncWrapper[AsyncLimiter]):
         ```
     """
 
-    hit = blocking_if_absent(AsyncLimiter._find_cached_rejection, AsyncLimiter.hit, is_write=True)
+    hit = blocking(AsyncLimiter.hit, is_write=True)

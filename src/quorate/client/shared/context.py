@@ -95,10 +95,6 @@ class ClientContext:
                 self._shared.popitem(last=False)
         return cast(S, self._shared[factory, key])
 
-    def find_shared(self, factory: Callable[[ClientContext, *Ks], S], *key: *Ks) -> S | None:
-        """Return the object that `get_shared` has cached, if any. Any thread may call this."""
-        return self._shared.get((factory, key))
-
     async def close(self) -> None:
         """Cancel the background tasks, revoke the leases and close the connection.
 

@@ -6,7 +6,6 @@ Any etcd client can write these values, so decoding must fail in only one way, w
 from __future__ import annotations
 
 import json
-from functools import cache
 from math import isfinite
 from typing import Any, Final
 
@@ -21,7 +20,8 @@ def decode_json(data: bytes, *, allow_infinity: bool = False) -> Any:
         ValueError: The data is not JSON, is nested more than `MAX_DEPTH` deep, or has a number that is out of range.
     """
     try:
-        value = _decoder(allow_infinity).decode(data.decode(json.detect_encoding(data), "surrogatepass"))
+        parse_constant = _infinity if allow_infinity else _finite_float
+        value = json.loads(data, parse_float=_finite_float, parse_constant=parse_constant)
     except RecursionError:
         pass
     else:
@@ -32,11 +32,6 @@ def decode_json(data: bytes, *, allow_infinity: bool = False) -> Any:
                 return value
             level = [item for container in containers for item in container]
     raise ValueError(f"it is nested more than {MAX_DEPTH} levels deep")
-
-
-@cache
-def _decoder(allow_infinity: bool) -> json.JSONDecoder:
-    return json.JSONDecoder(parse_float=_finite_float, parse_constant=_infinity if allow_infinity else _finite_float)
 
 
 def _finite_float(text: str) -> float:

@@ -20,7 +20,6 @@ from quorate.client.concurrency import read_ahead
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.read_ahead import ReadAhead
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking_iterator
-from quorate.client.recipes import rate_limiter
 from quorate.errors import ClientClosed, LockLost
 from tests.support.client.recipe_helpers import TIMEOUT_S
 
@@ -141,11 +140,8 @@ def test_cached_results_need_no_thread_switch(address: str, monkeypatch: pytest.
         transaction = client.transaction()
         assert transaction.get("cached/missing") is None
         transaction.put("cached/written", "value")
-        assert client.limiter("cached", limit=1, per=600).hit()
         with monkeypatch.context() as patch:
             patch.setattr(client._portal, "run", None)
-            patch.setattr(rate_limiter, "CACHE_TTL_S", TIMEOUT_S)
-            assert not client.limiter("cached", limit=1, per=600).hit()
             assert service.pick().address == "a:1"
             assert transaction.get("cached/missing") is None
             assert (entry := transaction.get("cached/written")) is not None and entry.text == "value"

@@ -10,7 +10,7 @@ from unittest.mock import Mock, patch
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from quorate.client.recipes import config, discovery, election
+from quorate.client.recipes import config, discovery
 from quorate.client.shared.json_values import decode_json
 from quorate.client.shared.prefix_cache import WatchedKeys
 from quorate.net.wire.etcd.etcd_pb2 import KeyValue
@@ -40,13 +40,12 @@ async def observe(history: History, is_incremental: bool) -> list[object]:
 
     context: Any = Mock(**{"tasks.spawn": lambda coroutine: coroutine.close()})
     seen: list[object] = []
-    with patch.object(discovery, "watch_prefix", watch_prefix), patch.object(election, "watch_prefix", watch_prefix):
+    with patch.object(discovery, "watch_prefix", watch_prefix):
         async for instances in discovery.AsyncService(context, "api").changes():
             seen.append(repr(instances))
             for instance in instances:
                 assert isinstance(instance.details, dict)
                 instance.details.clear()  # The caller's copy must not affect later states.
-        seen += [leader async for leader in election.AsyncElection(context, "boss", None, 10, None).observe()]
     watcher = config._ConfigWatcher(context, b"config/")
     async for keys in watch_prefix(None, b"config/"):
         watcher._load(keys)

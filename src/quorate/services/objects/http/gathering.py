@@ -8,7 +8,6 @@ PostgreSQL's `commit_delay` with `commit_siblings`, the delay applies only while
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable
 from typing import Final
 
 WINDOW_S: Final = 0.025
@@ -23,14 +22,14 @@ class RequestGatherer:
     """Delays requests that need a round of consensus until a share of the active callers has sent one."""
 
     def __init__(self) -> None:
-        self._callers: set[Hashable] = set()
+        self._callers: set[object] = set()
         self._window_end_s = 0.0
         self._caller_count = 0
         """The number of callers in the previous window."""
         self._held: list[asyncio.Future[None]] = []
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, caller: Hashable) -> asyncio.Future[None] | None:
+    def add(self, caller: object) -> asyncio.Future[None] | None:
         """Return a future that completes when a request of this caller may start, or None if it may start at once."""
         loop = asyncio.get_running_loop()
         if (now_s := loop.time()) >= self._window_end_s:
