@@ -215,7 +215,7 @@ ROWS = [
     row("10 checks with a warning", STORED_CATALOG, partial(read_catalog, "health/state/warning", 10)),
     row("all checks", CATALOG, partial(read_catalog, "health/state/any", lambda count: count + 1)),
     row("instances of a service", CATALOG, partial(read_catalog, "catalog/service/web", hosts)),
-    row("service names and tags", STORED_CATALOG, list_services),
+    row("service names and tags", CATALOG, list_services),
     row("nodes", CATALOG, partial(read_catalog, "catalog/nodes", lambda count: hosts(count) + 1)),
     row("nodes by metadata", STORED_CATALOG, partial(read_catalog, "catalog/nodes?node-meta=rack:0", 10)),
     row("services of a node", STORED_CATALOG, partial(read_catalog, "catalog/node/host0", 2)),
