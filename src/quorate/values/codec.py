@@ -210,8 +210,9 @@ def _encode_in_columns(encode: Callable[[SeenObjects], T], fallback: SeenObjects
     Columns know neither the numbers of shared objects nor the path of an error. These cases take a second pass in the
     order of the values, with `fallback`.
     """
+    seen: set[int] = set()
     try:
-        return encode(seen := set[int]()), seen
+        return encode(seen), seen
     except SerializationError:
         pass
     return encode(fallback), fallback

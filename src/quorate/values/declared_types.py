@@ -197,7 +197,7 @@ class DeclaredType:
         return zip(count(), value, self.item_types()) if is_container(cls) else ()
 
     def walk_columns(
-        self, value: Any, is_wanted: Callable[[DeclaredType], Any] = bool
+        self, value: Any, is_wanted: Callable[[DeclaredType], Any] = bool, *, into_sets: bool = True
     ) -> Iterator[tuple[list[Any], Any, DeclaredType]]:
         """Yield a value and its parts at every depth as columns (see `columns`), with their class and their type.
 
@@ -218,7 +218,7 @@ class DeclaredType:
             yield column, (cls := classes.pop()), declared
             if declared.is_union:
                 stack.append((column, declared.member_for(column[0])))
-            elif is_record(cls) or is_container(cls):
+            elif is_record(cls) or (is_container(cls) and (into_sets or not issubclass(cls, set))):
                 if (ids := visited.get((cls, declared))) is not None:  # The value may contain itself.
                     column = [*{object_id(each): each for each in column if object_id(each) not in ids}.values()]
                     ids.update(map(object_id, column))

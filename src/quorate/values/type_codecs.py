@@ -348,9 +348,11 @@ class ScalarCodec(TypeCodec):
             return values
         return super()._encode_column(values, seen)
 
-    def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
-        is_exact = type(plain_values[0]) in self._plain_types
-        return plain_values if is_exact else super()._decode_column(plain_values, decoded)
+    def decode_many(self, plain_values: Collection[Plain], decoded: DecodedObjects) -> Collection[Any]:
+        is_exact = self._plain_types.issuperset(map(type, plain_values))
+        return plain_values if is_exact else [self.decode(plain, decoded) for plain in plain_values]
+
+    _decode_column = decode_many  # type: ignore[assignment]
 
     def decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         if type(plain) in self._plain_types:
@@ -593,18 +595,18 @@ class FixedTupleCodec(TypeCodec):
         return tuple.__new__(self._value_type, items)
 
     def _encode_column(self, values: list[Any], seen: SeenObjects) -> list[Plain]:
-        return self._convert_items(values, TypeCodec.encode_many, seen)
+        return self._convert_items(values, lambda codec, column: codec.encode_many(column, seen))
 
     def _decode_column(self, plain_values: list[Plain], decoded: DecodedObjects) -> list[Any]:
         if not self.accepts(plain_values[0]):
             return super()._decode_column(plain_values, decoded)
-        rows = self._convert_items(plain_values, TypeCodec.decode_many, decoded)
+        rows = self._convert_items(plain_values, lambda codec, column: codec.decode_many(column, decoded))
         return [*map(tuple.__new__, repeat(self._value_type), rows, strict=False)]
 
-    def _convert_items(self, rows: list[Any], convert: Callable[..., Any], objects: Any) -> list[tuple[Any, ...]]:
+    def _convert_items(self, rows: list[Any], convert: Callable[[TypeCodec, Any], Any]) -> list[tuple[Any, ...]]:
         for row in dict(zip(map(len, rows), rows, strict=True)).values():
             self._check_length(row)
-        columns = map(convert, self._item_codecs, zip(*rows, strict=True), repeat(objects), strict=False)
+        columns = map(convert, self._item_codecs, zip(*rows, strict=True), strict=True)
         return [*zip(*columns, strict=True)] or [()] * len(rows)
 
     def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import json
 import math
 import weakref
@@ -74,13 +75,74 @@ def double(line: Line) -> int:
     return line.cents
 
 
-class Store(quorate.Object):
+class Action(enum.Enum):
+    DOUBLE = "double"
+
+    def __init__(self, name: str) -> None:
+        self.handler = double
+
+
+@pydantic.dataclasses.dataclass
+class Page:
+    line: Line
+
+    @pydantic.model_validator(mode="after")
+    def renumber(self) -> Page:
+        double(self.line)
+        return self
+
+
+@dataclass(frozen=True)
+class Limit:
+    cents: tuple[int, ...]
+
+
+NO_LIMIT: Final = Limit(())
+
+
+def hook() -> None: ...
+
+
+vars(hook)["handler"] = double
+
+
+class Numbered:
+    @property
+    def number(self) -> int:
+        return 0
+
+    @number.setter
+    def number(self, value: int) -> None: ...
+
+
+class Base(Numbered, quorate.Object):
+    pass
+
+
+class Store(Base):
     prices: dict[str, int] = {f"item{number}": number for number in range(300)}  # noqa: RUF012
     lines: list[Line] = [Line(1), Line(2), Line(3)]  # noqa: RUF012
     notes: list[Note] = [Note(text="a")]  # noqa: RUF012
     point: Point = Point(1, [2])
     shelf: Shelf = Shelf([1])
     size: tuple[int, ...] = ()
+    limit: Limit = NO_LIMIT
+
+    @Base.number.getter  # type: ignore[attr-defined, untyped-decorator]
+    def number(self) -> int:
+        return double(self.lines[0])
+
+    def change_in_getter(self) -> int:
+        return int(self.number)
+
+    def change_through_enum(self) -> int:
+        return Action["DOUBLE"].handler(self.lines[0])
+
+    def change_in_validator(self) -> int:
+        return Page(self.lines[0]).line.cents
+
+    def change_through_function(self) -> int:
+        return int(hook.handler(self.lines[0]))  # type: ignore[attr-defined]
 
     def price(self) -> int:
         return self.prices["item7"] + self.point.x + len(self.notes[0].text) + math.floor(self.shelf.counts[0])
@@ -169,6 +231,10 @@ WRITES: Final = (
     "tag_through_own_list",
     "sort_with_change",
     "change_in_constructor",
+    "change_in_getter",
+    "change_through_enum",
+    "change_in_validator",
+    "change_through_function",
 )
 OPERATIONS: Final = [
     *[Call(name, b"{}") for name in (*READS, *WRITES, "refuse_last", "use_default_prices", "share_line")],
@@ -247,7 +313,7 @@ def test_part_that_a_method_has_kept_cannot_change_the_cached_state(part: int) -
 
 
 def test_parts_that_only_the_state_shares_do_not_count_as_kept() -> None:
-    store = Store(size=(1, 2))
+    store = Store(size=(1, 2), limit=NO_LIMIT)
     store.lines += store.lines
     store.lines[0].tags = store.lines[1].tags
     assert not inspect_state(store).is_shared

@@ -117,6 +117,18 @@ def test_copy_of_an_eventual_object_refuses_changes(objects: quorate.Objects) ->
 
 class Basket(quorate.Object):
     nights: list[Night] = []  # noqa: RUF012
+    rooms: set[int] = set()  # noqa: RUF012
+
+    def booked(self) -> list[Night]:
+        return self.nights
+
+    def _each(self) -> Iterator[Night]:
+        return (night for night in self.nights)
+
+    def has_rooms(self, rooms: set[int]) -> bool:
+        count = len(self.rooms)
+        self.rooms.update(rooms)
+        return len(self.rooms) == count
 
     def total(self) -> int:
         total = 0
@@ -141,8 +153,21 @@ class Basket(quorate.Object):
 def test_method_that_only_reads_does_not_duplicate_the_copy(monkeypatch: pytest.MonkeyPatch) -> None:
     basket = make_read_only(Basket(nights=[Night(1), Night(2)]))
     assert basket.checked_total() == 3
-    monkeypatch.delattr(copy, "deepcopy")
+    monkeypatch.setattr(Basket, "__deepcopy__", lambda *_: pytest.fail("duplicated"), raising=False)
     assert (basket.total(), basket.checked_total()) == (3, 3)
+
+
+def test_result_shares_nothing_with_the_copy() -> None:
+    basket = make_read_only(Basket(nights=[Night(1)]))
+    basket.booked().pop().cents = 5
+    next(basket._each()).cents = 6
+    assert [night.cents for night in basket.nights] == [1]
+
+
+def test_reordering_a_set_is_no_change() -> None:
+    for count in range(1, 40):
+        rooms = {37 * number for number in range(count)}
+        assert make_read_only(Basket(rooms=rooms)).has_rooms(rooms)
 
 
 def test_method_sees_direct_changes_to_the_copy() -> None:

@@ -33,7 +33,7 @@ from uuid import UUID
 
 from quorate.objects.model.base import ObjectBase, now
 from quorate.objects.model.savepoint import SCALAR_TYPES, attribute_names, group_new_values, read_contents
-from quorate.values.declared_types import DeclaredType, is_wrapper
+from quorate.values.declared_types import DeclaredType, is_pydantic_class, is_wrapper
 from quorate.values.schema import resolve_hints
 
 _READING_INSTRUCTIONS: Final = re.compile(
@@ -95,14 +95,14 @@ def has_only_read(function: FunctionType, offset: int, arguments: Iterable[objec
 
 
 def method_only_reads(
-    method: Any, instance: ObjectBase, classes: Iterable[type], arguments: Iterable[object], offset: int = sys.maxsize
+    method: Any, classes: Iterable[type], arguments: Iterable[object] = (), offset: int = sys.maxsize
 ) -> bool:
-    """Like `has_only_read`, for an object whose state is not visited. It had only these classes before the call."""
+    """Like `has_only_read`, for an object that is not visited. It consisted of these classes before the call."""
     if type(function := _code_of(method)) is not FunctionType:
         return False
     try:
         analysis = _Analysis(function, offset, arguments, MAX_VISITED_VALUES)
-        for cls in (type(instance), *classes):
+        for cls in classes:
             analysis.add_class(cls)
         analysis.run()
     except _MayChange:
@@ -117,16 +117,16 @@ class _Analysis:
         self._pending = [*arguments]
         self._remaining_values = max_values
         self._attributes: set[str] = set()
-        self._namespaces: set[type | ModuleType] = {dict, list, set}
-        """The classes and modules in which the code may look up `_attributes`."""
-        self._searched: dict[type | ModuleType, int] = {}
+        self._namespaces: set[Any] = {dict, list, set}
+        """The classes, modules and functions in which the code may look up `_attributes`."""
+        self._searched: dict[Any, int] = {}
         """The number of `_attributes` at the last search of each namespace."""
         self._add_function(function, offset)
 
     def add_class(self, cls: Any) -> None:
         """Add the class of some values whose parts are covered separately."""
         if issubclass(cls, Enum):
-            self._pending += cls
+            self._pending += cls.__members__.values()
         elif cls in _CONTAINER_TYPES or attribute_names(cls) or issubclass(cls, tuple):
             self._namespaces.add(cls)
             self._attributes.update(getattr(cls, "model_computed_fields", ()))  # Encoding a result runs them.
@@ -167,7 +167,7 @@ class _Analysis:
             self._namespaces.update([cls], filter(_has_behavior, declared))
         elif issubclass(cls, Enum):
             self._namespaces.add(cls)
-            self._pending += [member.value for member in values]
+            self._pending += [part for member in values for part in vars(member).values()]
         elif cls in _CONTAINER_TYPES or attribute_names(cls) or issubclass(cls, tuple):
             self._namespaces.add(cls)
             for column in read_contents(cls, values):
@@ -182,16 +182,19 @@ class _Analysis:
         if names is None or not {"__class__"}.issuperset(function.__code__.co_freevars):
             raise _MayChange
         self._attributes |= names.attributes
+        self._namespaces.add(function)
         self._pending += [function.__globals__.get(name, vars(builtins).get(name)) for name in names.globals]
         self._pending += [function.__defaults__, function.__kwdefaults__]
 
     def _add_constructor(self, cls: type) -> None:
         if cls in _LEAF_TYPES or id(cls) in _READING_FUNCTIONS:
             return
-        if dataclasses.is_dataclass(cls):
+        if issubclass(cls, Enum):
+            self.add_class(cls)
+        elif dataclasses.is_dataclass(cls) and not is_pydantic_class(cls):  # whose constructor runs validators
             factories = [field.default_factory for field in dataclasses.fields(cls)]
             self._pending += [factory for factory in factories if factory is not dataclasses.MISSING]
-        elif cls not in _CONTAINER_TYPES and not issubclass(cls, BaseException | Enum):
+        elif cls not in _CONTAINER_TYPES and not issubclass(cls, BaseException):
             raise _MayChange
         self._namespaces.add(cls)
         for base in cls.__mro__:
@@ -201,9 +204,9 @@ class _Analysis:
                 if type(function := vars(base).get(name)) is FunctionType and _is_user_code(base, function):
                     self._add_function(function, is_constructor=True)
 
-    def _members(self, namespace: type | ModuleType) -> Iterator[object]:
-        """Yield the members of a class or module that the code may use."""
-        if isinstance(namespace, ModuleType):
+    def _members(self, namespace: Any) -> Iterator[object]:
+        """Yield the members of a class, module or function that the code may use."""
+        if not isinstance(namespace, type):
             yield from [getattr(namespace, name, None) for name in self._attributes]
             return
         for base in namespace.__mro__:
@@ -258,10 +261,11 @@ def _is_user_code(cls: type, function: FunctionType) -> bool:
 
 def _code_of(member: Any) -> object:
     """Return the function that runs if a member of a class is read or called, or else the member itself."""
-    if type(member).__module__ in ("quorate.objects.model.object", "enum") and not isinstance(member, type):
-        return None  # It forwards to the member of a base class, or to that of an enum.
-    if type(member) is property:
-        member = member.fget
+    module = None if isinstance(member, type) else type(member).__module__
+    if module == "quorate.objects.model.object" and getattr(member, "owner", True) is not None:
+        return None  # It forwards to the member of a base class.
+    if type(member) is property or module in ("quorate.objects.model.object", "enum"):
+        member = getattr(member, "fget", None)
     elif type(member) in (staticmethod, classmethod):
         member = member.__func__
     is_undoable = type(member) is FunctionType and member.__globals__.get("__package__") == __package__

@@ -1,8 +1,9 @@
 """Makes the copies of objects in reads, results and arguments read-only, because a change would never be stored.
 
-A method whose code evidently only reads runs on the copy. Any other runs on a duplicate, which no other thread sees,
-and which is checked for changes afterwards. Assignments, changes to CRDTs and `later` are refused at once. So is a
-public method without a result: it is called for its effect, even if it would change nothing on a stale copy.
+A method whose code evidently only reads runs on the copy, and its result is copied. Any other runs on a duplicate,
+which no other thread sees, and which is checked for changes afterwards. Assignments, changes to CRDTs and `later` are
+refused at once. So is a public method without a result: it is called for its effect, even if it would change nothing on
+a stale copy.
 
 A copy is an instance of the user's own class, so that `type`, `vars` and `pickle` work as usual. The hooks that
 protect it are installed when a process creates its first copy. Most workers create none, and so stay fast.
@@ -31,6 +32,9 @@ O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 _GUARD_ATTR: Final = "_quorate_guard"
 _READ_COPY: Final[ContextVar[ObjectBase | None]] = ContextVar("quorate_read_copy", default=None)
 """The copy on which a method that only reads is running. The methods that it calls need no checks."""
+_UNCOPYABLE: Final = object()
+_only_reads_with_scalars: Final = functools.lru_cache(maxsize=1024)(method_only_reads)
+"""A global may be replaced after the analysis. A copy is never stored, so that risks only a missed refusal."""
 
 
 class _Guard:
@@ -45,8 +49,6 @@ class _Guard:
         """While a method runs on a duplicate, the arguments of the equivalent `Objects.call`."""
         self.has_refused = False
         """Checked after the method, because it can catch the error."""
-        self.only_reads: dict[Callable[..., Any], bool] = {}
-        """The result of `method_only_reads` for each method that was called with scalar arguments."""
         self.state_classes: frozenset[type] = frozenset()
         self.spares: list[tuple[list[Any], ObjectBase, list[Any]]] = []
         """Duplicates that can be used again, each between the `_snapshot` of its original and its own."""
@@ -121,21 +123,32 @@ def _refusing_changes(method: Callable[..., Any]) -> Callable[..., Any]:
         call = f"{type(instance).__name__}.{method.__name__}, {instance._quorate_key!r}{', ...' if arguments else ''}"
         if declared in (None, "None"):
             raise guard.refusal(call)
-        verdicts = guard.only_reads if SCALAR_TYPES.issuperset(map(type, arguments)) else {}
-        if method not in verdicts:
-            guard.state_classes = guard.state_classes or inspect_state(instance).classes
-            verdicts[method] = method_only_reads(method, instance, guard.state_classes, arguments)
+        guard.state_classes = guard.state_classes or inspect_state(instance).classes
+        if SCALAR_TYPES.issuperset(map(type, arguments)):
+            only_reads = _only_reads_with_scalars(method, guard.state_classes)
+        else:
+            only_reads = method_only_reads(method, guard.state_classes, arguments)
         with IN_OBJECT_CODE.set(True):
-            if verdicts[method]:
-                with _READ_COPY.set(instance):
-                    result = method(instance, *args, **kwargs)
-            else:
+            result = _run_on_copy(method, instance, args, kwargs) if only_reads else _UNCOPYABLE
+            if result is _UNCOPYABLE:
                 result = _run_on_duplicate(method, instance, args, kwargs, call)
         if result is None and declared is inspect.Signature.empty:
             raise guard.refusal(call)
         return result
 
     return run
+
+
+def _run_on_copy(
+    method: Callable[..., Any], instance: ObjectBase, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Any:
+    """Return a result that shares nothing with the copy, or `_UNCOPYABLE` for one such as a generator or a view."""
+    with _READ_COPY.set(instance):
+        result = method(instance, *args, **kwargs)
+    try:
+        return copy.deepcopy(result, {id(argument): argument for argument in (*args, *kwargs.values())})
+    except TypeError:
+        return _UNCOPYABLE
 
 
 def _run_on_duplicate(
@@ -164,10 +177,13 @@ def _run_on_duplicate(
 def _snapshot(instance: ObjectBase) -> list[Any]:
     """Return the content of a state, for a comparison that depends on no `__eq__` or serializer of a record."""
     values = () if instance._quorate_is_eventual else vars(instance).values()  # The store of a CRDT refuses changes.
-    return [_describe_column(column, cls) for value in values for column, cls, _ in UNDECLARED.walk_columns(value)]
+    columns = [each for value in values for each in UNDECLARED.walk_columns(value, into_sets=False)]
+    return [_describe_column(column, cls) for column, cls, _ in columns]
 
 
 def _describe_column(column: list[Any], cls: Any) -> tuple[Any, list[Any]]:
     if cls is None or is_record(cls):
         return cls, [*map(type, column)]
+    if issubclass(cls, set):  # The order of its items can change without a change of its content.
+        return cls, [*map(frozenset, column)]
     return cls, [*map(len, column)] if is_container(cls) else column

@@ -18,7 +18,8 @@ from weakref import getweakrefcount
 import msgspec
 
 from quorate.objects.model.base import ObjectBase
-from quorate.values.declared_types import is_record
+from quorate.values.declared_types import UNDECLARED, is_record
+from quorate.values.models import config_of
 
 _OWN_REFERENCES: Final = next(map(getrefcount, [[]]))
 """The references from one of this module's collections, and from the argument of `getrefcount`."""
@@ -26,14 +27,14 @@ _OWN_REFERENCES: Final = next(map(getrefcount, [[]]))
 
 class StateParts(NamedTuple):
     classes: frozenset[type]
-    """The classes of all values in the state. Those of dict keys that are strings may be missing."""
+    """The classes of the object and of all values in its state. Those of dict keys that are strings may be missing."""
     is_shared: bool
     """Whether other code can reach a mutable part. This is valid only if `is_tested_interpreter`."""
 
 
 def inspect_state(instance: ObjectBase) -> StateParts:
     """Visit the state level by level, so that the loops over a large state run in C."""
-    classes: set[type] = {dict}
+    classes: set[type] = {type(instance), dict}
     repeated: dict[int, Any] = {}
     encounters: Counter[int] = Counter()
     has_weak_references = bool(getweakrefcount(instance))
@@ -73,5 +74,11 @@ def _has_parts(cls: type) -> bool:
 
 
 def _is_constant(part: Any) -> bool:
-    """Return whether a part is a tuple of scalars, which may be a constant of the code or the one empty tuple."""
-    return isinstance(part, tuple | frozenset) and not any(map(_has_parts, map(type, part)))
+    """Return whether a part is deeply immutable, like a module's frozen record or the one empty tuple."""
+    return all(cls is None or _is_frozen(cls) for _, cls, _ in UNDECLARED.walk_columns(part))
+
+
+def _is_frozen(cls: Any) -> bool:
+    options = getattr(cls, "__dataclass_params__", None) or getattr(cls, "__struct_config__", None)
+    is_frozen_record = options.frozen if options else config_of(cls).get("frozen")
+    return bool(is_frozen_record) or issubclass(cls, tuple | frozenset) or not _has_parts(cls)

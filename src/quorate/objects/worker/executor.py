@@ -232,7 +232,7 @@ class _CachedObject:
         first = None if error is None else error.__traceback__
         entry = first.tb_next if first else None
         offset = entry.tb_lasti if entry and entry.tb_frame.f_code is run.__wrapped__.__code__ else sys.maxsize
-        return method_only_reads(run, self.instance, self.classes, arguments, offset)
+        return method_only_reads(run, self.classes, arguments, offset)
 
 
 @dataclass(frozen=True, slots=True)
